@@ -55,7 +55,7 @@ server_has_flags(void)
 	return major >= 18 || version % 10000 >= first_minor[major - 14];
 }
 
-static bool
+bool
 are_standbys_defined(void)
 {
 	return (has_flags ? STANDBYS_DEFINED & 2 : STANDBYS_DEFINED) != 0;

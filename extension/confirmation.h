@@ -6,6 +6,9 @@
 
 #include "access/xlogdefs.h"
 
+/* The flag that makes commits wait for standbys. The checkpointer sets it from synchronous_standby_names. */
+extern bool are_standbys_defined(void);
+
 /* Call these two around a commit that has written WAL. The second is harmless without the first. */
 extern void begin_confirmed_commit(void);
 extern void end_confirmed_commit(void);

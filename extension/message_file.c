@@ -44,18 +44,16 @@ format_line(char *line, const char *level, const char *text)
  * Failures are ignored, because reporting them would call the hook again.
  */
 static void
-append_message(const char *level, const char *message, const char *detail)
+append_message(const char *level, const char *message)
 {
 	int			saved_errno = errno;
-	char		lines[2 * LINE_BYTES_MAX];
-	int			length = format_line(lines, level, message);
+	char		line[LINE_BYTES_MAX];
+	int			length = format_line(line, level, message);
 	int			file = open(message_file, O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC, 0600);
 
-	if (detail != NULL)
-		length += format_line(lines + length, "DETAIL", detail);
 	if (file >= 0)
 	{
-		while (write(file, lines, length) < 0 && errno == EINTR)
+		while (write(file, line, length) < 0 && errno == EINTR)
 			continue;
 		close(file);
 	}
@@ -69,14 +67,14 @@ copy_if_needed(ErrorData *error)
 	bool		writes_files = MyBackendType == B_WAL_RECEIVER || MyBackendType == B_WAL_WRITER ||
 		MyBackendType == B_CHECKPOINTER || MyBackendType == B_BG_WRITER;
 
-	/* The postmaster's details are left out, because they quote the query of a crashed backend. */
+	/* Details are left out, because the postmaster's quote the query of a crashed backend. */
 	if (error->elevel == LOG && starts_server)
-		append_message("LOG", error->message, NULL);
+		append_message("LOG", error->message);
 	else if (error->elevel >= ERROR && (starts_server || writes_files))
 		append_message(error->elevel == ERROR ? "ERROR" : error->elevel == PANIC ? "PANIC" : "FATAL",
-					   error->message, NULL);
+					   error->message);
 	else if (error->elevel == WARNING && error->funcname != NULL && strcmp(error->funcname, "SyncRepWaitForLSN") == 0)
-		append_message("WARNING", error->message, error->detail);
+		append_message("WARNING", error->message);
 }
 
 static void
@@ -103,7 +101,7 @@ install_message_file(void)
 	if (message_file[0] == '\0')
 		return;
 	/* Tells the node to look here for the reason if the start fails, whatever log_min_messages is. */
-	append_message("LOG", "loaded the extension pg_replica", NULL);
+	append_message("LOG", "loaded the extension pg_replica");
 	next_emit_log = emit_log_hook;
 	emit_log_hook = on_log_message;
 }

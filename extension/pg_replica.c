@@ -9,6 +9,7 @@
 #include "lease.h"
 #include "message_file.h"
 #include "miscadmin.h"
+#include "observer.h"
 #include "router.h"
 #include "shutdown.h"
 #include "utils/guc.h"
@@ -71,6 +72,8 @@ _PG_init(void)
 	define_router_settings();
 	define_member_settings();
 	define_message_file_setting();
+	define_observer_setting();
+	define_walsender_setting();
 	/* A server in single-user mode has no clients. */
 	if (!IsPostmasterEnvironment)
 		return;
@@ -82,6 +85,8 @@ _PG_init(void)
 		install_reserved_names();
 		install_routed_sessions();
 		install_short_shutdown();
+		install_walsender_hooks();
+		install_observer();
 		next_emit_log = emit_log_hook;
 		emit_log_hook = on_log_message;
 	}

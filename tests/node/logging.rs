@@ -36,33 +36,6 @@ fn a_line_that_is_forged_through_the_prefix_does_not_reach_the_node() {
 }
 
 #[test]
-fn a_member_without_the_extension_keeps_a_log_format_that_cannot_be_forged() {
-    let Some(postgres) = harness::Postgres::under_test() else { return };
-    let directory = harness::Directory::on_disk();
-    let builder = Cluster::builder()
-        .members(1)
-        .mode(Mode::Async)
-        .postgres(&postgres.without_extension(&directory))
-        .set(TRUST)
-        .set("postgres.parameters.log_line_prefix=%u")
-        .set("postgres.parameters.logging_collector=on");
-    let Some(cluster) = builder.start() else { return };
-    cluster.psql(1, "alter system set log_line_prefix = '%u'");
-    cluster.psql(1, "select pg_reload_conf()");
-
-    forge_line(&cluster);
-
-    let messages = read(&cluster, 1, "postgres.messages");
-    assert!(messages.contains("forged") && !messages.contains("\nforged"), "{messages}");
-    assert_eq!(
-        cluster.psql(1, "select count(*) from pg_settings where pending_restart and name ~ '^log'"),
-        "0"
-    );
-    let refusal = cluster.try_admin("config set parameters.log_destination=syslog").unwrap_err();
-    assert_contains(&refusal, "requires the extension");
-}
-
-#[test]
 fn a_logging_collector_neither_delays_a_switchover_nor_loses_its_files_in_a_rewind() {
     let builder = Cluster::builder()
         .set(TRUST)

@@ -71,8 +71,8 @@ fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
     assert_eq!(cluster.psql(1, "select valid, epoch from replica.lease()"), "t|1");
     assert_eq!(cluster.psql(2, "select valid from replica.lease()"), "f");
     assert_eq!(cluster.psql(1, "show pg_replica.version"), env!("CARGO_PKG_VERSION"));
-    let fence = "select value from replica.metrics() where name = 'pg_replica_commit_fence'";
-    assert_eq!(cluster.psql(1, fence), "1");
+    let guard = "select value from replica.metrics() where name = 'pg_replica_guard_armed'";
+    assert_eq!(cluster.psql(1, guard), "1");
     assert!(cluster.psql(3, "select event from replica.events()").contains("n1"));
     check_rights(&cluster);
 

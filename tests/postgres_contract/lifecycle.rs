@@ -169,7 +169,7 @@ pub(crate) async fn parameters_take_effect_or_wait_for_a_restart_and_invalid_one
     assert_eq!(seen.parameters, valid);
     assert_eq!(seen.details.pending_restart, ["max_connections"]);
     assert!(seen.accepts_clients, "nothing else has changed");
-    let invalid = parameters(&[("work_mem", "banana")]);
+    let invalid = parameters(&[("max_connections", "50"), ("work_mem", "banana")]);
     assert!(!server.set_parameters(&invalid).await.unwrap_err().is_transient());
     assert_eq!(server.observe().await.unwrap().parameters, valid);
     cluster.commit(1, 1).await;

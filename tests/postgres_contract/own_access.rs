@@ -195,23 +195,41 @@ fn a_stranger_cannot_begin_a_line_of_the_server_log() {
     });
 }
 
+/// Promotes n2 while n1 has WAL of its own, and rewinds n1 after `disturb` has run on n2.
+async fn rewind_despite<T>(cluster: &RealCluster, disturb: impl Future<Output = T>) {
+    cluster.bootstrap_pair().await;
+    let (old, new) = (cluster.server(1), cluster.server(2));
+    new.detach().await.unwrap();
+    cluster.commit(1, 2).await;
+    old.stop(StopMode::Fast).await.unwrap();
+    new.promote(Epoch(2)).await.unwrap();
+    new.accept_clients().await.unwrap();
+    new.record_history(&history(1..=1)).await.unwrap();
+    let _disturbance = disturb.await;
+    assert_eq!(new.observe().await.unwrap().process, Process::Up);
+    let source = cluster.upstream(2, 2);
+    cluster.retry(|| async { old.rewind(&source).await.map(drop) }).await;
+    cluster.start_with_upstream(1, &source).await;
+    cluster.wait_until(1, "streams", |seen| seen.receiver.is_some()).await;
+}
+
 #[test]
 fn a_member_is_rewound_although_the_database_postgres_was_dropped() {
     run(2, false, async |cluster| {
-        cluster.bootstrap_pair().await;
-        let (old, new) = (cluster.server(1), cluster.server(2));
-        new.detach().await.unwrap();
-        cluster.commit(1, 2).await;
-        old.stop(StopMode::Fast).await.unwrap();
-        new.promote(Epoch(2)).await.unwrap();
-        new.accept_clients().await.unwrap();
-        new.record_history(&history(1..=1)).await.unwrap();
-        run_as_superuser(&cluster, 2, "template1", &["drop database postgres with (force)"]).await;
-        assert_eq!(new.observe().await.unwrap().process, Process::Up);
-        let source = cluster.upstream(2, 2);
-        cluster.retry(|| async { old.rewind(&source).await.map(drop) }).await;
-        cluster.start_with_upstream(1, &source).await;
-        cluster.wait_until(1, "streams", |seen| seen.receiver.is_some()).await;
+        let statements = ["drop database postgres with (force)"];
+        rewind_despite(&cluster, run_as_superuser(&cluster, 2, "template1", &statements)).await;
+    });
+}
+
+#[test]
+fn a_member_is_rewound_although_a_catalog_of_the_database_postgres_is_locked() {
+    run(2, false, async |cluster| {
+        let lock = async {
+            let client = cluster.client_in(2, "postgres", "postgres").await.unwrap();
+            client.batch_execute("begin; lock pg_proc").await.unwrap();
+            client
+        };
+        rewind_despite(&cluster, lock).await;
     });
 }
 

@@ -127,10 +127,6 @@ pub(crate) fn signal_server(data: &Path, signal: Signal) -> Vec<Pid> {
 pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealCluster)) {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let Some(harness::Postgres(installation)) = harness::Postgres::under_test() else { return };
-    assert!(
-        !commit_fence || installation.has_extension(),
-        "no extension: see docs/internals/testing.md"
-    );
     // Only this thread, and what it starts.
     harness::account().inspect(|account| account.assume().unwrap());
     let user = Account::named(&geteuid().as_raw().to_string()).expect("the user has a name").name;

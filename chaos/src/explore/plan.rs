@@ -438,7 +438,7 @@ mod tests {
     fn seeds_draw_every_action_fault_layout_and_mode() {
         let catalog = catalog();
         let (mut names, mut clusters) = (BTreeSet::new(), BTreeSet::new());
-        for seed in 1..=3_000 {
+        for seed in 1..=6_000 {
             let plan = Exploration::draw(seed, &Choice::default(), &catalog);
             let harmful = plan.steps.iter().filter(|it| !catalog.named(&it.name).may.is_empty());
             assert!((1..=3).contains(&plan.steps.len()) && harmful.count() <= 1, "{plan}");

@@ -68,6 +68,7 @@ impl LoadedConfig {
             return Ok(None);
         };
         let found = Installation::find(postgres.bin_dir.as_deref(), Some(data_dir));
+        let found = found.and_then(|found| found.require_extension().map(|()| found));
         let installation =
             found.map_err(|error| config.error("postgres.bin_dir", error.to_string()))?;
         let user = geteuid().as_raw();
@@ -399,7 +400,9 @@ mod tests {
             }
             Err(bad) => {
                 let bad = bad.to_string();
-                let is_missing = bad.contains("were not found") || bad.contains("does not exist");
+                let is_missing = ["were not found", "does not exist", "is not installed"]
+                    .iter()
+                    .any(|text| bad.contains(text));
                 assert!(bad.contains("node.toml:") && is_missing, "{bad}");
             }
         }

@@ -81,6 +81,7 @@ impl DemoCluster {
     /// With `with_lab`, the members get networks and disks of their own, if this host allows it.
     pub(super) fn start(mode: Mode, with_lab: bool) -> Result<Self, String> {
         let installation = Installation::find_any().map_err(|_| missing_postgres())?;
+        installation.require_extension().map_err(|why| why.to_string())?;
         remove_folders_of_killed_demos();
         let folder = std::env::temp_dir().join(format!("{FOLDER_PREFIX}{}", std::process::id()));
         let failed = |error: io::Error| format!("cannot create {}: {error}", folder.display());

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use pg_replica_host::guard::{GuardPlan, OsGuard};
 use pg_replica_host::hooks::{self, Hook};
-use pg_replica_host::postgres::{Installation, OsPostgres, PostgresInstance};
+use pg_replica_host::postgres::{OsPostgres, PostgresInstance};
 use pg_replica_host::{OsClock, OsDisk, OsEntropy, OsEnv};
 use pg_replica_node::api::{self, Access, Backend, ClusterClient, DatabaseHost, StatusBoard};
 use pg_replica_node::env::Clock;
@@ -110,7 +110,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let ended = no_more_changes.clone().cancelled_owned();
     let mut running_hooks = tokio::spawn(hooks::run(board.role_changes(), hooks, ended));
 
-    log_start(config, instance.as_ref().map(|instance| &instance.installation));
+    log_start(config);
     drop(tokio::spawn(begin_scheduled_switchovers(board.clone(), backend.clone())));
     drop(tokio::spawn(notify_when_ready(network.clone(), board.clone())));
     loaded.keep_as_last_good();
@@ -196,7 +196,7 @@ fn serve_sql_functions(
     Ok(())
 }
 
-fn log_start(config: &Config, installation: Option<&Installation>) {
+fn log_start(config: &Config) {
     let (node, cluster, peers_listen) = (config.node, &config.cluster, config.peers_listen());
     let postgres = match &config.me().postgres {
         Some(postgres) => format!("PostgreSQL at {postgres}"),
@@ -209,13 +209,6 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
     );
     for warning in config.warnings() {
         tracing::warn!(%node, "{warning}");
-    }
-    if let Some(installed) = installation.filter(|installed| !installed.has_extension()) {
-        tracing::warn!(
-            %node,
-            "the extension pg_replica is not installed for {installed}, so in async mode, {}",
-            pg_replica_protocol::health::ASYNC_WITHOUT_FENCE
-        );
     }
 }
 

@@ -247,9 +247,13 @@ fn user_of(process: &Path) -> io::Result<Option<u32>> {
 }
 
 /// A file about a process; `None` if that has exited. The name of a process can have any bytes.
+///
+/// The fields that matter are at the beginning, so a single `read` is enough. `fs::read` would take
+/// up to eight, because these files report a size of zero.
 fn read_about(process: &Path, file: &str) -> io::Result<Option<String>> {
-    let bytes = ignore_exited(fs::read(process.join(file)))?;
-    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    let mut bytes = [0; 512];
+    let length = File::open(process.join(file)).and_then(|mut file| file.read(&mut bytes));
+    Ok(ignore_exited(length)?.map(|length| String::from_utf8_lossy(&bytes[..length]).into_owned()))
 }
 
 fn parent_of(process: &Path) -> io::Result<Option<i32>> {

@@ -98,11 +98,11 @@ impl Postgres for OsPostgres {
     }
 
     async fn follow(&self, upstream: &Upstream) -> Result<(), PostgresError> {
-        self.run(self.despite_clients(self.follow_upstream(upstream))).await
+        self.run(self.follow_upstream(upstream)).await
     }
 
     async fn detach(&self) -> Result<(), PostgresError> {
-        self.run(self.despite_clients(self.detach_from_upstream())).await
+        self.run(self.detach_from_upstream()).await
     }
 
     async fn release_replay(&self) -> Result<(), PostgresError> {
@@ -110,7 +110,7 @@ impl Postgres for OsPostgres {
     }
 
     async fn set_sync_standbys(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
-        self.run(self.despite_clients(self.change_sync_standbys(sync))).await
+        self.run(self.change_sync_standbys(sync)).await
     }
 
     async fn set_parameters(

@@ -236,12 +236,6 @@ impl Report {
     pub fn receiver_from(&self, upstream: NodeId, epoch: Epoch) -> Option<ReceiverReport> {
         self.receiver.filter(|it| (it.upstream, it.epoch) == (upstream, epoch))
     }
-
-    /// Whether its PostgreSQL runs without a commit fence.
-    #[must_use]
-    pub fn lacks_commit_fence(&self) -> bool {
-        self.process == Process::Up && self.details.extension.is_none()
-    }
 }
 
 impl fmt::Display for Report {

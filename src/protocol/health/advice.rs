@@ -46,7 +46,6 @@ pub(super) fn next_command(
         | Code::Other => on_its_host(READ_LOG),
         Code::MemberUnfit
         | Code::StandbyNotReady
-        | Code::NoCommitFence
         | Code::SlotsNotCopied
         | Code::CommitsUnconfirmed => anywhere(&format!("pg_replica explain {member}")),
         Code::ViewStale | Code::StoreRestored | Code::VoterLeaving => anywhere(WATCH),
@@ -171,7 +170,6 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         Code::BackupFailing => "Remove the cause first.",
         Code::NoRecoveryWindow => "This clears when a backup has been made and verified.",
         Code::ClockSkew => "Enable NTP. Restores to a point in time rely on the clocks.",
-        Code::NoCommitFence => "Install the extension's package, and restart the member.",
         Code::ServiceOutdated => {
             "If it can stop, run `systemctl restart pg_replica` there, on one member at a time."
         }

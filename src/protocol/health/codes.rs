@@ -109,7 +109,6 @@ pub enum HealthCode {
     BackupFailing,
     NoRecoveryWindow,
     ClockSkew,
-    NoCommitFence,
     ServiceOutdated,
     PostgresOutdated,
     EventLogFailing,
@@ -184,7 +183,6 @@ impl HealthCode {
             | Self::BackupFailing
             | Self::NoRecoveryWindow
             | Self::ClockSkew
-            | Self::NoCommitFence
             | Self::ServiceOutdated
             | Self::PostgresOutdated
             | Self::EventLogFailing
@@ -236,7 +234,6 @@ impl HealthCode {
             Self::BackupFailing => format!("backups are failing on {who}"),
             Self::NoRecoveryWindow => "the backups have not been verified".into(),
             Self::ClockSkew => format!("the clock is off on {who}"),
-            Self::NoCommitFence => format!("the commit fence is missing on {who}"),
             Self::ServiceOutdated => format!("{who} {is} running an outdated pg_replica"),
             Self::PostgresOutdated => format!("{who} {is} running outdated binaries"),
             Self::EventLogFailing => format!("{who} cannot write the event log"),

@@ -3,18 +3,11 @@
 use itertools::Itertools;
 
 use super::{ClusterView, Finding, HealthCode};
-use crate::control::Mode;
 use crate::diagnostic;
 use crate::ha::Report;
 use crate::ids::{NodeId, millis};
 use crate::postgres::ReplayHold;
 use crate::units::{bytes_text, duration_text};
-
-/// What async mode does not promise without the commit fence.
-pub const ASYNC_WITHOUT_FENCE: &str = "if the node and its guard are both killed or frozen, this \
-                                       server can accept writes beside a new primary";
-const QUORUM_SYNC_WITHOUT_FENCE: &str = "a client that cancels the wait for a standby is told that \
-                                         its commit succeeded, although a failover can lose it";
 
 /// Every WAL file waits for the archive for a moment.
 const ARCHIVE_DELAY_MAX_MS: u64 = 60_000;
@@ -29,7 +22,7 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
         findings.extend(report.findings.iter().cloned());
         findings.extend(report.own_failures().map(|failed| failed.finding(member)));
         findings.extend(disks(report));
-        findings.extend(server(report, view.control.settings.mode));
+        findings.extend(server(report));
         findings.extend(backups(report));
         findings.extend(replication(report, view));
     }
@@ -59,7 +52,7 @@ fn disks(report: &Report) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn server(report: &Report, mode: Mode) -> Vec<Finding> {
+fn server(report: &Report) -> Vec<Finding> {
     let details = &report.details;
     let mut findings = Vec::new();
     if let Some(why) = &details.broken_file {
@@ -77,14 +70,6 @@ fn server(report: &Report, mode: Mode) -> Vec<Finding> {
     if let Some(loaded) = details.extension.as_ref().filter(|loaded| *loaded != release) {
         let detail = format!("the extension has version {loaded}, but pg_replica has {release}");
         add(HealthCode::PostgresOutdated, detail);
-    }
-    if report.lacks_commit_fence() {
-        let risk = match mode {
-            Mode::Async => ASYNC_WITHOUT_FENCE,
-            Mode::QuorumSync => QUORUM_SYNC_WITHOUT_FENCE,
-        };
-        let detail = format!("PostgreSQL has not loaded the extension pg_replica, so {risk}");
-        add(HealthCode::NoCommitFence, detail);
     }
     if details.cancelled_waits > 0 {
         let detail = format!("{} since pg_replica started", details.cancelled_waits);

@@ -26,7 +26,6 @@ use crate::diagnostic::{Audience, Diagnostic, ToDiagnostic};
 use crate::ids::NodeId;
 
 pub use codes::{HealthCode, Severity, Verdict};
-pub use members::ASYNC_WITHOUT_FENCE;
 pub use view::{ClusterView, missing_majority};
 
 /// The page of the manual that has an entry for each code.

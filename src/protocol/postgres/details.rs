@@ -22,8 +22,7 @@ pub struct Details {
     pub archive: Option<ArchiveState>,
     /// What this member knows of the cluster's backups; `None` if they are off.
     pub backup: Option<BackupState>,
-    /// The version of the extension `pg_replica` that the running server has loaded. Without the
-    /// extension, the server has no commit fence.
+    /// The version of the extension `pg_replica` that the running server has loaded.
     pub extension: Option<String>,
     /// The names of the parameters whose new values need a restart.
     pub pending_restart: Vec<String>,

@@ -66,7 +66,7 @@ pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
         lines.extend(member.waiting_for.iter().map(|what| wrapped(&format!("  - {what}"), 4)));
     }
     if let Some(version) = &member.details.extension {
-        lines.push(format!("Commit fence: yes (extension pg_replica {version})"));
+        lines.push(format!("Extension: {version}"));
     }
     for (name, disk) in &member.disks {
         let free = bytes_text(disk.free_bytes);

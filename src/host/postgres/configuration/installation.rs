@@ -26,6 +26,15 @@ pub enum InstallationError {
         /// The folders that were searched.
         looked: String,
     },
+    /// Without the extension, the node could neither observe nor fence the server.
+    #[error(
+        "the extension pg_replica is not installed for PostgreSQL {major}; install the package \
+         postgresql-{major}-pg-replica (Debian, Ubuntu) or pg_replica_{major} (RPM)"
+    )]
+    NoExtension {
+        /// PostgreSQL's major version.
+        major: u32,
+    },
     /// The configured one does not work.
     #[error("cannot use PostgreSQL in {folder}: {why}")]
     Unusable {
@@ -60,14 +69,14 @@ impl ToDiagnostic for Installation {
 impl Installation {
     /// Uses the programs in the folder `configured`. Without it, searches where Debian, PGDG's RPMs
     /// and conda put them, in `PATH`, and in the folder that `pg_config` names. It prefers the
-    /// version that created the data directory `data`, then the newest.
+    /// version that created the data directory `data`, then the newest that has the extension.
     pub fn find(configured: Option<&Path>, data: Option<&Path>) -> Result<Self, InstallationError> {
         if let Some(folder) = configured {
             return Ok(Self { is_configured: true, ..Self::at(folder)? });
         }
         let of_data = data.and_then(|data| major_version_of(data).ok());
         Self::all()
-            .max_by_key(|it| (Some(it.major()) == of_data, it.major(), it.has_extension()))
+            .max_by_key(|it| (Some(it.major()) == of_data, it.has_extension(), it.major()))
             .ok_or_else(|| {
                 let mut folders = usual_folders();
                 let patterns = ["/usr/lib/postgresql/*/bin", "/usr/pgsql-*/bin", "$PATH"];
@@ -152,6 +161,15 @@ impl Installation {
     #[must_use]
     pub fn has_extension(&self) -> bool {
         self.library_folders().iter().any(|folder| folder.join("pg_replica.so").exists())
+    }
+
+    /// Fails with the name of the package to install if the extension is missing.
+    pub fn require_extension(&self) -> Result<(), InstallationError> {
+        // In an unusual layout, PostgreSQL itself reports the missing library.
+        if self.has_extension() || self.library_folder().is_none() {
+            return Ok(());
+        }
+        Err(InstallationError::NoExtension { major: self.major() })
     }
 
     /// PostgreSQL's `$libdir`; `None` if this installation has it in an unusual place.

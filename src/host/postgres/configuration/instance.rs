@@ -102,6 +102,11 @@ impl PostgresInstance {
         self.socket_folder().join("api.sock")
     }
 
+    /// The Unix socket of the extension's observer.
+    pub(crate) fn observer_socket(&self) -> PathBuf {
+        self.socket_folder().join("state.sock")
+    }
+
     /// Listens on [`Self::api_socket`]. Only the node's own account can enter its folder.
     pub fn listen_for_sql_functions(&self) -> io::Result<UnixListener> {
         let socket = self.api_socket();

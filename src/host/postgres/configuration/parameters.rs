@@ -248,7 +248,7 @@ async fn missing_libraries(
 pub(crate) const LIBRARIES: &str = "shared_preload_libraries";
 
 /// The libraries that the server has to load at its next start: those of the cluster's parameters
-/// or else of the user's files, and the node's own one if it is installed.
+/// or else of the user's files, and the node's own.
 pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, PostgresError> {
     const OWN: &str = "pg_replica";
     let of_cluster = load(instance).map_err(transient)?.remove(LIBRARIES);
@@ -258,9 +258,7 @@ pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, Pos
     };
     let others = chosen.split(',').map(str::trim);
     let mut all: Vec<&str> = others.filter(|library| !["", OWN].contains(library)).collect();
-    if instance.installation.has_extension() {
-        all.push(OWN);
-    }
+    all.push(OWN);
     Ok(all.join(", "))
 }
 

@@ -81,8 +81,7 @@ pub(crate) const DEFAULTS: [(&str, &str); 10] = [
     ("ssl_max_protocol_version", ""),
 ];
 
-/// Further defaults. Without the extension they are enforced, because the node then has to parse
-/// the server log.
+/// Further defaults.
 pub(crate) const LOG_FORMAT: [(&str, &str); 3] = [
     ("log_destination", "stderr"),
     // Without `%u` and `%d`: with a line break in those names, a stranger could write any line.
@@ -111,7 +110,7 @@ const APPLY_DELAY: &str = "recovery_min_apply_delay";
 /// A parameter of the node's own: the epoch of `synchronous_standby_names`.
 pub(crate) const SYNC_EPOCH: &str = "pg_replica.sync_epoch";
 
-/// A parameter of the node's own with a new value each time that the file is written. A session
+/// A parameter of the node's own with a new value each time that the file is written. A process
 /// that sees the value has read the file.
 pub(crate) const RELOAD_ID: &str = "pg_replica.reload_id";
 
@@ -130,6 +129,10 @@ pub(crate) struct ServerSettings {
     pub(crate) accepts_clients: bool,
     /// Whether the node has turned `recovery_min_apply_delay` off, until the next start.
     pub(crate) no_apply_delay: bool,
+    /// Whether `wal_init_zero` is off, from a change of upstream until the next maintenance. A new
+    /// timeline needs a new WAL segment, and the first commit after a failover would otherwise wait
+    /// while the standby fills 16 MB with zeros.
+    pub(crate) skips_wal_zeroing: bool,
     /// How much WAL a slot may keep while the node frees space; `None` at all other times.
     pub(crate) slot_limit_mb: Option<u64>,
     /// The value of [`RELOAD_ID`].
@@ -147,6 +150,7 @@ impl ServerSettings {
             subscribers_wait_for: value_in(&text, SUBSCRIBERS_WAIT_FOR),
             accepts_clients: hba::accepts_clients(instance),
             no_apply_delay: value_in(&text, APPLY_DELAY) == "0",
+            skips_wal_zeroing: false,
             slot_limit_mb: value_in(&text, SLOT_LIMIT).parse().ok(),
             reload_id: value_in(&text, RELOAD_ID).parse().unwrap_or_default(),
         }
@@ -181,13 +185,6 @@ impl ServerSettings {
 pub(crate) fn fixed(instance: &PostgresInstance) -> impl Iterator<Item = (&str, &str)> {
     let own = FIXED_IN.into_iter().filter(|(of, _)| of.contains(&instance.installation.major()));
     FIXED.into_iter().chain(own.map(|(_, parameter)| parameter))
-}
-
-/// The logging parameters that cannot be changed on this host.
-pub(crate) fn enforced_log_format(
-    instance: &PostgresInstance,
-) -> &'static [(&'static str, &'static str)] {
-    if instance.installation.has_extension() { &[] } else { &LOG_FORMAT }
 }
 
 /// Writes all configuration files. PostgreSQL reads them when it starts or reloads.
@@ -255,7 +252,6 @@ const COMMIT_FENCE: &str = "pg_replica.commit_fence";
 pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
     let of_backups = instance.backup_config().exists().then_some(&ARCHIVE_LIBRARY);
     let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(of_backups);
-    let own = own.chain(enforced_log_format(instance).iter().map(|(name, _)| name));
     let cluster = parameters::load(instance)?.into_keys().filter(|name| name != LIBRARIES);
     let too_low = minimums(instance)
         .into_iter()
@@ -265,9 +261,14 @@ pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<
 
 /// What the members themselves need. Each has up to four walsenders on the primary, and the node's
 /// own sessions are walsenders, too. A cluster can grow to five members without a restart.
-fn minimums(instance: &PostgresInstance) -> [(&'static str, usize); 2] {
+fn minimums(instance: &PostgresInstance) -> [(&'static str, usize); 3] {
     let members = hba::member_count(instance).max(5);
-    [("max_wal_senders", 10 + 4 * members), ("max_replication_slots", 5 + members)]
+    [
+        ("max_wal_senders", 10 + 4 * members),
+        ("max_replication_slots", 5 + members),
+        // The logical replication launcher, and the observer.
+        ("max_worker_processes", 2),
+    ]
 }
 
 fn is_below(value: &str, minimum: usize) -> bool {
@@ -311,9 +312,11 @@ pub(crate) fn text(
         }
     }
     all.extend(owned(instance));
-    all.extend(enforced_log_format(instance).iter().map(|&(name, value)| (name, value.to_owned())));
     all.extend(fixed(instance).map(|(name, value)| (name, value.to_owned())));
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
+    if settings.skips_wal_zeroing {
+        all.insert("wal_init_zero", "off".into());
+    }
     all.insert(SLOT_LIMIT, settings.slot_limit_mb.map_or("-1".into(), |mb| mb.to_string()));
     all.insert(RELOAD_ID, settings.reload_id.to_string());
     all.insert(ACCEPTS_CLIENTS, settings.accepts_clients.to_string());

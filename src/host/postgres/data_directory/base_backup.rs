@@ -19,7 +19,7 @@ use crate::postgres::files::{
     is_empty, remove_file, replace_file, sibling, sync_file_system, sync_folder, transient,
 };
 use crate::postgres::process::POLL_INTERVAL;
-use crate::postgres::process::session::{Session, SessionError, connect_to, session_options};
+use crate::postgres::process::session::{Session, SessionError, connect_for_copy, session_options};
 use crate::postgres::programs::run;
 use crate::postgres::wal::completeness;
 
@@ -58,7 +58,7 @@ pub(crate) async fn base_backup(
     let installation =
         programs_for(instance, primary, &connect_when_admitted(&of_any, primary).await?).await?;
     let (present, instance) = (instance, &PostgresInstance { installation, ..instance.clone() });
-    let client = connect_to(instance, &primary.address).await?;
+    let client = connect_for_copy(instance, &primary.address).await?;
     check_is_primary(primary, &client).await?;
     let source = tablespaces::of_source(&client).await.map_err(not_begun)?;
     let copy = sibling(&instance.data, "copy");
@@ -129,7 +129,7 @@ async fn connect_when_admitted(
 ) -> Result<Session, SessionError> {
     let deadline = Instant::now() + ADMISSION_TIMEOUT;
     loop {
-        match connect_to(instance, &primary.address).await {
+        match connect_for_copy(instance, &primary.address).await {
             Err(SessionError::Refused(SqlState::INVALID_AUTHORIZATION_SPECIFICATION, _))
                 if Instant::now() < deadline =>
             {
@@ -172,7 +172,7 @@ async fn choose_source<'a>(
 ) -> &'a Upstream {
     for standby in standbys {
         let check = async {
-            let client = connect_to(instance, &standby.address).await?;
+            let client = connect_for_copy(instance, &standby.address).await?;
             can_be_copied(&client, of_primary).await
         };
         if let Ok(Ok(true)) = timeout(CHECK_TIMEOUT, check).await {

@@ -26,6 +26,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::guard::kill_copy_tools;
@@ -123,7 +124,9 @@ pub(super) fn check_startable(instance: &PostgresInstance) -> Result<(), Postgre
         let data = instance.data.display();
         return Err(PostgresError::Permanent(diagnostic!("the rewind of {} has not ended", data)));
     }
-    check_version(instance)
+    check_version(instance)?;
+    let extension = instance.installation.require_extension();
+    extension.map_err(|why| PostgresError::Transient(Diagnostic::public(why)))
 }
 
 /// Chooses the programs that can work on the data directory. Fails if there are none.

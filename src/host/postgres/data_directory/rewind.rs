@@ -11,12 +11,11 @@ use tokio::process::Command;
 
 use crate::postgres::configuration::conninfo::conninfo;
 use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
-use crate::postgres::configuration::names::DATABASES;
 use crate::postgres::files::{
     blocking, remove_file, remove_folder, replace_file, sync_folder, transient,
 };
 use crate::postgres::process::postmaster::is_running;
-use crate::postgres::process::session::{Session, connect_to, session_options};
+use crate::postgres::process::session::{Session, connect_for_copy, session_options};
 use crate::postgres::programs::run;
 use crate::postgres::replication::upstream::UpstreamQueries;
 use crate::postgres::wal::control_file::ControlFile;
@@ -69,9 +68,9 @@ pub(crate) async fn rewind(
     // This only waits: a base backup would need more space.
     check_free_space(&instance.data)?;
     let rewound = async {
-        let client = connect_to(instance, &source.address).await?;
+        let client = connect_for_copy(instance, &source.address).await?;
         make_room(&client, source).await?;
-        let database = database_without_limit(&client).await?;
+        let database = client.database();
         drop(client);
         // Repeated attempts must not fill the disk with copies of the same WAL.
         if !attempts.has_saved_wal(fork, end) {
@@ -162,15 +161,6 @@ async fn run_pg_rewind(
         unchanged.map_err(transient)?;
     }
     Ok(result?.stderr)
-}
-
-/// The connection limit of a database does not count the node's own sessions, which are WAL
-/// senders, but it counts that of `pg_rewind`. Then the database of the event log serves.
-async fn database_without_limit(client: &Session) -> Result<&'static str, PostgresError> {
-    const HAS_LIMIT: &str =
-        "select datconnlimit >= 0 from pg_database where datname = current_database()";
-    let has_limit = client.row(HAS_LIMIT, QUERY_TIMEOUT).await?.is_true(0);
-    Ok(if has_limit { DATABASES[1] } else { client.database() })
 }
 
 /// `pg_rewind` needs ordinary connections to the source. If clients have taken all of them, those

@@ -46,58 +46,10 @@ impl CancelledWaits {
     }
 }
 
-/// Any client can write the same warning with `RAISE`, or into the text of a failed query. But it
-/// cannot begin a line, and `RAISE` always names itself in the context that follows.
-fn cancelled_waits_in(log: &str) -> u64 {
-    const WARNING: &str =
-        "WARNING:  canceling wait for synchronous replication due to user request";
-    const DETAIL: &str = "DETAIL:  The transaction has already committed locally, but might not \
-                          have been replicated to the standby.";
-    // With `log_error_verbosity = verbose`, a warning begins with its code.
-    let log = log.replace("WARNING:  01000: ", "WARNING:  ").replace("\n\t", " ");
-    // Without the time: process ID, type of the process, the client's address, and the message.
-    let lines: Vec<&str> = log.lines().filter_map(|line| Some(line.split_once(" [")?.1)).collect();
-    let is_cancelled_wait = |at: &usize| {
-        let Some(sender) = lines[*at].strip_suffix(WARNING) else { return false };
-        let mut rest = lines[at + 1..].iter().map_while(|line| line.strip_prefix(sender));
-        let is_part = |part: &&str| !part.starts_with("WARNING:  ");
-        // The node cancels waits of its own test commits, which no client sees.
-        sender.split_once("] ").is_some_and(|(_, by)| by.starts_with("client backend "))
-            && rest.next() == Some(DETAIL)
-            && !rest
-                .take_while(is_part)
-                .any(|it| it.starts_with("CONTEXT:") && it.contains("RAISE"))
-    };
-    (0..lines.len()).filter(is_cancelled_wait).count() as u64
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const WARNING: &str =
-        "WARNING:  canceling wait for synchronous replication due to user request";
-    const DETAIL: &str = "DETAIL:  The transaction has already committed locally, but might not \
-                          have been replicated to the standby.";
-
-    fn count(by: &str, parts: &[&str]) -> u64 {
-        let line = |part| format!("2026-12-22 02:00:00.123 UTC [8] {by} 10.0.0.9 {part}\n");
-        cancelled_waits_in(&parts.iter().map(line).collect::<String>())
-    }
-
-    #[test]
-    fn only_waits_of_clients_count() {
-        assert_eq!(count("client backend", &[WARNING, DETAIL, WARNING, DETAIL]), 2);
-        assert_eq!(count("walsender", &[WARNING, DETAIL]), 0);
-    }
-
-    #[test]
-    fn a_client_cannot_write_the_warning_itself() {
-        let context = "CONTEXT:  PL/pgSQL function \"a\n\tb\"() line 1 at RAISE";
-        let query = format!("STATEMENT:  x {WARNING}\n\t [8] client backend 10.0.0.9 {DETAIL}");
-        for forged in [&[WARNING, context][..], &[WARNING, DETAIL, "HINT:  x", context], &[&query]]
-        {
-            assert_eq!(count("client backend", forged), 0, "{forged:?}");
-        }
-    }
+/// The extension copies only PostgreSQL's own warnings, so a client cannot forge one with `RAISE`.
+fn cancelled_waits_in(messages: &str) -> u64 {
+    const WARNING: &str = "canceling wait for synchronous replication due to user request";
+    let warnings =
+        messages.lines().filter_map(|line| server_log::message_of("client backend WARNING", line));
+    warnings.filter(|warning| *warning == WARNING).count() as u64
 }

@@ -13,14 +13,12 @@ use std::fs;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::ids::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::wal::timeline_history::newest_with_wal;
+use crate::postgres::process::server_state::{ServerState, StandbyState};
 use crate::postgres::wal::waldump::WalReader;
-
-use super::query::ServerState;
 
 /// More than the startup process needs to read its WAL directory again.
 const READ_TIME: Duration = Duration::from_secs(1);
@@ -64,28 +62,28 @@ impl IdleReplay {
         &self,
         instance: &PostgresInstance,
         state: &ServerState,
+        timeline: Timeline,
         has_polled: bool,
     ) -> bool {
-        if !state.in_recovery || !state.waits_for_wal() || state.receiver.is_some() {
+        let is_idle = |it: &&StandbyState| it.waits_for_wal() && it.connection.is_none();
+        let Some(standby) = state.standby().filter(is_idle) else {
             *self.0.lock() = None;
             return false;
-        }
-        let (receive_lsn, Some(replay_lsn)) = (state.receive_lsn, state.replay_lsn) else {
-            return false;
         };
+        let Some(replay_lsn) = standby.replay_lsn else { return false };
+        let receive_lsn = standby.receive_lsn;
         if receive_lsn <= Some(replay_lsn) {
             return true;
         }
-        let timeline = state.timeline.max(newest_with_wal(&instance.data));
-        let wal = WalReader::new(instance, state.run.segment_bytes);
+        let wal = WalReader::new(instance, state.segment_bytes);
         if !wal.may_have_record(timeline, replay_lsn).await {
             return true;
         }
         // The record may also be one that this server never replays, because it belongs to a
         // timeline that ended before it.
-        let startup_pid = state.startup_pid.unwrap_or_default();
+        let startup_pid = standby.startup_pid.unwrap_or_default();
         let position = ReplayPosition { receive_lsn, replay_lsn, startup_pid };
-        let retry_interval = Duration::from_secs_f64(state.retry_seconds.max(0.0));
+        let retry_interval = Duration::from_millis(standby.retry_interval_ms);
         self.is_idle(position, retry_interval, has_polled, Instant::now())
     }
 

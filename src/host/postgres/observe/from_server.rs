@@ -1,9 +1,11 @@
 //! What the answer of a running server means.
 
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
-use pg_replica_protocol::ids::Lsn;
+use parking_lot::Mutex;
+use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::{
     AttachedStandby, Details, Observation, Process, ServerFacts, Side, SyncStandbys, WalReceiver,
 };
@@ -12,34 +14,64 @@ use crate::postgres::configuration::conninfo::{address_in, value_of};
 use crate::postgres::configuration::hba::accepts_clients;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::parse_application_name;
+use crate::postgres::process::server_state::{RoleState, ServerState, StandbyState, Walsender};
 use crate::postgres::replication::sync_standbys::SettledSync;
 use crate::postgres::replication::upstream::FollowedUpstream;
 use crate::postgres::wal::completeness::{self, Missing};
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
-use crate::postgres::wal::timeline_history::TimelineHistory;
+use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 
 use super::from_files::without_unreached_timelines;
-use super::query::{ServerState, Walsender};
+
+/// Finds the timeline that a primary writes to, or the newest one for which a standby has WAL.
+///
+/// The latter takes a listing of `pg_wal`, which may have thousands of files. The result is reused
+/// for as long as the same WAL receiver streams the same timeline.
+#[derive(Debug, Default)]
+pub(super) struct CurrentTimeline(Mutex<Option<(Stream, Timeline)>>);
+
+/// The process ID of a WAL receiver, and the timeline that it is streaming.
+type Stream = (i32, Timeline);
+
+impl CurrentTimeline {
+    pub(super) fn of(&self, data: &Path, state: &ServerState) -> Timeline {
+        let standby = match &state.role {
+            RoleState::Primary { timeline, .. } => return *timeline,
+            RoleState::Standby(standby) => standby,
+        };
+        let stream = standby.receiver_pid.zip(standby.stream().map(|stream| stream.timeline));
+        let cached = self.0.lock().take().filter(|(known, _)| Some(*known) == stream);
+        let on_disk = cached.map_or_else(|| newest_with_wal(data), |(_, timeline)| timeline);
+        *self.0.lock() = stream.map(|stream| (stream, on_disk));
+
+        let received = standby.connection.as_ref().map(|connection| connection.timeline);
+        on_disk.max(standby.replay_timeline).max(received.unwrap_or_default())
+    }
+}
 
 /// `at_end_of_wal`: the server is a standby without a receiver and has replayed all WAL on its
 /// disk.
 pub(super) fn interpret(
     instance: &PostgresInstance,
     state: &ServerState,
+    timeline: Timeline,
     upstream: &FollowedUpstream,
     at_end_of_wal: bool,
     settled: Option<SettledSync>,
 ) -> io::Result<Observation> {
-    let side = if state.in_recovery { Side::Standby } else { Side::Primary };
-    let flush_lsn = flush_lsn(state, side, at_end_of_wal);
-    let history = TimelineHistory::read(&instance.data, state.timeline)?;
-    let epochs = TimelineEpochs::observe(&instance.data, &history, state.in_recovery)?;
+    let standby = state.standby();
+    let (side, flush_lsn) = match &state.role {
+        RoleState::Primary { flush_lsn, .. } => (Side::Primary, Some(*flush_lsn)),
+        RoleState::Standby(standby) => (Side::Standby, end_of_wal(standby, at_end_of_wal)),
+    };
+    let history = TimelineHistory::read(&instance.data, timeline)?;
+    let epochs = TimelineEpochs::observe(&instance.data, &history, state.in_recovery())?;
     let origins = epochs.origins(&history);
-    // A server that answers queries is consistent.
-    let end_at_primary = state.receiver.as_ref().and_then(|receiver| receiver.end_at_primary());
+    // A server that accepts sessions is consistent.
+    let end_at_primary = standby.and_then(|standby| standby.stream()?.upstream_lsn);
     let missing = completeness::note_consistent(&instance.data, flush_lsn, end_at_primary)?;
     Ok(Observation {
-        system_id: Some(state.run.system_id),
+        system_id: Some(state.system_id),
         created_by: epochs.created_by,
         is_adopted: epochs.is_adopted,
         ever_started: true,
@@ -49,49 +81,46 @@ pub(super) fn interpret(
         restored: missing == Missing::RecentCommits,
         history: without_unreached_timelines(origins, flush_lsn),
         flush_lsn,
-        replay_lsn: if side == Side::Primary { flush_lsn } else { state.replay_lsn },
-        replay_hold: state.replay_hold(),
-        waits_for_wal_disk: state.waits_for_wal_disk,
-        user_slots: state.user_slots.clone(),
-        receiver: wal_receiver(state, upstream),
+        replay_lsn: standby.map_or(flush_lsn, |standby| standby.replay_lsn),
+        replay_hold: standby.and_then(StandbyState::replay_hold),
+        waits_for_wal_disk: matches!(
+            state.role,
+            RoleState::Primary { waits_for_wal_disk: true, .. }
+        ),
+        user_slots: state.user_slots(),
+        receiver: standby.and_then(|standby| wal_receiver(standby, upstream)),
         attached_standbys: state.walsenders.iter().filter_map(attached_standby).collect(),
         sync: sync_standbys(instance, state, settled),
         accepts_clients: accepts_clients(instance),
         details: Details {
-            serves_backup: state.walsenders.iter().any(Walsender::sends_backup),
-            extension: state.run.extension.clone(),
+            serves_backup: state.walsenders.iter().any(|walsender| walsender.sends_backup),
+            extension: Some(state.extension_version.clone()),
             ..Details::default()
         },
         server: Some(ServerFacts {
-            version: state.run.version,
-            started_ms: milliseconds(state.run.started),
-            replayed_ms: state.replayed.map(milliseconds),
-            replay_paused: state.replay_paused,
+            version: state.server_version,
+            started_ms: state.started_ms,
+            replayed_ms: standby.and_then(|standby| standby.replayed_ms),
+            replay_paused: standby.is_some_and(|standby| standby.is_paused),
         }),
         ..Observation::of_empty_directory()
     })
 }
 
-fn milliseconds(seconds: f64) -> u64 {
-    let span = Duration::try_from_secs_f64(seconds).unwrap_or_default();
-    u64::try_from(span.as_millis()).unwrap_or_default()
-}
-
-/// The end of the WAL on this host's disk; `None` while a standby cannot know it.
-fn flush_lsn(state: &ServerState, side: Side, at_end_of_wal: bool) -> Option<Lsn> {
-    let (receive_lsn, replay_lsn) = (state.receive_lsn, state.replay_lsn);
-    match side {
-        Side::Primary => state.flush_lsn,
+/// The end of the WAL on a standby's disk; `None` while that is unknown.
+fn end_of_wal(standby: &StandbyState, at_end_of_wal: bool) -> Option<Lsn> {
+    if at_end_of_wal {
         // Not the receive LSN, which may be in the middle of a record.
-        Side::Standby if at_end_of_wal => replay_lsn,
+        standby.replay_lsn
+    } else if standby.waits_for_wal() && standby.connection.is_none() {
         // There may be complete records that the startup process has not read yet.
-        Side::Standby if state.waits_for_wal() && state.receiver.is_none() => None,
+        None
+    } else if standby.receive_lsn.is_some() || standby.waits_for_wal() {
         // After a restart the receive LSN begins at the start of a WAL file, before the replay LSN.
-        Side::Standby if receive_lsn.is_some() || state.waits_for_wal() => {
-            receive_lsn.max(replay_lsn)
-        }
-        // The standby still replays the WAL that it had when it started.
-        Side::Standby => None,
+        standby.receive_lsn.max(standby.replay_lsn)
+    } else {
+        // The standby is still replaying the WAL that it had when it started.
+        None
     }
 }
 
@@ -101,11 +130,11 @@ fn sync_standbys(
     state: &ServerState,
     settled: Option<SettledSync>,
 ) -> SyncStandbys {
-    let shown = &state.sync;
-    if state.in_recovery && shown.blocks_commits() {
+    let shown = state.sync();
+    if state.in_recovery() && shown.blocks_commits() {
         return SyncStandbys::default();
     }
-    let has_settled = settled.as_ref().is_some_and(|settled| settled.names == *shown);
+    let has_settled = settled.as_ref().is_some_and(|settled| settled.names == shown);
     if let Some(settled) = settled.filter(|_| !has_settled) {
         settled.invalidate(instance);
     }
@@ -115,23 +144,26 @@ fn sync_standbys(
     shown.parse().filter(|_| has_settled).unwrap_or(unknown)
 }
 
-fn wal_receiver(state: &ServerState, upstream: &FollowedUpstream) -> Option<WalReceiver> {
-    let receiver = state.receiver.as_ref()?;
+fn wal_receiver(standby: &StandbyState, upstream: &FollowedUpstream) -> Option<WalReceiver> {
     // After a change of `primary_conninfo`, the old receiver may still run for a moment.
-    let conninfo = &receiver.conninfo;
+    let conninfo = &standby.connection.as_ref()?.conninfo;
     let (_, epoch) = parse_application_name(value_of(conninfo, "application_name")?)?;
     let node = upstream.member_at(address_in(conninfo)?)?;
-    let silent = receiver.silent_seconds.filter(|_| receiver.is_streaming);
-    let silent = Duration::from_secs_f64(silent.unwrap_or(0.0).max(0.0));
+    let stream = standby.stream();
+    let silent = Duration::from_millis(stream.map_or(0, |stream| stream.silent_ms));
     // The stream of an idle primary is silent for seconds, but the primary answers queries.
     let unanswered = upstream.ping.as_ref().and_then(|ping| ping.silent_for());
     let silent_for = unanswered.map_or(silent, |unanswered| silent.min(unanswered));
-    Some(WalReceiver { upstream: node, epoch, silent_for, upstream_end: receiver.end_at_primary() })
+    Some(WalReceiver {
+        upstream: node,
+        epoch,
+        silent_for,
+        upstream_end: stream.and_then(|it| it.upstream_lsn),
+    })
 }
 
 fn attached_standby(walsender: &Walsender) -> Option<AttachedStandby> {
     let (node, epoch) = parse_application_name(&walsender.name)?;
-    let is_streaming = matches!(walsender.state.as_str(), "streaming" | "catchup");
     let flush_lsn = walsender.flush_lsn.unwrap_or_default();
-    is_streaming.then_some(AttachedStandby { node, epoch, flush_lsn })
+    walsender.is_streaming.then_some(AttachedStandby { node, epoch, flush_lsn })
 }

@@ -4,7 +4,6 @@ mod cancelled_waits;
 mod end_of_replay;
 mod from_files;
 mod from_server;
-mod query;
 mod stream_refusal;
 
 use std::fmt::Display;
@@ -13,16 +12,17 @@ use std::sync::Arc;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side};
-use tokio::sync::Mutex;
 
 use crate::guard::KnownServer;
 
 use super::configuration::instance::PostgresInstance;
 use super::data_directory::is_unneeded;
 use super::files::{transient, unreadable};
+use super::process::observer::ObserverClient;
 use super::process::postmaster::{Postmaster, PostmasterStatus, may_serve_clients, postmaster};
 use super::process::server_end::ServerEnd;
-use super::process::session::{KeptSessions, SessionError};
+use super::process::server_state::StandbyState;
+use super::process::session::SessionError;
 use super::process::{pending_promotion, stuck_startup};
 use super::replication::sync_standbys::SettledSync;
 use super::replication::upstream::FollowedUpstream;
@@ -30,15 +30,13 @@ use super::replication::upstream::FollowedUpstream;
 use cancelled_waits::CancelledWaits;
 use end_of_replay::IdleReplay;
 use from_files::{from_files, without_unreached_timelines};
-use query::PreparedSession;
+use from_server::CurrentTimeline;
 use stream_refusal::StreamRefusals;
 
 /// What one observation keeps for the next.
 #[derive(Default)]
 pub(super) struct ServerObserver {
-    /// The connection with the prepared queries. A new connection for each observation would cost
-    /// the server a new process, and planning them again.
-    session: Mutex<Option<PreparedSession>>,
+    timeline: CurrentTimeline,
     /// The server that was seen last.
     known: parking_lot::Mutex<Option<Arc<KnownServer>>>,
     idle_replay: IdleReplay,
@@ -66,7 +64,7 @@ impl ServerObserver {
     pub(super) async fn observe(
         &self,
         instance: &PostgresInstance,
-        sessions: &KeptSessions,
+        client: &ObserverClient,
         upstream: &FollowedUpstream,
     ) -> Result<Observation, PostgresError> {
         let known = {
@@ -76,7 +74,7 @@ impl ServerObserver {
             }
             known.clone()
         };
-        let seen = self.observe_at_path(instance, sessions, upstream).await?;
+        let seen = self.observe_at_path(instance, client, upstream).await?;
         if let (Some(server), Process::Down { .. }) = (known, seen.process) {
             server.kill();
         }
@@ -86,7 +84,7 @@ impl ServerObserver {
     async fn observe_at_path(
         &self,
         instance: &PostgresInstance,
-        sessions: &KeptSessions,
+        client: &ObserverClient,
         upstream: &FollowedUpstream,
     ) -> Result<Observation, PostgresError> {
         if !has_database(instance)? {
@@ -107,49 +105,46 @@ impl ServerObserver {
             seen.history = without_unreached_timelines(seen.history, Some(flush_lsn));
             return Ok(stuck_startup::observation(flush_lsn, seen));
         }
-        if server.status == PostmasterStatus::Stopping {
-            // It still answers the node while it writes its last checkpoint.
-            let seen = from_files(instance, Process::Stopping).await?;
-            return with_pending_promotion(instance, &server, seen);
-        }
-        let mut session = self.session.lock().await;
         // Both have to be read before the server is queried. What changes later is then not taken
         // for a part of the answer.
         let settled = SettledSync::read(instance, &server);
         let has_polled = self.idle_replay.has_polled();
-        match query::query(instance, sessions, &mut session).await {
+        let state = match server.status {
+            PostmasterStatus::Ready => client.state().await,
+            PostmasterStatus::Starting => Err(SessionError::Starting),
+            PostmasterStatus::Stopping => Err(SessionError::Stopping),
+        };
+        let standby = state.as_ref().ok().and_then(|state| state.standby());
+        let is_streaming = standby.and_then(StandbyState::stream).is_some();
+        let mut seen = match state {
             Ok(state) => {
-                sessions.renew(instance);
-                let at_end = self.idle_replay.is_complete(instance, &state, has_polled).await;
-                let seen = from_server::interpret(instance, &state, upstream, at_end, settled);
-                let mut seen = seen.map_err(unreadable)?;
-                seen.stream_refusal = upstream
-                    .log_from
-                    .and_then(|from| self.refusals.last(instance, from, state.is_streaming()));
-                with_pending_promotion(instance, &server, seen)
+                let timeline = self.timeline.of(&instance.data, &state);
+                let at_end =
+                    self.idle_replay.is_complete(instance, &state, timeline, has_polled).await;
+                from_server::interpret(instance, &state, timeline, upstream, at_end, settled)
+                    .map_err(unreadable)?
             }
-            Err(error) => {
-                let process = process_after(error, server.status)?;
-                let seen = from_files(instance, process).await?;
-                let mut seen = with_pending_promotion(instance, &server, seen)?;
-                seen.stream_refusal =
-                    upstream.log_from.and_then(|from| self.refusals.last(instance, from, false));
-                Ok(seen)
-            }
-        }
+            Err(error) => from_files(instance, process_after(error, instance)?).await?,
+        };
+        seen.stream_refusal =
+            upstream.log_from.and_then(|from| self.refusals.last(instance, from, is_streaming));
+        with_pending_promotion(instance, &server, seen)
     }
 }
 
-/// What the server is doing if it did not answer the query.
-fn process_after(error: SessionError, status: PostmasterStatus) -> Result<Process, PostgresError> {
-    match (error, status) {
-        (SessionError::Stopping, _) | (_, PostmasterStatus::Stopping) => Ok(Process::Stopping),
-        (SessionError::Starting | SessionError::NotListening(_), _)
-        | (_, PostmasterStatus::Starting) => Ok(Process::Starting),
-        (SessionError::TimedOut(_), PostmasterStatus::Ready) => Ok(Process::Hung),
-        (why @ (SessionError::Refused(..) | SessionError::Failed(_)), PostmasterStatus::Ready) => {
-            Err(why.into())
-        }
+/// What the server is doing if its observer has not replied.
+fn process_after(
+    error: SessionError,
+    instance: &PostgresInstance,
+) -> Result<Process, PostgresError> {
+    // A shutdown, which ends the observer first, may have begun during the request.
+    let status = postmaster(&instance.data).map(|server| server.status);
+    match error {
+        _ if matches!(status, None | Some(PostmasterStatus::Stopping)) => Ok(Process::Stopping),
+        SessionError::Stopping => Ok(Process::Stopping),
+        SessionError::Starting | SessionError::NotListening(_) => Ok(Process::Starting),
+        SessionError::TimedOut(_) => Ok(Process::Hung),
+        SessionError::Refused(..) | SessionError::Failed(_) => Err(error.into()),
     }
 }
 

@@ -1,8 +1,5 @@
 //! Why an upstream will never stream to this standby. PostgreSQL writes that to the server log
 //! only.
-//!
-//! Without the extension, [`server_messages`] also contains the queries of clients. So a line
-//! counts only if it has the form that the WAL receiver's own errors have.
 
 use parking_lot::Mutex;
 
@@ -92,8 +89,6 @@ mod tests {
         assert_eq!(refusal_in(&of_another), None);
         let refusal = refusal_in(&format!("{own}\n{of_another}\n")).unwrap();
         assert!(refusal.starts_with("requested WAL segment"), "{refusal}");
-        let verbose = own.replace("FATAL:  ", "FATAL:  08P01: ");
-        assert_eq!(refusal_in(&verbose).as_ref(), Some(&refusal));
         let history = by_receiver(
             "could not receive timeline history file from the primary server: ERROR:  could not \
              open file \"pg_wal/00000002.history\": No such file",

@@ -98,10 +98,9 @@ impl OsPostgres {
     }
 
     /// Called before this standby is promoted: marks the WAL files that the former primary may not
-    /// have archived. A failure must not prevent the promotion. `client` is `None` if the standby
-    /// accepts no sessions.
-    pub(super) async fn prepare_archive(&self, seen: &Observation, client: Option<&Session>) {
-        match self.mark_unarchived(seen, client).await {
+    /// have archived. A failure must not prevent the promotion.
+    pub(super) async fn prepare_archive(&self, seen: &Observation) {
+        match self.mark_unarchived(seen).await {
             Ok(0) => {}
             Ok(files) => tracing::info!(
                 "this member archives {files} files that the former primary may not have archived"
@@ -113,21 +112,14 @@ impl OsPostgres {
         }
     }
 
-    async fn mark_unarchived(
-        &self,
-        seen: &Observation,
-        client: Option<&Session>,
-    ) -> Result<usize, PostgresError> {
-        let mut archived_to = None;
-        if let Some(client) = client {
-            let mode = client.row("select current_setting('archive_mode')", LOCAL_TIMEOUT).await?;
-            // With `always`, this standby has archived its WAL itself.
-            if mode.text(0) != Some("on") {
-                return Ok(0);
-            }
-            let slot = client.rows(SLOT, LOCAL_TIMEOUT).await?;
-            archived_to = slot.first().and_then(|row| lsn(row, 0));
+    async fn mark_unarchived(&self, seen: &Observation) -> Result<usize, PostgresError> {
+        let state = self.0.server.state().await?;
+        // With `always`, this standby has archived its WAL itself.
+        if state.archive_mode != "on" {
+            return Ok(0);
         }
+        let slot = state.slots.iter().find(|slot| slot.name == "pg_replica_archive");
+        let archived_to = slot.and_then(|slot| slot.restart_lsn);
         let Some((last, flush_lsn)) = seen.history.last().copied().zip(seen.flush_lsn) else {
             return Err(PostgresError::Transient("the end of its WAL is not known".into()));
         };

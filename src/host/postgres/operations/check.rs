@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::names::parse_slot_name;
 use crate::postgres::process::progress;
 use crate::postgres::process::session::{
     LOCAL_TIMEOUT, Session, SessionError, check_streaming, connect_for_check, greet, greet_member,
@@ -32,6 +33,9 @@ const FREE_BYTES_MIN: u64 = 48 << 20;
 const FREE_STATE_BYTES_MIN: u64 = 2 << 20;
 /// How long a login to another member may take. Shorter than the shortest limit of a check.
 const LOGIN_PATIENCE: Duration = Duration::from_secs(2);
+/// How long the queries after a login may take. The server has answered by then, so they must not
+/// run into the limit of the whole check, which would count as silence.
+const QUERIES_PATIENCE: Duration = Duration::from_millis(1_200);
 
 /// The check of the disks that is in progress. There is never a second one: each would keep a
 /// thread for as long as the disk hangs.
@@ -46,30 +50,46 @@ impl OsPostgres {
                 // As in a failover. Damaged databases show in that member's own login.
                 let login = timeout(LOGIN_PATIENCE, check_streaming(self.instance(), address));
                 match login.await {
-                    Ok(login) => login.map_err(failure_of_login),
+                    Ok(login) => login.map(drop).map_err(failure_of_login),
                     Err(_) => Err(failure_of_slow_login(greet_member(address).await)),
                 }
             }
-            Check::OwnLogin => {
-                match connect_for_check(self.instance()).await {
-                    Err(SessionError::TimedOut(_)) => {
-                        let failure = failure_of_slow_login(greet(self.instance()).await);
-                        // If this fails, the next check tries again.
-                        let _ = self.end_waits_for_catalogs().await;
-                        Err(failure)
-                    }
-                    Ok(session) => {
-                        if let Some(limits) = client_limits::reached(&session).await {
-                            *self.0.client_limits.lock() = limits;
-                        }
-                        check_room_for_slots(&session, self.instance().node).await?;
-                        check_checkpointer(&session, self.instance()).await?;
-                        check_locales(&session).await.and(self.check_writable_after_promotion())
-                    }
-                    Err(error) => Err(failure_of_login(error)),
-                }
+            Check::OwnLogin => self.check_own_login().await,
+        }
+    }
+
+    async fn check_own_login(&self) -> Result<(), CheckFailure> {
+        match connect_for_check(self.instance()).await {
+            Ok(session) => {
+                let fitness = timeout(QUERIES_PATIENCE, self.check_fitness(&session)).await;
+                fitness.unwrap_or(Ok(())).and(self.check_writable_after_promotion())
+            }
+            Err(SessionError::TimedOut(_)) => {
+                let failure = failure_of_slow_login(greet(self.instance()).await);
+                // If this fails, the next check tries again.
+                let _ = timeout(QUERIES_PATIENCE, self.end_waits_for_catalogs()).await;
+                Err(failure)
+            }
+            Err(error) => Err(failure_of_login(error)),
+        }
+    }
+
+    async fn check_fitness(&self, session: &Session) -> Result<(), CheckFailure> {
+        if let Some(limits) = client_limits::reached(session).await {
+            *self.0.client_limits.lock() = limits;
+        }
+        // Each query is expensive in a new session, so these two run only if there is a suspicion.
+        if let Ok(state) = self.0.server.state().await
+            && let Some(standby) = state.standby()
+        {
+            if state.slots.iter().all(|slot| parse_slot_name(&slot.name).is_none()) {
+                check_room_for_slots(session, self.instance().node).await?;
+            }
+            if standby.replay_hold().is_some() {
+                check_checkpointer(session).await?;
             }
         }
+        check_locales(session).await
     }
 
     /// A setting that makes no difference on a standby, and would stop all writes after a failover.
@@ -148,16 +168,10 @@ async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
 
 /// Replaying `DROP DATABASE` makes the startup process wait at a barrier for all other processes,
 /// and a promotion waits behind it. The node can end a client's session, but not the checkpointer.
-async fn check_checkpointer(
-    session: &Session,
-    instance: &PostgresInstance,
-) -> Result<(), CheckFailure> {
+async fn check_checkpointer(session: &Session) -> Result<(), CheckFailure> {
     const IF_AT_BARRIER: &str = "select pid from pg_stat_get_activity(null) \
          where backend_type = 'checkpointer' and exists (select from pg_stat_get_activity(null) \
          where backend_type = 'startup' and wait_event = 'ProcSignalBarrier')";
-    if !instance.data.join("standby.signal").exists() {
-        return Ok(());
-    }
     let rows = session.rows(IF_AT_BARRIER, LOCAL_TIMEOUT).await.unwrap_or_default();
     let checkpointer = rows.first().and_then(|row| Pid::from_raw(row.number(0)?));
     let Some(stuck) = checkpointer.filter(|pid| progress::is_stuck(*pid)) else { return Ok(()) };
@@ -257,12 +271,7 @@ fn failure_of_login(error: SessionError) -> CheckFailure {
     let is_alive = match &error {
         SessionError::NotListening(_) | SessionError::TimedOut(_) => false,
         SessionError::Starting | SessionError::Stopping => true,
-        SessionError::Refused(code, why) => {
-            // Errors of the operating system, and internal errors such as corrupt data.
-            let is_damage = ["58", "XX"].iter().any(|class| code.code().starts_with(class));
-            let is_gone = ["is not a valid data directory", "subdirectory"];
-            !is_damage && !is_gone.iter().any(|text| why.contains(text))
-        }
+        SessionError::Refused(..) => !error.shows_damage(),
         SessionError::Failed(why) => !why.reveal().starts_with("cannot connect"),
     };
     let why = PostgresError::from(error).to_diagnostic();

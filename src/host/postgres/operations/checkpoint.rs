@@ -40,6 +40,6 @@ async fn prepare_shutdown(client: LentSession) -> Result<(), SessionError> {
             break;
         }
     }
-    // `extension/drain.c` limits the wait. Without the extension, the statement does nothing.
+    // `extension/drain.c` limits the wait.
     client.execute("set pg_replica.drain = on", Duration::MAX).await
 }

@@ -23,6 +23,8 @@ use super::OsPostgres;
 
 /// How often the free space is read. A fast disk takes a few hundred MB of WAL in this time.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// With more free space than this, a quarter as many checks are enough.
+const AMPLE_BYTES: u64 = 32 << 30;
 /// How long a standby waits for a checkpoint of its primary. Without one it frees less.
 const UPSTREAM_LIMIT: Duration = Duration::from_secs(5);
 /// Giving up less than two WAL files may free none, and would cost a base backup.
@@ -33,11 +35,12 @@ impl OsPostgres {
     /// an eighth, so it costs an idle member nothing.
     pub async fn watch_disk_space(self) {
         let mut checked_at = u64::MAX;
+        let mut free = 0;
         loop {
-            OsClock.tick(INTERVAL).await;
+            OsClock.tick(if free > AMPLE_BYTES { INTERVAL * 4 } else { INTERVAL }).await;
             let state = self.0.clone();
-            let free = briefly_blocking(move || Ok(state.instance.free_wal_bytes())).await;
-            let free = free.unwrap_or(u64::MAX);
+            let read = briefly_blocking(move || Ok(state.instance.free_wal_bytes())).await;
+            free = read.unwrap_or(u64::MAX);
             // PostgreSQL may be down, and then it is asked again.
             if free >= checked_at - checked_at / 8 {
                 checked_at = checked_at.max(free);

@@ -7,11 +7,11 @@ use pg_replica_protocol::postgres::{
     Observation, PostgresError, Side, Upstream, timeline_of_promotion,
 };
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::files::transient;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session};
+use crate::postgres::process::observer::ObserverClient;
 use crate::postgres::process::{pending_promotion, server_messages, stuck_startup};
 use crate::postgres::replication::sync_standbys;
 use crate::postgres::replication::upstream::UpstreamInfo;
@@ -24,9 +24,6 @@ use super::{OsPostgres, UnloggedStep};
 /// this time. None is being started while the startup process waits before its next attempt,
 /// because it reads the settings again before that attempt.
 const RECEIVER_START_TIME: Duration = Duration::from_millis(50);
-/// How often the node checks whether the WAL receiver has ended. Short, because the election waits
-/// for this, and clients cannot write until then.
-const DETACH_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 impl OsPostgres {
     /// Makes the running standby stream from `upstream`.
@@ -59,10 +56,11 @@ impl OsPostgres {
         let reload_id = self.change_settings(|settings| {
             settings.set_upstream(instance, Some(upstream));
             settings.sync = sync;
+            settings.skips_wal_zeroing = true;
             // A promotion that failed may have closed the standby to clients.
             settings.accepts_clients |= in_recovery;
         })?;
-        self.reloaded(reload_id).await.map(drop)
+        self.reloaded(reload_id).await
     }
 
     /// The standby streams, and accepts sessions once it has received the WAL record that it needs
@@ -124,32 +122,26 @@ impl OsPostgres {
         let clear = self.change_settings(|settings| settings.set_upstream(self.instance(), None));
         let reload_id = clear?;
         self.forget_upstream().await;
-        end_receiver(&*self.reloaded(reload_id).await?).await
+        self.reloaded(reload_id).await?;
+        end_receiver(&self.0.server).await
     }
 }
 
 /// PostgreSQL ends the WAL receiver only when it has replayed everything, and until then the
 /// receiver goes on confirming WAL. So the node ends it by a signal. The receiver then flushes what
 /// it has, and PostgreSQL does not start another one.
-async fn end_receiver(client: &Session) -> Result<(), PostgresError> {
-    const PROCESSES: &str = "select max(pid) filter (where backend_type = 'walreceiver'), \
-         max(wait_event) filter (where backend_type = 'startup') \
-         from pg_stat_get_activity(null)";
+async fn end_receiver(server: &ObserverClient) -> Result<(), PostgresError> {
     let mut absent_since = None;
-    loop {
-        let row = client.row(PROCESSES, LOCAL_TIMEOUT).await?;
-        if let Some(receiver) = row.number(0).and_then(Pid::from_raw) {
+    let ended = server.wait_until(|state| {
+        let Some(standby) = state.standby() else { return true };
+        if let Some(receiver) = standby.receiver_pid.and_then(Pid::from_raw) {
             absent_since = None;
             // An error means that the process has ended already.
             let _ = kill_process(receiver, Signal::TERM);
-        } else {
-            let absent_since = *absent_since.get_or_insert_with(Instant::now);
-            if row.text(1) == Some("RecoveryRetrieveRetryInterval")
-                || absent_since.elapsed() >= RECEIVER_START_TIME
-            {
-                return Ok(());
-            }
+            return false;
         }
-        sleep(DETACH_POLL_INTERVAL).await;
-    }
+        let absent_since = absent_since.get_or_insert_with(Instant::now);
+        standby.waits_to_retry() || absent_since.elapsed() >= RECEIVER_START_TIME
+    });
+    Ok(ended.await?)
 }

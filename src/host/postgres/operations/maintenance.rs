@@ -12,6 +12,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use crate::postgres::configuration::names::slot_name;
 use crate::postgres::data_directory::moved_aside;
 use crate::postgres::files::{blocking, transient};
+use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect_to_host};
 use crate::postgres::replication::slots;
 use crate::postgres::wal::timeline_history::{newest_with_wal, write_missing_before};
@@ -38,6 +39,7 @@ impl OsPostgres {
             state.upgrade.sweep(&state.instance)
         };
         let read = blocking(read_files).await.map_err(transient);
+        let read = read.and(self.resume_wal_zeroing());
         let client = self.session().await?;
         if self.0.settings.lock().upstream().is_some() {
             self.0.promotion_time.update(&self.instance().data);
@@ -52,6 +54,15 @@ impl OsPostgres {
         let user_slots = self.maintain_user_slots().await;
         let restored = restored.and(self.recall_pending_restart(&client).await);
         access.and(slots).and(restored).and(replay).and(archive).and(user_slots).and(read)
+    }
+
+    fn resume_wal_zeroing(&self) -> Result<(), PostgresError> {
+        let was_skipped = std::mem::take(&mut self.0.settings.lock().skips_wal_zeroing);
+        // While the server is down, a rewind or a base backup may be replacing its files.
+        if was_skipped && postmaster(&self.instance().data).is_some() {
+            self.write_settings_again()?;
+        }
+        Ok(())
     }
 
     /// A session with the upstream. It is kept, because a login costs that server far more than all
@@ -139,7 +150,10 @@ impl OsPostgres {
             let settings = self.0.settings.lock().clone();
             // A standby without an upstream will soon get one or become primary.
             let Some(address) = settings.upstream() else { return Ok(()) };
-            let of_upstream = slots::read(&*self.upstream_session(address).await?).await?;
+            let of_upstream = slots::read(&*self.upstream_session(address).await?).await;
+            // If a catalog is locked, the next login falls back to another database.
+            let of_upstream =
+                of_upstream.inspect_err(|_| *self.0.upstream_session.lock() = None)?;
             let upstream = self.0.upstream.lock().member_at(address);
             let needed = slots::needed_wal(&of_upstream, upstream);
             let restart_point = slots::restart_point(client).await?;

@@ -61,9 +61,10 @@ use super::data_directory::moved_aside::MovedAside;
 use super::files::{blocking, briefly_blocking, transient};
 use super::observe::ServerObserver;
 use super::process::lease_file::LeaseFile;
+use super::process::observer::ObserverClient;
 use super::process::postmaster::postmaster;
 use super::process::session::{
-    KeptSessions, LOCAL_TIMEOUT, LentSession, Session, SessionError, wait_for_postmaster,
+    KeptSessions, LentSession, Session, SessionError, wait_for_postmaster,
 };
 use super::process::{progress, server, server_log, stuck_startup};
 use super::replication::upstream::{FollowedUpstream, UpstreamQueries};
@@ -87,12 +88,15 @@ pub struct OsPostgres(Arc<Managed>);
 struct Managed {
     instance: PostgresInstance,
     observer: ServerObserver,
+    server: ObserverClient,
     sessions: KeptSessions,
     operations: OperationLock,
     /// Held during an immediate stop.
     killing: tokio::sync::Mutex<()>,
     /// The settings that were written last.
     settings: Mutex<ServerSettings>,
+    /// The ID of the last settings that the server was seen to have loaded.
+    loaded_id: Mutex<Option<u64>>,
     parameters: Mutex<ClusterParameters>,
     /// Held while the user's files are checked.
     checking_files: tokio::sync::Mutex<()>,
@@ -156,7 +160,9 @@ impl OsPostgres {
             lease_file,
             upgrade: UpgradeMemory::default(),
             settings: Mutex::new(settings),
+            loaded_id: Mutex::default(),
             parameters: Mutex::new(ClusterParameters { values, ..ClusterParameters::default() }),
+            server: ObserverClient::new(instance.observer_socket()),
             instance,
             observer: ServerObserver::default(),
             sessions: KeptSessions::default(),
@@ -238,14 +244,6 @@ impl OsPostgres {
                  configuration file of each host",
                 Diagnostic::public(name)
             ));
-        }
-        for (name, _) in settings::enforced_log_format(self.instance()) {
-            if changes.iter().any(|(it, value)| it.eq_ignore_ascii_case(name) && value.is_some()) {
-                return Err(diagnostic!(
-                    "changing {} requires the extension pg_replica; install it on every member",
-                    Diagnostic::public(name)
-                ));
-            }
         }
         let new = changes.clone().into_iter();
         let new = new.filter_map(|(name, value)| Some((name, value?))).collect();
@@ -332,7 +330,7 @@ impl OsPostgres {
         let upstream = self.0.upstream.lock().clone();
         let seen = match upgrade::while_converting(self.instance()) {
             Some(seen) => seen,
-            None => self.0.observer.observe(self.instance(), &self.0.sessions, &upstream).await?,
+            None => self.0.observer.observe(self.instance(), &self.0.server, &upstream).await?,
         };
         let seen =
             Observation { second_directory: self.second_directory().map_err(transient)?, ..seen };
@@ -358,6 +356,9 @@ impl OsPostgres {
         if seen.process == Process::Up && seen.side == Side::Primary {
             // Not in the promotion itself, which may outlive the node process that requested it.
             self.run_unlogged_step(UnloggedStep::Finish).await?;
+        }
+        if seen.server.is_some() {
+            self.0.sessions.renew(self.instance());
         }
         self.0.unlogged_size.update(&self.instance().data, &seen);
         let details = Details {
@@ -400,14 +401,16 @@ impl OsPostgres {
     }
 
     /// Waits until the postmaster has read the configuration files with this ID and has told all
-    /// its processes to read them. Returns a session that has read them.
-    async fn reloaded(&self, mut reload_id: u64) -> Result<LentSession, PostgresError> {
-        let query = format!("select current_setting('{}', true)", settings::RELOAD_ID);
+    /// its processes to read them.
+    async fn reloaded(&self, mut reload_id: u64) -> Result<(), PostgresError> {
+        if *self.0.loaded_id.lock() == Some(reload_id) {
+            return Ok(());
+        }
         for _ in 0..RELOADS_MAX {
             wait_for_postmaster(self.instance()).await?;
-            let session = self.session().await?;
-            if session.row(&query, LOCAL_TIMEOUT).await?.number(0) == Some(reload_id) {
-                return Ok(session);
+            if self.0.server.state().await?.reload_id.parse() == Ok(reload_id) {
+                *self.0.loaded_id.lock() = Some(reload_id);
+                return Ok(());
             }
             // A file may have been broken since it was last checked.
             self.use_good_files().await?;

@@ -15,20 +15,17 @@ use rustix::process::{Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
 use crate::postgres::data_directory::adopted_unlogged::{self, UnloggedStep};
-use crate::postgres::files::{blocking, replace_file, transient};
+use crate::postgres::files::{blocking, replace_file_unsynced, transient};
 use crate::postgres::process::postmaster::{PostmasterStatus, postmaster};
-use crate::postgres::process::session::{LOCAL_TIMEOUT, LentSession, Session, SessionError};
+use crate::postgres::process::session::SessionError;
 use crate::postgres::process::{POLL_INTERVAL, client_processes, pending_promotion, stuck_startup};
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{timelines_with_history, write_missing_before};
 
 use super::OsPostgres;
-use super::clients::end_client_sessions;
 
 /// How often the node checks whether a query delays the promotion.
 const CONFLICT_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the node asks whether the promotion is done.
-const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The node requests a checkpoint this long after a promotion. Before that, the clients and the
 /// other standbys need the disk more.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
@@ -51,7 +48,7 @@ impl OsPostgres {
             return Err(PostgresError::Transient(why.into()));
         }
         pending_promotion::refuse(&seen, Some(epoch))?;
-        self.run(self.despite_clients(self.promote_detached(epoch, &seen))).await
+        self.run(self.promote_detached(epoch, &seen)).await
     }
 
     async fn promote_detached(
@@ -70,24 +67,23 @@ impl OsPostgres {
         }
         let is_async = self.0.settings.lock().sync.is_async();
         let stays_open = is_async && !adopted_unlogged::is_pending(&self.instance().data);
-        let client = if self.is_stuck_in_startup() {
+        if self.is_stuck_in_startup() {
             // There are no sessions, and it will have read the files before it accepts any.
             if !stays_open {
                 self.change_settings(|settings| settings.accepts_clients = false)?;
             }
-            None
         } else if stays_open {
             let reload_id = self.0.settings.lock().reload_id;
-            Some(self.reloaded(reload_id).await?)
+            self.reloaded(reload_id).await?;
         } else {
-            Some(self.reject_clients().await?)
-        };
+            self.reject_clients().await?;
+        }
         if seen.promoting.is_none() {
             self.reserve_timeline(epoch, seen).await?;
             self.run_unlogged_step(UnloggedStep::PutBack).await?;
         }
-        self.prepare_archive(seen, client.as_deref()).await;
-        self.end_recovery(epoch, client).await
+        self.prepare_archive(seen).await;
+        self.end_recovery(epoch).await
     }
 
     /// The epoch is on disk before the promotion is requested, so that no crash leaves a timeline
@@ -131,34 +127,24 @@ impl OsPostgres {
         )))
     }
 
-    /// `client` is `None` if the standby accepts no sessions.
-    async fn end_recovery(
-        &self,
-        epoch: Epoch,
-        client: Option<LentSession>,
-    ) -> Result<TimelineOrigin, PostgresError> {
-        let client = if let Some(client) = client {
-            self.promote_by_query(epoch, &client).await?;
-            client
-        } else {
-            self.promote_by_signal(epoch).await?;
-            self.session().await?
+    async fn end_recovery(&self, epoch: Epoch) -> Result<TimelineOrigin, PostgresError> {
+        self.signal_promotion(epoch)?;
+        let promotion = timeout(PROMOTION_TIMEOUT, self.wait_for_promotion());
+        let result = match select(pin!(promotion), pin!(self.end_conflicting_queries())).await {
+            Either::Left((result, _)) => result.map_err(|_| timed_out())?,
+            Either::Right((never, _)) => match never {},
         };
+        // A promotion cannot be cancelled, so it may complete despite the error.
+        result.map_err(|error| {
+            let why = PostgresError::from(error);
+            PostgresError::Unknown(diagnostic!("requested the promotion, but then: {}", why))
+        })?;
+        stuck_startup::remove(self.instance()).map_err(transient)?;
         if !self.0.settings.lock().accepts_clients {
             // Some clients may have been connecting when they were rejected.
-            end_client_sessions(&client).await?;
+            client_processes::end_backends(&self.instance().data).await?;
         }
-        // `pg_rewind` on other members compares control files, and this one has the new timeline
-        // only after a checkpoint. It is delayed only if those members can request one themselves.
-        let is_delayed = self.instance().installation.has_checkpoint_role();
-        let postgres = self.clone();
-        drop(tokio::spawn(async move {
-            postgres.restore_access_at_once(&client).await;
-            if is_delayed {
-                sleep(CHECKPOINT_DELAY).await;
-            }
-            let _ = client.execute("checkpoint", Duration::MAX).await;
-        }));
+        drop(tokio::spawn(self.clone().prepare_for_rejoins()));
         let seen = self.observation().await?;
         newest_timeline_of(&seen, epoch).ok_or_else(|| {
             let why =
@@ -167,18 +153,36 @@ impl OsPostgres {
         })
     }
 
-    async fn promote_by_query(&self, epoch: Epoch, client: &Session) -> Result<(), PostgresError> {
-        pending_promotion::store(self.instance(), epoch).map_err(transient)?;
-        let promotion = timeout(PROMOTION_TIMEOUT, request_and_wait(client));
-        let result = match select(pin!(promotion), pin!(self.end_conflicting_queries())).await {
-            Either::Left((result, _)) => result.map_err(|_| timed_out())?,
-            Either::Right((never, _)) => match never {},
+    /// Does what `pg_ctl promote` does. Unlike `pg_promote()`, that works while the catalogs are
+    /// locked, and on a standby that does not accept sessions yet.
+    fn signal_promotion(&self, epoch: Epoch) -> Result<(), PostgresError> {
+        let instance = self.instance();
+        let Some(server) = postmaster(&instance.data) else {
+            return Err(PostgresError::Transient("PostgreSQL is not running".into()));
         };
-        // The promotion cannot be cancelled, so it may take place although a query failed.
-        result.map_err(|error| {
-            let why = PostgresError::from(error);
-            PostgresError::Unknown(diagnostic!("requested the promotion, but then: {}", why))
-        })
+        pending_promotion::store(instance, epoch).map_err(transient)?;
+        replace_file_unsynced(&instance.data.join("promote"), b"").map_err(transient)?;
+        kill_process(server.pid, Signal::USR1).map_err(|error| transient(error.into()))
+    }
+
+    async fn wait_for_promotion(&self) -> Result<(), SessionError> {
+        let data = &self.instance().data;
+        while postmaster(data).is_some_and(|server| server.status == PostmasterStatus::Starting) {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.0.server.wait_until(|state| !state.in_recovery()).await
+    }
+
+    /// The other members need their roles to log in. `pg_rewind` also needs a checkpoint, because
+    /// it reads the new timeline from the control file.
+    async fn prepare_for_rejoins(self) {
+        let Ok(session) = self.session().await else { return };
+        self.restore_access_at_once(&session).await;
+        // With that role, a member that cannot wait requests the checkpoint itself.
+        if self.instance().installation.has_checkpoint_role() {
+            sleep(CHECKPOINT_DELAY).await;
+        }
+        let _ = session.execute("checkpoint", Duration::MAX).await;
     }
 
     /// Ends the queries that conflict with the replay, until this is cancelled. The promotion waits
@@ -196,37 +200,6 @@ impl OsPostgres {
             }
         }
     }
-
-    /// Promotes a server that accepts no sessions. It accepts them once it is a primary.
-    async fn promote_by_signal(&self, epoch: Epoch) -> Result<(), PostgresError> {
-        let instance = self.instance();
-        let Some(server) = postmaster(&instance.data) else {
-            return Err(PostgresError::Transient("PostgreSQL is not running".into()));
-        };
-        pending_promotion::store(instance, epoch).map_err(transient)?;
-        replace_file(&instance.data.join("promote"), b"").map_err(transient)?;
-        kill_process(server.pid, Signal::USR1).map_err(|error| transient(error.into()))?;
-        let ready = async {
-            while postmaster(&instance.data)
-                .is_some_and(|server| server.status != PostmasterStatus::Ready)
-            {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        match timeout(PROMOTION_TIMEOUT, ready).await {
-            Ok(()) => stuck_startup::remove(instance).map_err(transient),
-            Err(_) => Err(timed_out()),
-        }
-    }
-}
-
-/// `pg_promote` can wait by itself, but it looks only every 100 ms.
-async fn request_and_wait(client: &Session) -> Result<(), SessionError> {
-    client.execute("select pg_promote(false)", LOCAL_TIMEOUT).await?;
-    while client.row("select pg_is_in_recovery()", LOCAL_TIMEOUT).await?.is_true(0) {
-        sleep(PROMOTION_POLL_INTERVAL).await;
-    }
-    Ok(())
 }
 
 /// The newest timeline, if it was created in this epoch.

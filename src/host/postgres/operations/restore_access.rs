@@ -83,18 +83,17 @@ impl OsPostgres {
         Ok(())
     }
 
-    /// A role with REPLICATION can occupy a member's slot. Without the extension, it can also take
-    /// a standby's name.
+    /// A role with REPLICATION can occupy a member's slot.
     pub(super) async fn end_false_standbys(&self, client: &Session) -> Result<(), PostgresError> {
         let query = format!(
             "select pid from pg_stat_get_activity(null) where backend_type = 'walsender' \
              and usesysid not in (to_regrole('{REPLICATION_ROLE}'), to_regrole(current_user)) \
-             and (application_name ~* '^pg_replica_n' or pid in (select active_pid \
-                 from pg_get_replication_slots() where slot_name ~ '^pg_replica_n[0-9]+$'))"
+             and pid in (select active_pid \
+                 from pg_get_replication_slots() where slot_name ~ '^pg_replica_n[0-9]+$')"
         );
         if client.end_processes(&query).await? > 0 {
             tracing::warn!(
-                "ended the session of a client that had the name or the slot of a standby"
+                "ended the session of a client that was using the replication slot of a standby"
             );
         }
         Ok(())

@@ -39,7 +39,8 @@ impl OsPostgres {
         let reload_id = self.change_settings(|_| {})?;
         let mut pending_restart = Vec::new();
         if postmaster(&instance.data).is_some() && !self.is_stuck_in_startup() {
-            let session = self.reloaded(reload_id).await?;
+            self.reloaded(reload_id).await?;
+            let session = self.session().await?;
             pending_restart = self.query_pending_restart(&session).await?;
             // A reload only logs that TLS or a log file cannot be set up, but a start fails.
             let risky = ["ssl", "log_destination", "log_directory", "log_filename"];

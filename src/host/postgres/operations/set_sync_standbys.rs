@@ -13,7 +13,6 @@ use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::server;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
 use crate::postgres::replication::sync_standbys::{self, SettledSync};
 
 use super::OsPostgres;
@@ -40,23 +39,27 @@ impl OsPostgres {
     async fn change_and_settle(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
         let instance = self.instance();
         let names = SyncStandbyNames::of(sync);
-        let client = self.session().await?;
-        let (in_recovery, shown) = query_sync(&client).await?;
+        let server = &self.0.server;
+        let state = server.state().await?;
+        let in_recovery = state.in_recovery();
         let before = self.0.settings.lock().clone();
         let settled = postmaster(&instance.data)
             .and_then(|server| SettledSync::read(instance, &server))
             .map(|settled| settled.names)
             // A user may have changed the setting since.
-            .filter(|settled| *settled == shown);
+            .filter(|settled| *settled == state.sync());
         if before.sync == names && settled.as_ref() == Some(&names) {
             return Ok(());
         }
         sync_standbys::forget(instance).map_err(transient)?;
-        self.restore_settings(&client).await?;
+        if !in_recovery && let Ok(session) = self.session().await {
+            // If clients have locked the catalogs, the next maintenance does this.
+            let _ = self.restore_settings(&session).await;
+        }
         let old = settled.as_ref().and_then(SyncStandbyNames::parse);
         let is_direct = old.is_some_and(|old| sync_standbys::can_change_directly(&old, sync));
         if !in_recovery && !names.is_async() && !is_direct {
-            self.block_commits(&client, &before, settled.is_some()).await?;
+            self.block_commits(&before, settled.is_some()).await?;
         }
         let reload_id = self.change_settings(|settings| {
             settings.sync = names.clone();
@@ -71,21 +74,25 @@ impl OsPostgres {
                 return Ok(());
             }
             let standbys = SyncStandbyNames::application_names(sync);
-            sync_standbys::walsenders_use(&client, &standbys).await?;
+            server.wait_until(|state| sync_standbys::walsenders_use(state, &standbys)).await?;
             if names.is_async() {
-                sync_standbys::commits_do_not_wait(&client).await?;
+                server.wait_until(|state| !state.commits_wait).await?;
             }
             Ok::<(), PostgresError>(())
         };
         within(SETTLE_TIMEOUT, settling).await?;
-        // A standby has no commits of its own that could be seen to wait. So it is only known that
-        // commits will wait if that was already the case with the previous setting.
+        // A promotion does not wait for the checkpointer. So on a standby, commits are only known
+        // to wait if that was already the case with the previous setting.
         let waited_before = settled.is_some_and(|settled| !settled.is_async());
         if !in_recovery || names.is_async() || waited_before {
             self.note_settled(&names)?;
         }
-        if !in_recovery && !names.is_async() {
-            sync_standbys::request_confirmations(&client).await?;
+        if !in_recovery
+            && !names.is_async()
+            && let Ok(session) = self.session().await
+        {
+            // If this fails, the standbys' next status message releases the waiting commits.
+            let _ = sync_standbys::request_confirmations(&session).await;
         }
         Ok(())
     }
@@ -100,11 +107,10 @@ impl OsPostgres {
     /// takes too long, the setting `before` is restored and the next attempt has to wait.
     async fn block_commits(
         &self,
-        client: &Session,
         before: &ServerSettings,
         had_settled: bool,
     ) -> Result<(), PostgresError> {
-        let instance = self.instance();
+        let server = &self.0.server;
         let retry_at = *self.0.retry_sync_at.lock();
         let wait = retry_at.map(|at| at.saturating_duration_since(Instant::now()));
         if let Some(wait) = wait.filter(|wait| !wait.is_zero()) {
@@ -116,17 +122,16 @@ impl OsPostgres {
         }
         let blocking = async {
             if before.sync.is_async() {
-                // The checkpointer may not have carried out the last change yet. Then the test
-                // commit below would wait because of the setting before that, which proves nothing.
-                sync_standbys::commits_do_not_wait(client).await?;
+                // The checkpointer may not have carried out the last change yet. Its flag would
+                // then still be set from the setting before that, and might be cleared later.
+                server.wait_until(|state| !state.commits_wait).await?;
             }
             let block = SyncStandbyNames::blocking_commits();
             let reload_id = self.change_settings(|settings| settings.sync = block)?;
             self.reloaded(reload_id).await?;
-            within(WALSENDER_TIMEOUT, sync_standbys::walsenders_use(client, &[])).await?;
-            Ok::<(), PostgresError>(
-                sync_standbys::commits_wait(&self.0.sessions, instance, client).await?,
-            )
+            let released = server.wait_until(|state| sync_standbys::walsenders_use(state, &[]));
+            within(WALSENDER_TIMEOUT, released).await?;
+            server.wait_until(|state| state.commits_wait).await.map_err(PostgresError::from)
         };
         let Err(why) = within(SETTLE_TIMEOUT, blocking).await else { return Ok(()) };
         *self.0.retry_sync_at.lock() = Some(Instant::now() + SETTLE_TIMEOUT);
@@ -153,16 +158,6 @@ impl OsPostgres {
         server::kill(&self.instance().data).await;
         self.start_server(&StartMode::Standby { upstream: None }, Some(names)).await
     }
-}
-
-/// Whether the server is in recovery, and the setting that the session has.
-pub(super) async fn query_sync(client: &Session) -> Result<(bool, SyncStandbyNames), SessionError> {
-    const SHOWN: &str = "select pg_is_in_recovery(), \
-         current_setting('synchronous_standby_names'), \
-         coalesce(current_setting('pg_replica.sync_epoch', true), '')";
-    let row = client.row(SHOWN, LOCAL_TIMEOUT).await?;
-    let [names, epoch] = [1, 2].map(|column| row.text(column).unwrap_or_default().to_owned());
-    Ok((row.is_true(0), SyncStandbyNames { names, epoch }))
 }
 
 /// Waits for a part of a change, but no longer than `limit`.

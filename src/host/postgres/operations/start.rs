@@ -2,6 +2,7 @@
 //! corrected: stale timeline history, and parameters that differ too much from the primary's.
 
 use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::ToDiagnostic;
 use pg_replica_protocol::postgres::{PostgresError, StartMode};
 
 use crate::postgres::configuration::instance::PostgresInstance;
@@ -102,17 +103,33 @@ impl OsPostgres {
         *self.0.replaced_binary.lock() = None;
         self.0.parameters.lock().pending_restart =
             Some(overrides.iter().map(|(name, _)| (*name).to_owned()).collect());
-        if accepts_sessions {
-            let session = self.session().await?;
-            self.restore_access_at_once(&session).await;
-            note_memory(instance, &session).await;
-        } else if let Err(why) = stuck_startup::store(instance).await {
-            // Without this information the node could not use the server.
+        if let Err(why) = self.finish_start(accepts_sessions).await {
             server::kill(&instance.data).await;
             return Err(why);
         }
         // Every process has begun with this setting, so it has settled.
         self.note_settled(&sync)
+    }
+
+    /// Fails if the server is running, but is of no use.
+    async fn finish_start(&self, accepts_sessions: bool) -> Result<(), PostgresError> {
+        self.0.server.wait_until_listening().await?;
+        if !accepts_sessions {
+            return stuck_startup::store(self.instance()).await;
+        }
+        match self.session().await {
+            Ok(session) => {
+                self.restore_access_at_once(&session).await;
+                note_memory(self.instance(), &session).await;
+                Ok(())
+            }
+            // Even without any of its tables, a standby would stream and stand for election.
+            Err(why) if why.shows_damage() => {
+                Err(PostgresError::Permanent(PostgresError::from(why).to_diagnostic()))
+            }
+            // A client's lock, replayed from the WAL, must not fail the start.
+            Err(_) => Ok(()),
+        }
     }
 }
 

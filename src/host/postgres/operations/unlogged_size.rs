@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{Observation, Process, Side};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -22,8 +23,25 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct UnloggedSize {
     bytes: Arc<AtomicU64>,
-    /// When the next measurement is due. Locked while one runs, so a hung disk blocks one thread.
-    due: Arc<Mutex<Option<Instant>>>,
+    /// Locked while a measurement runs, so a hung disk blocks only one thread.
+    last: Arc<Mutex<Option<Measurement>>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    ended: Instant,
+    took: Duration,
+    flush_lsn: Option<Lsn>,
+}
+
+impl Measurement {
+    /// Even a transaction that changes only unlogged tables writes a commit record, so the size
+    /// rarely changes while the WAL does not.
+    fn is_outdated(self, seen: &Observation) -> bool {
+        let is_idle = self.flush_lsn == seen.flush_lsn;
+        let pause = if is_idle { PAUSE_MAX } else { self.took * PAUSE_FACTOR };
+        self.ended.elapsed() >= pause.clamp(PAUSE_MIN, PAUSE_MAX)
+    }
 }
 
 impl UnloggedSize {
@@ -35,15 +53,16 @@ impl UnloggedSize {
 
     /// Measures again in the background, if that is due.
     pub(super) fn update(&self, data: &Path, seen: &Observation) {
-        let Ok(mut due) = self.due.clone().try_lock_owned() else { return };
+        let Ok(mut last) = self.last.clone().try_lock_owned() else { return };
         if seen.side == Side::Standby {
             self.bytes.store(0, Ordering::Relaxed);
             return;
         }
-        if seen.process != Process::Up || *due > Some(Instant::now()) {
+        if seen.process != Process::Up || last.is_some_and(|last| !last.is_outdated(seen)) {
             return;
         }
         let bytes = self.bytes.clone();
+        let flush_lsn = seen.flush_lsn;
         let data = data.to_owned();
         drop(spawn_blocking(move || {
             let began = Instant::now();
@@ -51,8 +70,7 @@ impl UnloggedSize {
             if let Ok(measured) = unlogged_bytes(&data) {
                 bytes.store(measured, Ordering::Relaxed);
             }
-            let pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
-            *due = Some(Instant::now() + pause);
+            *last = Some(Measurement { ended: Instant::now(), took: began.elapsed(), flush_lsn });
         }));
     }
 }

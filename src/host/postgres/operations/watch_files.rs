@@ -21,7 +21,8 @@ use super::OsPostgres;
 
 /// How often the user's files are read.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the length of the server log is read. Clients can add tens of MB in this time.
+/// How often the size of the logs is checked on a small disk. Clients can add tens of MB in this
+/// time. With ample space, [`FILES_INTERVAL`] is enough.
 const LOG_INTERVAL: Duration = Duration::from_millis(200);
 /// The shortest time between two warnings that the server log was emptied.
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
@@ -47,7 +48,7 @@ impl OsPostgres {
     pub async fn watch_server_log(self) {
         let mut warned_at: Option<Instant> = None;
         loop {
-            OsClock.tick(LOG_INTERVAL).await;
+            self.wait_for_log_check().await;
             let own = self.clone();
             let cap = move || {
                 // The server goes on writing to a log that somebody has renamed or deleted.
@@ -72,7 +73,7 @@ impl OsPostgres {
     pub async fn watch_other_logs(self) {
         let mut warned_at: Option<Instant> = None;
         loop {
-            OsClock.tick(LOG_INTERVAL).await;
+            self.wait_for_log_check().await;
             let own = self.clone();
             let cap = move || {
                 // The file is missing until the server's first start.
@@ -89,6 +90,14 @@ impl OsPostgres {
                 );
             }
         }
+    }
+
+    async fn wait_for_log_check(&self) {
+        let own = self.clone();
+        let is_ample = spawn_blocking(move || server_log::has_ample_space(own.instance())).await;
+        OsClock
+            .tick(if is_ample.unwrap_or_default() { FILES_INTERVAL } else { LOG_INTERVAL })
+            .await;
     }
 
     /// Fails if this host cannot use these rules in the cluster's setting `hba`.

@@ -5,22 +5,32 @@
 
 use std::path::Path;
 
+use pg_replica_protocol::postgres::PostgresError;
 use rustix::process::{Signal, kill_process};
 
 use crate::guard::children;
-use crate::postgres::files::blocking;
+use crate::postgres::files::{briefly_blocking, transient};
 
 use super::postmaster::postmaster;
 use super::title::Title;
 
 /// Ends every client's session with the server of this data directory. Returns their number.
 pub(crate) async fn end_all(data: &Path) -> usize {
+    end(data, Title::is_client).await.unwrap_or_default()
+}
+
+/// The same, but spares replication connections and backups, which survive a promotion.
+pub(crate) async fn end_backends(data: &Path) -> Result<usize, PostgresError> {
+    end(data, Title::is_client_backend).await
+}
+
+async fn end(data: &Path, is_meant: fn(&Title) -> bool) -> Result<usize, PostgresError> {
     let data = data.to_owned();
     let end = move || {
         let Some(server) = postmaster(&data) else { return Ok(0) };
         let all = children(server.pid)?.into_iter();
-        let clients = all.filter(|child| Title::of(*child).is_client());
+        let clients = all.filter(|child| is_meant(&Title::of(*child)));
         Ok(clients.filter(|client| kill_process(*client, Signal::TERM).is_ok()).count())
     };
-    blocking(end).await.unwrap_or_default()
+    briefly_blocking(end).await.map_err(transient)
 }

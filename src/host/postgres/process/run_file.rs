@@ -1,13 +1,14 @@
 //! Small files in the node's home that are about the current run of the server.
 //!
 //! The first line identifies the run, so that a node process that starts later can read what an
-//! earlier one knew about the same run, and ignores what was true of another one.
+//! earlier one knew about the same run, and ignores what was true of another one. A power
+//! failure ends the run, so the files are not synced.
 
 use std::path::PathBuf;
 use std::{fs, io};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{remove_file, replace_file};
+use crate::postgres::files::{remove_file, replace_file_unsynced};
 
 /// Such a file, by its name.
 pub(crate) struct RunFile(pub(crate) &'static str);
@@ -24,7 +25,7 @@ impl RunFile {
         run_id: &str,
         text: &str,
     ) -> io::Result<()> {
-        replace_file(&self.path(instance), format!("{run_id}\n{text}\n").as_bytes())
+        replace_file_unsynced(&self.path(instance), format!("{run_id}\n{text}\n").as_bytes())
     }
 
     /// The text that was stored about this run; `None` if there is none.
@@ -33,8 +34,8 @@ impl RunFile {
         instance: &PostgresInstance,
         run_id: &str,
     ) -> io::Result<Option<String>> {
-        let text = match fs::read_to_string(self.path(instance)) {
-            Ok(text) => text,
+        let text = match fs::read(self.path(instance)) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };

@@ -23,7 +23,7 @@ use crate::priority::make_program_usual;
 use super::postmaster::{PostmasterStatus, is_running, kill_orphaned_loggers, postmaster};
 use super::public_socket::socket_folders;
 use super::server_messages::{self, StartMessages};
-use super::{POLL_INTERVAL, lease_file, server_log};
+use super::{POLL_INTERVAL, lease_file, poll_pause, server_log};
 
 /// A consistent standby that accepts no sessions for so long is stuck in its startup.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
@@ -32,8 +32,7 @@ const STUCK_AFTER: Duration = Duration::from_millis(500);
 pub(crate) const ENDED_DURING_START: &str = "PostgreSQL ended during its start";
 
 /// Starts the server and waits until it accepts sessions. `overrides` are parameters that take
-/// precedence over the configuration files. The commit fence, if it is installed, reads
-/// `lease_file`.
+/// precedence over the configuration files. The commit fence reads `lease_file`.
 ///
 /// A standby without an upstream may become consistent and never accept sessions. Then this returns
 /// `false` (see [`super::stuck_startup`]).
@@ -45,7 +44,6 @@ pub(crate) async fn start(
 ) -> Result<bool, PostgresError> {
     remove_stale_locks(instance).map_err(transient)?;
     kill_orphaned_loggers(&instance.data);
-    let log_arguments = server_messages::prepare(instance).map_err(transient)?;
     let log = server_log::open(instance).map_err(transient)?;
     let messages = StartMessages::from_now(instance);
     let libraries = parameters::libraries(instance).await?;
@@ -59,7 +57,8 @@ pub(crate) async fn start(
         .args(["-c", &format!("pg_replica.api_socket={}", instance.api_socket().display())])
         .args(["-c", &format!("unix_socket_directories={}", socket_folders(instance))])
         .args(settings::fixed(instance).map(|(name, value)| format!("--{name}={value}")))
-        .args(log_arguments)
+        .arg(format!("--pg_replica.message_file={}", server_messages::path(instance).display()))
+        .arg(format!("--pg_replica.observer_socket={}", instance.observer_socket().display()))
         .stdin(lease_file::as_input(lease_file).map_err(transient)?)
         .stdout(Stdio::from(log.try_clone().map_err(transient)?))
         .stderr(Stdio::from(log))
@@ -167,9 +166,10 @@ pub(crate) async fn stop_fast(data: &Path) {
     if let Some(server) = postmaster(data) {
         let _ = kill_process(server.pid, Signal::INT);
     }
+    let began = Instant::now();
     // The first test spares a search of all processes, which would slow the shutdown.
     while postmaster(data).is_some() || is_running(data) {
-        sleep(POLL_INTERVAL).await;
+        poll_pause(began).await;
     }
 }
 

@@ -32,6 +32,11 @@ pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
     replace_file_unsynced(&older, end.get(first_line..).unwrap_or_default()).map(|()| true)
 }
 
+/// Whether the disk with the logs has several gigabytes free, which no flood can fill in seconds.
+pub(crate) fn has_ample_space(instance: &PostgresInstance) -> bool {
+    size_limit(&instance.home).is_ok_and(|limit| limit == LOG_BYTES_MAX)
+}
+
 fn size_limit(path: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(path)?;
     Ok((disk.f_bavail.saturating_mul(disk.f_frsize) / 4).clamp(LINES_MAX, LOG_BYTES_MAX))
@@ -133,12 +138,7 @@ pub(crate) fn read_since(log: &Path, from: u64) -> String {
 pub(crate) fn message_of<'a>(author: &str, line: &'a str) -> Option<&'a str> {
     let has_time = line.starts_with(|first: char| first.is_ascii_digit());
     let (_, rest) = line.split_once(" [").filter(|_| has_time)?;
-    let message = rest.split_once("] ")?.1.strip_prefix(author)?.strip_prefix(":  ")?;
-    // With `log_error_verbosity = verbose`, the error's code comes first.
-    Some(match message.split_once(": ") {
-        Some((code, text)) if code.len() == 5 => text,
-        _ => message,
-    })
+    rest.split_once("] ")?.1.strip_prefix(author)?.strip_prefix(":  ")
 }
 
 #[cfg(test)]

@@ -4,16 +4,12 @@
 //! refuses to stream. A forged message could make the node replace a healthy data directory.
 //!
 //! The extension copies these messages into this file, so the server log can have any destination
-//! and format. Without the extension, the file is a symbolic link to the server log, and the node
-//! enforces [`LOG_FORMAT`]. Either way, [`server_log::message_of`] can parse the lines.
+//! and format. [`server_log::message_of`] parses the lines.
 
-use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::{fs, io};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::configuration::settings::LOG_FORMAT;
-use crate::postgres::files::{remove_file, sibling};
 
 use super::server_log;
 
@@ -30,32 +26,10 @@ pub(crate) fn length(instance: &PostgresInstance) -> u64 {
     fs::metadata(path(instance)).map_or(0, |file| file.len())
 }
 
-/// Prepares the file for a server that is about to start, and returns that server's arguments.
-pub(super) fn prepare(instance: &PostgresInstance) -> io::Result<Vec<String>> {
-    let file = path(instance);
-    if instance.installation.has_extension() {
-        if file.is_symlink() {
-            remove_file(&file)?;
-        }
-        return Ok(vec![format!("--pg_replica.message_file={}", file.display())]);
-    }
-    let log = instance.server_log();
-    if !fs::read_link(&file).is_ok_and(|target| target == log) {
-        // Earlier lines may have had a prefix that allowed clients to forge messages.
-        if server_log::length(instance) > 0 {
-            fs::rename(&log, sibling(&log, "old"))?;
-        }
-        remove_file(&file)?;
-        symlink(&log, &file)?;
-    }
-    // On the command line, not even `ALTER SYSTEM` can override them.
-    Ok(LOG_FORMAT.map(|(name, value)| format!("--{name}={value}")).into())
-}
-
-/// Empties the file if it is too large. A link to the server log is never that large itself.
+/// Empties the file if it is too large.
 pub(crate) fn cap(instance: &PostgresInstance) -> io::Result<()> {
     let file = path(instance);
-    if fs::symlink_metadata(&file)?.len() > FILE_BYTES_MAX {
+    if fs::metadata(&file)?.len() > FILE_BYTES_MAX {
         fs::OpenOptions::new().write(true).open(file)?.set_len(0)?;
     }
     Ok(())

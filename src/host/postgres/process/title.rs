@@ -36,6 +36,12 @@ impl Title {
         self.has_address() && !own.iter().any(|role| self.is_walsender_of(role))
     }
 
+    /// Whether this is an ordinary session, other than pgBackRest's, which has the node's role.
+    pub(super) fn is_client_backend(&self) -> bool {
+        let role = self.name().split(' ').next();
+        self.has_address() && !self.is_walsender() && role != Some(NODE_ROLE)
+    }
+
     /// The server's own processes have no address.
     fn has_address(&self) -> bool {
         let has_port = |word: &str| {

@@ -11,7 +11,7 @@
 //!
 //! So a change is made in two steps, unless it only adds standbys or needs fewer confirmations.
 //! First, commits are blocked by a name that no standby has. That has settled when no walsender
-//! considers itself synchronous and a commit was seen to wait. Then the new names are written, and
+//! considers itself synchronous and the flag has been set. Then the new names are written, and
 //! no process is left that could acknowledge a commit by the old ones. A standby blocks commits
 //! from its start if its primary is synchronous.
 //!
@@ -19,23 +19,16 @@
 //! it.
 
 use std::io;
-use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use pg_replica_protocol::postgres::SyncStandbys;
-use tokio::time::sleep;
 
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::names::parse_application_name;
 use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
-use crate::postgres::process::POLL_INTERVAL;
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
 use crate::postgres::process::run_file::RunFile;
-use crate::postgres::process::session::{
-    KeptSessions, LOCAL_TIMEOUT, Session, SessionError, literal,
-};
-
-/// The longest pause between two test commits.
-const TEST_COMMIT_PAUSE_MAX: Duration = Duration::from_millis(500);
+use crate::postgres::process::server_state::ServerState;
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
 
 const FILE: RunFile = RunFile("settled_sync_standbys");
 
@@ -88,82 +81,20 @@ pub(crate) fn can_change_directly(old: &SyncStandbys, new: &SyncStandbys) -> boo
     old.confirmations > 0 && only_adds && old.confirmations >= new.confirmations
 }
 
-/// Waits until exactly the standbys with these names consider themselves synchronous.
-pub(crate) async fn walsenders_use(client: &Session, names: &[String]) -> Result<(), SessionError> {
-    // `sync_priority` is not reliable before a standby has confirmed anything.
-    let names: Vec<String> = names.iter().map(|name| literal(name)).collect();
-    let others = format!(
-        "select from pg_stat_get_wal_senders() join pg_stat_get_activity(null) using (pid) \
-         where (sync_priority > 0) <> (application_name = any(array[{}]::text[])) \
-         or (flush_lsn is null and application_name like 'pg\\_replica\\_n%')",
-        names.join(", ")
-    );
-    loop {
-        if client.rows(&others, LOCAL_TIMEOUT).await?.is_empty() {
-            return Ok(());
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// The node's test commit: a WAL record without a meaning.
-const TEST_COMMIT: &str = "select pg_logical_emit_message(true, 'pg_replica', '')";
-
-/// Makes a test commit that waits for standbys as those of clients do. The node's other commits
-/// never wait.
-async fn commit_as_clients_do(client: &Session) -> Result<(), SessionError> {
-    client
-        .execute(&format!("set local synchronous_commit = on; {TEST_COMMIT}"), Duration::MAX)
-        .await
-}
-
-/// Waits until a test commit waits for standbys. Only valid while no standby can confirm it.
-pub(crate) async fn commits_wait(
-    sessions: &KeptSessions,
-    instance: &PostgresInstance,
-    observer: &Session,
-) -> Result<(), SessionError> {
-    let mut pause = POLL_INTERVAL;
-    let writer = sessions.lend(instance).await?;
-    while !test_commit_waits(&writer, observer).await? {
-        // Every test commit syncs a disk that may be busy already.
-        sleep(pause).await;
-        pause = TEST_COMMIT_PAUSE_MAX.min(pause * 2);
-    }
-    Ok(())
-}
-
-async fn test_commit_waits(writer: &Session, observer: &Session) -> Result<bool, SessionError> {
-    let backend = writer.row("select pg_backend_pid()", LOCAL_TIMEOUT).await?;
-    let backend = backend.text(0).unwrap_or_default();
-    let waits = format!("select from pg_stat_get_activity({backend}) where wait_event = 'SyncRep'");
-    let mut commit = std::pin::pin!(commit_as_clients_do(writer));
-    loop {
-        match select(commit.as_mut(), std::pin::pin!(sleep(POLL_INTERVAL))).await {
-            Either::Left((Ok(()), _)) => return Ok(false),
-            Either::Left((Err(error), _)) => return Err(error),
-            Either::Right(_) => {}
-        }
-        if !observer.rows(&waits, LOCAL_TIMEOUT).await?.is_empty() {
-            let cancel = format!("select pg_cancel_backend({backend})");
-            observer.execute(&cancel, LOCAL_TIMEOUT).await?;
-            // Whatever it answers, the session is free again afterwards.
-            let _ = commit.await;
-            return Ok(true);
-        }
-    }
-}
-
-/// Waits until a test commit is acknowledged without waiting for standbys. Only valid while no
-/// walsender considers itself synchronous: otherwise a standby may have confirmed the commit.
-pub(crate) async fn commits_do_not_wait(client: &Session) -> Result<(), SessionError> {
-    commit_as_clients_do(client).await
+/// Whether exactly the walsenders with these names consider themselves synchronous.
+pub(crate) fn walsenders_use(state: &ServerState, names: &[String]) -> bool {
+    state.walsenders.iter().all(|walsender| {
+        // A standby that is still connecting has not evaluated the setting yet.
+        let is_connecting =
+            walsender.flush_lsn.is_none() && parse_application_name(&walsender.name).is_some();
+        !is_connecting && walsender.is_synchronous == names.contains(&walsender.name)
+    })
 }
 
 /// Writes a WAL record that every standby confirms. A walsender releases waiting commits when it
 /// receives a confirmation, and on an idle server that may take seconds.
 pub(crate) async fn request_confirmations(client: &Session) -> Result<(), SessionError> {
-    client.execute(TEST_COMMIT, LOCAL_TIMEOUT).await
+    client.execute("select pg_logical_emit_message(true, 'pg_replica', '')", LOCAL_TIMEOUT).await
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use crate::postgres::configuration::conninfo::host_and_port;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::slot_name;
 use crate::postgres::process::session::{
-    REMOTE_TIMEOUT, Session, SessionError, connect_for_streaming, connect_to,
+    REMOTE_TIMEOUT, Session, SessionError, connect_for_copy, connect_for_streaming,
 };
 use crate::postgres::wal::parse_lsn;
 use crate::postgres::wal::timeline_history::TimelineHistory;
@@ -166,7 +166,7 @@ async fn checkpoint(instance: PostgresInstance, source: Upstream) -> Result<(), 
     const IS_CURRENT: &str = "select timeline_id = \
          ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int \
          from pg_control_checkpoint()";
-    let client = connect_to(&instance, &source.address).await?;
+    let client = connect_for_copy(&instance, &source.address).await?;
     // The source's own node requests a checkpoint after the promotion, too. Before PostgreSQL 15,
     // only a superuser may request one.
     if !client.row(IS_CURRENT, Duration::MAX).await?.is_true(0)

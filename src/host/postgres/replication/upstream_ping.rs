@@ -10,17 +10,18 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pg_replica_protocol::postgres::KEEPALIVE;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::OsClock;
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::process::session::connect_to;
+use crate::postgres::process::session::{REMOTE_TIMEOUT, check_streaming};
 
 /// If an answer takes longer, the node opens a new connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Leaves a third of [`KEEPALIVE`] for the answer.
 const INTERVAL: Duration = KEEPALIVE.saturating_sub(Duration::from_millis(100));
-const IS_PRIMARY: &str = "select not pg_is_in_recovery()";
+/// A command of the replication protocol, which reads no catalog that a client could lock.
+const IN_RECOVERY: &str = "SHOW in_hot_standby";
 
 /// When the upstream answered last.
 type LastAnswer = Arc<Mutex<Option<Instant>>>;
@@ -55,9 +56,10 @@ impl Drop for UpstreamPing {
 
 async fn ping(instance: PostgresInstance, address: String, last_answer: LastAnswer) {
     loop {
-        if let Ok(session) = connect_to(&instance, &address).await {
-            while let Ok(row) = session.row(IS_PRIMARY, ANSWER_TIMEOUT).await {
-                if row.is_true(0) {
+        if let Ok(Ok(session)) = timeout(REMOTE_TIMEOUT, check_streaming(&instance, &address)).await
+        {
+            while let Ok(row) = session.row(IN_RECOVERY, ANSWER_TIMEOUT).await {
+                if row.text(0) == Some("off") {
                     let now = Some(Instant::now());
                     *last_answer.lock() = now;
                 }

@@ -20,7 +20,7 @@ use crate::postgres::configuration::installation::major_version_of;
 use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
 use crate::postgres::data_directory::wal_folder::new_wal_folder;
 use crate::postgres::files::{beside_other_tasks, damaged, remove_file, transient};
-use crate::postgres::process::session::{Session, connect_to};
+use crate::postgres::process::session::{Session, connect_for_copy};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs;
 
@@ -159,7 +159,7 @@ pub(super) async fn fetch(
     system_id: SystemId,
     new: &Path,
 ) -> Result<(), PostgresError> {
-    let session = connect_to(old, &source.address).await?;
+    let session = connect_for_copy(old, &source.address).await?;
     download(&session, LIST, new).await?;
     let (list, own) = (read_list(new).map_err(transient)?, ControlFile::read(old).await?);
     if !own.clean || (list.old, list.new) != (checkpoint_of(&own), system_id) {

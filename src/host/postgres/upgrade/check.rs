@@ -59,8 +59,8 @@ impl OsPostgres {
             diagnostic!("it runs {} already; name a newer version", present),
         )?;
         let new = self.on_files(move |old| second_of_version(old, to)).await?;
-        let advice = diagnostic!("install the extension pg_replica for PostgreSQL {}", to);
-        require(new.installation.has_extension() || !present.has_extension(), advice)?;
+        let extension = new.installation.require_extension();
+        extension.map_err(Diagnostic::public).map_err(PostgresError::Permanent)?;
         let facts = self.session().await?.row(FACTS, REMOTE_TIMEOUT).await?;
         self.check_next_archive(plan, &facts).await?;
         self.check_replication(plan, &facts).await?;

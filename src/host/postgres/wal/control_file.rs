@@ -1,8 +1,10 @@
 //! The control file of a data directory, as `pg_controldata` prints it.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::io::ErrorKind;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
@@ -10,6 +12,7 @@ use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::installation::major_version_of;
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::briefly_blocking;
 use crate::postgres::programs::run;
 
 use super::parse_lsn;
@@ -77,7 +80,31 @@ const STANDBY_MINIMUMS: [(&str, &str); 5] = [
 
 impl ControlFile {
     /// Reads the control file of the instance's data directory.
+    ///
+    /// Every observation of a server that is starting or down needs the file. Starting a program
+    /// each time would slow a switchover, so the result is reused while the bytes are the same.
     pub(crate) async fn read(instance: &PostgresInstance) -> Result<Self, PostgresError> {
+        /// The major version of `pg_controldata`, and the file's content.
+        type Input = (u32, Vec<u8>);
+        static LAST: Mutex<Option<(Input, ControlFile)>> = Mutex::new(None);
+        let read_input = || {
+            let file = instance.data.join("global/pg_control");
+            let major = instance.installation.major();
+            briefly_blocking(move || Ok((major, fs::read(file)?)))
+        };
+
+        let Ok(input) = read_input().await else { return Self::print(instance).await };
+        if let Some((_, control)) = LAST.lock().as_ref().filter(|(known, _)| *known == input) {
+            return Ok(control.clone());
+        }
+        let control = Self::print(instance).await?;
+        if read_input().await.is_ok_and(|afterwards| afterwards == input) {
+            *LAST.lock() = Some((input, control.clone()));
+        }
+        Ok(control)
+    }
+
+    async fn print(instance: &PostgresInstance) -> Result<Self, PostgresError> {
         let mut command = instance.command("pg_controldata");
         command.arg("-D").arg(&instance.data);
         let printed = run(command).await;

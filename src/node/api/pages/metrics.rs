@@ -244,9 +244,6 @@ impl MetricsPage<'_> {
         out.gauge("pg_replica_lease_left_seconds", help, seconds(left));
         let help = "1 if the guard will kill PostgreSQL when the lease expires.";
         out.flag("pg_replica_guard_armed", help, left > 0);
-        let fence = self.observed().is_some_and(|observed| observed.details.extension.is_some());
-        let help = "1 if PostgreSQL has loaded the extension with the commit fence.";
-        out.flag("pg_replica_commit_fence", help, fence);
         let quorum = control.settings.mode == Mode::QuorumSync;
         out.flag("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);
         let help = "How many standbys must confirm a commit.";

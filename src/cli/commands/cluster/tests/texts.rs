@@ -67,7 +67,6 @@ async fn healthy_cluster() {
 async fn members_without_the_same_extension() {
     let mut node = healthy();
     let mut reports = reports();
-    reports[0].details.extension = None;
     reports[2].details.extension = Some("0.0.9".into());
     node.hears(1_100, reports);
     let mut control = cluster();

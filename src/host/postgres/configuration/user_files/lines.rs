@@ -84,6 +84,12 @@ impl LineReader<'_> {
     fn expand(self, text: &str, name: &str, folder: &Path) -> Result<Vec<Line>, BrokenFile> {
         let (mut lines, mut numbered) = (Vec::new(), text.lines().zip(1..));
         while let Some((first, number)) = numbered.next() {
+            // This shortcut handles nearly all of a typical `postgresql.conf`.
+            if first.is_empty()
+                || (first.trim_ascii_start().starts_with('#') && !first.ends_with('\\'))
+            {
+                continue;
+            }
             let (mut text, place) = (first.to_owned(), format!("{name} line {number}"));
             while !self.file.has_parameters() && text.ends_with('\\') {
                 text.pop();

@@ -15,7 +15,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use crate::postgres::files::{blocking, replace_file, sibling};
+use crate::postgres::files::{blocking, briefly_blocking, replace_file, sibling};
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 
@@ -118,7 +118,7 @@ pub(crate) async fn check(instance: &PostgresInstance) -> io::Result<Vec<BrokenF
         Ok(UserFile::ALL.map(|file| (file, lines::read(&own, file), file.last_good(&own))))
     };
     let mut broken = Vec::new();
-    for (file, present, good) in blocking(read).await? {
+    for (file, present, good) in briefly_blocking(read).await? {
         broken.extend(match present {
             Ok(present) if good == Some(lines::text(&present)) => None,
             Ok(present) => try_and_keep(instance, file, &present, good).await?,

@@ -1,4 +1,5 @@
-//! Sessions with this host's server that stay open, so that a failover needs no login.
+//! Sessions with this host's server that stay open, so that the node can restore its own roles
+//! and end the lock waits that block all logins.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use super::unfinished_logins::UnfinishedLogins;
 use super::{HAS_RIGHTS, LOCAL_TIMEOUT, Session, SessionError, connect};
 
-/// How many idle sessions are kept. A failover uses two at a time.
+/// How many idle sessions are kept. The maintenance uses two at a time.
 const IDLE: usize = 2;
 /// How often the node replaces sessions that have ended, and looks for unfinished logins.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,20 +51,23 @@ impl KeptSessions {
         Ok(LentSession { session, lender: self.shared.clone() })
     }
 
-    /// The same for a user that does not give it back.
-    pub(crate) async fn take(&self, instance: &PostgresInstance) -> Result<Session, SessionError> {
+    async fn take(&self, instance: &PostgresInstance) -> Result<Session, SessionError> {
         loop {
             let kept = self.shared.idle().pop();
             let Some(session) = kept else { return connect(instance).await };
             match session.row(&format!("select {HAS_RIGHTS}"), LOCAL_TIMEOUT).await {
                 Ok(row) if row.is_true(0) => return Ok(session),
                 Err(why @ SessionError::TimedOut(_)) => return Err(why),
-                // Clients are in the way, and would be in the way of a new session, too.
+                // A client has locked a catalog of this session's database. A new login falls
+                // back to another database.
                 Err(SessionError::Refused(code, why))
                     if [SqlState::LOCK_NOT_AVAILABLE, SqlState::OUT_OF_MEMORY].contains(&code) =>
                 {
-                    self.shared.keep(session);
-                    return Err(SessionError::Refused(code, why));
+                    let other = connect(instance).await;
+                    if other.is_err() {
+                        self.shared.keep(session);
+                    }
+                    return other.map_err(|_| SessionError::Refused(code, why));
                 }
                 // Somebody has ended it just now, or has taken its rights.
                 Ok(_) | Err(_) => {}

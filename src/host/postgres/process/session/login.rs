@@ -62,8 +62,8 @@ const OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=
      -c tcp_keepalives_idle=5 -c tcp_keepalives_interval=2 -c tcp_keepalives_count=3 \
      -c synchronous_commit=local";
 
-/// The same for settings that only a superuser may change. The node queries its own server ten
-/// times a second, which would fill the log.
+/// The same for settings that only a superuser may change. The node queries its own server every
+/// few seconds, which would fill the log.
 const SUPERUSER_OPTIONS: &str = "-c session_preload_libraries= -c log_statement=none \
      -c log_duration=off -c log_min_duration_statement=-1 -c log_replication_commands=off";
 
@@ -77,7 +77,7 @@ const BEGIN: &str = "select pg_backend_pid(), \
 
 /// Logs in to this host's server. Operations use a kept session instead ([`super::KeptSessions`]).
 pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, SessionError> {
-    // The node makes test commits before the server has a lease.
+    // The node may have to restore its roles before the server has a lease.
     let options = &format!("{READ_WRITE} -c pg_replica.commit_fence=off");
     let login = |database| connect_locally(instance, database, options);
     in_any_database(&DATABASES, LOCAL_TIMEOUT, DATABASE_PATIENCE, login).await
@@ -120,18 +120,38 @@ pub(crate) async fn connect_to_event_log(
     within(LOCAL_TIMEOUT, connect_locally(instance, event_log::DATABASE, options)).await
 }
 
-/// Logs in to a database of another member's server at `address`, a `host:port`.
-pub(crate) async fn connect_to(
-    instance: &PostgresInstance,
-    address: &str,
-) -> Result<Session, SessionError> {
-    connect_to_host(instance, parse_address(address)?).await
-}
-
 /// Logs in to a database of another member's server.
 pub(crate) async fn connect_to_host(
     instance: &PostgresInstance,
+    address: (&str, u16),
+) -> Result<Session, SessionError> {
+    // Members have their rights only in the first two.
+    connect_to_member(instance, address, &DATABASES[..2]).await
+}
+
+/// The same for a rewind or a base backup, which commits may be waiting for. It prefers the event
+/// log's database, because ordinary roles cannot connect to that one and lock its catalogs.
+pub(crate) async fn connect_for_copy(
+    instance: &PostgresInstance,
+    address: &str,
+) -> Result<Session, SessionError> {
+    /// A connection limit does not apply to this session, but it does apply to `pg_rewind`.
+    const IS_USABLE: &str = "select \
+         has_function_privilege('pg_read_binary_file(text)', 'execute') \
+         from pg_database where datname = current_database() and datconnlimit < 0";
+    let address = parse_address(address)?;
+    let session =
+        connect_to_member(instance, address, &[event_log::DATABASE, DATABASES[0]]).await?;
+    if session.row(IS_USABLE, REMOTE_TIMEOUT).await.is_ok_and(|row| row.is_true(0)) {
+        return Ok(session);
+    }
+    connect_to_host(instance, address).await
+}
+
+async fn connect_to_member(
+    instance: &PostgresInstance,
     (host, port): (&str, u16),
+    databases: &[&'static str],
 ) -> Result<Session, SessionError> {
     let server = &address_of(host, port);
     let login = |database| async move {
@@ -140,8 +160,7 @@ pub(crate) async fn connect_to_host(
         let turn = Turn::wait(instance.node, server, database).await;
         turn.run(dial_member(instance, (host, port), database).await?).await
     };
-    // Members have their rights only in the first two.
-    in_any_database(&DATABASES[..2], REMOTE_TIMEOUT, REMOTE_TIMEOUT, login).await
+    in_any_database(databases, REMOTE_TIMEOUT, REMOTE_TIMEOUT / 2, login).await
 }
 
 /// Logs in to another member's server as a WAL receiver does. This is the only login to another
@@ -156,14 +175,14 @@ pub(crate) async fn connect_for_streaming(
     within(REMOTE_TIMEOUT, async { dial_member(instance, address, NO_DATABASE).await?.await }).await
 }
 
-/// Tries the same login, in its turn. The caller limits the time.
+/// The same login for periodic checks, which waits for its turn. The caller limits the time.
 pub(crate) async fn check_streaming(
     instance: &PostgresInstance,
     address: &str,
-) -> Result<(), SessionError> {
+) -> Result<Session, SessionError> {
     let (host, port) = parse_address(address)?;
     let turn = Turn::wait(instance.node, &address_of(host, port), NO_DATABASE).await;
-    turn.run(dial_member(instance, (host, port), NO_DATABASE).await?).await.map(drop)
+    turn.run(dial_member(instance, (host, port), NO_DATABASE).await?).await
 }
 
 /// Waits until the postmaster has handled all signals that were sent to it before this call. It
@@ -350,7 +369,9 @@ fn superuser_config(instance: &PostgresInstance, role: &str, options: &str) -> C
 
 fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
     let mut config = Config::new();
-    config.user(role).options(format!("{} {options}", session_options(instance)));
+    // Not among the `session_options`, because `pg_basebackup` does stream.
+    let no_wakeups = "-c pg_replica.never_streams=on";
+    config.user(role).options(format!("{} {no_wakeups} {options}", session_options(instance)));
     config
 }
 
@@ -376,7 +397,7 @@ where
     Ok(Session::new(client, connection, database))
 }
 
-fn no_connection(error: &io::Error, address: &str) -> SessionError {
+pub(crate) fn no_connection(error: &io::Error, address: &str) -> SessionError {
     if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
         SessionError::NotListening(address.to_owned())
     } else {

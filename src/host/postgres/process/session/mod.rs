@@ -1,8 +1,9 @@
-//! The node's way into PostgreSQL. Nothing that clients or administrators do with SQL may block it.
+//! The node's SQL sessions, for maintenance and test logins. Observations and failovers need none
+//! ([`super::observer`]).
 //!
 //! - Sessions have the slots of walsenders, which clients cannot fill (`walsender_stream`). Logins
 //!   that do not finish lose these slots (`unfinished_logins`), and do not pile up (`turns`).
-//! - What a failover needs is open before it begins (`kept`).
+//! - Two sessions stay open, in case logins stop working (`kept`).
 //! - A login has a choice of roles and databases, and overrides the settings of users (`login`).
 //!   The primary's node restores the roles and their rights (`data_directory::roles`).
 //! - Every query has a time limit. A session that is given up is ended, so it keeps no slot.
@@ -34,9 +35,9 @@ use crate::postgres::configuration::names::TEMPLATE;
 
 pub(crate) use kept::{KeptSessions, LentSession};
 pub(crate) use login::{
-    check_streaming, connect, connect_for_check, connect_for_streaming, connect_to,
+    check_streaming, connect, connect_for_check, connect_for_copy, connect_for_streaming,
     connect_to_database, connect_to_event_log, connect_to_host, connect_to_temporary_server, greet,
-    greet_member, session_options, wait_for_postmaster,
+    greet_member, no_connection, session_options, wait_for_postmaster,
 };
 pub(crate) use unfinished_logins::make_room;
 
@@ -49,7 +50,7 @@ pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Whether a session still has its rights. Without them, PostgreSQL hides what other processes do,
 /// and reports no error.
-pub(crate) const HAS_RIGHTS: &str = "pg_has_role('pg_read_all_stats', 'usage')";
+const HAS_RIGHTS: &str = "pg_has_role('pg_read_all_stats', 'usage')";
 
 /// How long a session with [`TEMPLATE`] is used again. `CREATE DATABASE` waits 5 s for its end.
 const TEMPLATE_USE_MAX: Duration = Duration::from_secs(1);
@@ -68,6 +69,17 @@ pub(crate) enum SessionError {
     Refused(SqlState, String),
     /// Any other error.
     Failed(Diagnostic),
+}
+
+impl SessionError {
+    /// Whether the server has said that its files are missing or damaged.
+    pub(crate) fn shows_damage(&self) -> bool {
+        let Self::Refused(code, why) = self else { return false };
+        // Errors of the operating system, and internal errors such as corrupt data.
+        let is_damaged = ["58", "XX"].iter().any(|class| code.code().starts_with(class));
+        let is_gone = ["is not a valid data directory", "subdirectory"];
+        is_damaged || is_gone.iter().any(|text| why.contains(text))
+    }
 }
 
 impl From<tokio_postgres::Error> for SessionError {

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::guard::children;
-use crate::postgres::files::blocking;
+use crate::postgres::files::briefly_blocking;
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::title::Title;
 
@@ -23,7 +23,7 @@ const WALSENDERS_MAX: usize = 10;
 /// So many connections that have not named a role yet are left alone. They have no slot, but the
 /// postmaster refuses everybody if it has twice as many processes as slots.
 const UNNAMED_MAX: usize = 64;
-/// The node usually has four sessions with its own server, and a few more for a moment.
+/// The node usually has two sessions with its own server, and a few more for a moment.
 const OWN_SESSIONS_MAX: usize = 12;
 /// The log names ended logins no more often, however long they keep coming.
 const LOG_INTERVAL: Duration = Duration::from_mins(10);
@@ -83,14 +83,19 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
     let data = data.to_owned();
     let search = move || {
         let Some(server) = postmaster(&data) else { return Ok(Search::default()) };
+        let mut unknown = children(server.pid)?;
+        let known = unknown.extract_if(.., |child| known_others.contains(&child.as_raw_pid()));
+        let mut found =
+            Search { others: known.map(Pid::as_raw_pid).collect(), ..Search::default() };
+        // So few processes cannot exceed any of the limits.
+        if unknown.len() <= WALSENDERS_MAX {
+            return Ok(found);
+        }
         let of_postmaster = Title::of(server.pid);
-        let (mut found, mut walsenders, mut unnamed) = (Search::default(), Vec::new(), Vec::new());
-        for child in children(server.pid)? {
+        let mut walsenders = Vec::new();
+        let mut unnamed = Vec::new();
+        for child in unknown {
             let number = child.as_raw_nonzero().get();
-            if known_others.contains(&number) {
-                found.others.insert(number);
-                continue;
-            }
             let title = Title::of(child);
             found.own_sessions += usize::from(title.is_of_node());
             // A process has the command line of the postmaster until its client names a role.
@@ -109,5 +114,5 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
         }
         Ok(found)
     };
-    blocking(search).await.unwrap_or_default()
+    briefly_blocking(search).await.unwrap_or_default()
 }

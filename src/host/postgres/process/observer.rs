@@ -1,0 +1,98 @@
+//! The connection to the observer, a background worker of the extension (`extension/observer.c`).
+//!
+//! Observations, and every step of a failover, use this connection instead of SQL. It needs no
+//! login, catalog, lock or connection slot, so no client can block it.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use pg_replica_protocol::diagnostic;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::server_state::ServerState;
+use super::session::{LOCAL_TIMEOUT, SessionError, no_connection};
+use super::{POLL_INTERVAL, poll_pause};
+
+/// The worker is forked when the server starts, and only has to be scheduled once.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct ObserverClient {
+    socket: PathBuf,
+    /// Taken out during a request, so that a cancelled one leaves no stale reply for the next.
+    connection: Mutex<Option<BufReader<UnixStream>>>,
+}
+
+impl ObserverClient {
+    pub(crate) fn new(socket: PathBuf) -> Self {
+        Self { socket, connection: Mutex::default() }
+    }
+
+    /// The state of the server at some moment after this call.
+    pub(crate) async fn state(&self) -> Result<ServerState, SessionError> {
+        let reply = timeout(LOCAL_TIMEOUT, self.request())
+            .await
+            .map_err(|_| SessionError::TimedOut(LOCAL_TIMEOUT))?
+            .map_err(|error| no_connection(&error, &self.socket.display().to_string()))?;
+        // A setting can contain bytes that are not UTF-8.
+        serde_json::from_str(&String::from_utf8_lossy(&reply)).map_err(|error| {
+            SessionError::Failed(diagnostic!(
+                "could not parse the reply of the extension pg_replica ({}); install the same \
+                 version of the extension as of pg_replica",
+                error.to_string()
+            ))
+        })
+    }
+
+    /// Polls until the state satisfies `condition`. The caller limits the time.
+    pub(crate) async fn wait_until(
+        &self,
+        mut condition: impl FnMut(&ServerState) -> bool,
+    ) -> Result<(), SessionError> {
+        let began = Instant::now();
+        while !condition(&self.state().await?) {
+            poll_pause(began).await;
+        }
+        Ok(())
+    }
+
+    /// Waits for the worker of a server that has just started.
+    pub(crate) async fn wait_until_listening(&self) -> Result<(), SessionError> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            let state = self.state().await;
+            if state.is_ok() || Instant::now() > deadline {
+                return state.map(drop);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn request(&self) -> io::Result<Vec<u8>> {
+        let mut kept = self.connection.lock().await;
+        // The kept connection fails if the server has been restarted.
+        if let Some(mut connection) = kept.take()
+            && let Ok(reply) = request_on(&mut connection).await
+        {
+            *kept = Some(connection);
+            return Ok(reply);
+        }
+        let mut connection = BufReader::new(UnixStream::connect(&self.socket).await?);
+        let reply = request_on(&mut connection).await?;
+        *kept = Some(connection);
+        Ok(reply)
+    }
+}
+
+async fn request_on(connection: &mut BufReader<UnixStream>) -> io::Result<Vec<u8>> {
+    connection.write_all(b"?").await?;
+    let mut reply = Vec::new();
+    connection.read_until(b'\n', &mut reply).await?;
+    if !reply.ends_with(b"\n") {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(reply)
+}

@@ -1,0 +1,152 @@
+//! The state of a running server, as `extension/server_state.c` reports it.
+//!
+//! After a package update, the server keeps running the old extension until it is restarted. So a
+//! field that a later release adds has to be optional.
+
+use std::collections::BTreeSet;
+
+use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
+use pg_replica_protocol::postgres::ReplayHold;
+use serde::Deserialize;
+
+use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ServerState {
+    pub(crate) extension_version: String,
+    pub(crate) server_version: u32,
+    pub(crate) system_id: SystemId,
+    /// When the postmaster started, in Unix time.
+    pub(crate) started_ms: u64,
+    pub(crate) segment_bytes: u64,
+    pub(crate) archive_mode: String,
+    /// Identifies the version of the configuration that the observer has loaded.
+    pub(crate) reload_id: String,
+    sync_names: String,
+    sync_epoch: String,
+    /// The checkpointer's flag, which decides whether commits wait for standbys at all.
+    pub(crate) commits_wait: bool,
+    pub(crate) role: RoleState,
+    pub(crate) walsenders: Vec<Walsender>,
+    /// Excludes temporary and invalidated slots.
+    pub(crate) slots: Vec<SlotState>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum RoleState {
+    Primary { timeline: Timeline, flush_lsn: Lsn, waits_for_wal_disk: bool },
+    Standby(StandbyState),
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct StandbyState {
+    /// Also set while the WAL receiver is still connecting.
+    pub(crate) receiver_pid: Option<i32>,
+    pub(crate) connection: Option<ReceiverConnection>,
+    /// The startup process and its wait event. Both disappear shortly before a promotion ends.
+    pub(crate) startup_pid: Option<i32>,
+    startup_wait: Option<String>,
+    pub(crate) receive_lsn: Option<Lsn>,
+    pub(crate) replay_lsn: Option<Lsn>,
+    pub(crate) replay_timeline: Timeline,
+    /// When the last replayed transaction was committed, in Unix time.
+    pub(crate) replayed_ms: Option<u64>,
+    pub(crate) is_paused: bool,
+    /// `wal_retrieve_retry_interval`.
+    pub(crate) retry_interval_ms: u64,
+}
+
+/// The WAL receiver's connection to its upstream.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ReceiverConnection {
+    pub(crate) conninfo: String,
+    pub(crate) is_streaming: bool,
+    pub(crate) timeline: Timeline,
+    /// The end of the upstream's WAL, according to its last message.
+    pub(crate) upstream_lsn: Option<Lsn>,
+    pub(crate) silent_ms: u64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Walsender {
+    /// Its `application_name`.
+    pub(crate) name: String,
+    pub(crate) is_streaming: bool,
+    pub(crate) sends_backup: bool,
+    /// Whether its own copy of `synchronous_standby_names` lists it.
+    pub(crate) is_synchronous: bool,
+    /// `None` until its peer has confirmed something.
+    pub(crate) flush_lsn: Option<Lsn>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct SlotState {
+    pub(crate) name: String,
+    pub(crate) restart_lsn: Option<Lsn>,
+}
+
+impl ServerState {
+    /// `None` on a primary.
+    pub(crate) fn standby(&self) -> Option<&StandbyState> {
+        match &self.role {
+            RoleState::Standby(standby) => Some(standby),
+            RoleState::Primary { .. } => None,
+        }
+    }
+
+    pub(crate) fn in_recovery(&self) -> bool {
+        self.standby().is_some()
+    }
+
+    /// The observer's copy of the setting. Other processes may still have an older one.
+    pub(crate) fn sync(&self) -> SyncStandbyNames {
+        SyncStandbyNames { names: self.sync_names.clone(), epoch: self.sync_epoch.clone() }
+    }
+
+    pub(crate) fn user_slots(&self) -> BTreeSet<String> {
+        self.slots.iter().map(|slot| slot.name.clone()).filter(|it| is_user_slot(it)).collect()
+    }
+}
+
+/// Excludes the cluster's own slots, and those for the initial table copies of a subscription.
+fn is_user_slot(name: &str) -> bool {
+    let of_table_copy = name.strip_prefix("pg_").and_then(|rest| rest.split_once("_sync_"));
+    let copies_table = of_table_copy.is_some_and(|(oid, _)| oid.parse::<u32>().is_ok());
+    !copies_table && !name.starts_with("pg_replica_")
+}
+
+impl StandbyState {
+    /// The receiver's connection, if WAL is flowing on it.
+    pub(crate) fn stream(&self) -> Option<&ReceiverConnection> {
+        self.connection.as_ref().filter(|connection| connection.is_streaming)
+    }
+
+    /// Why the startup process is not replaying the WAL that it has.
+    pub(crate) fn replay_hold(&self) -> Option<ReplayHold> {
+        match self.startup_wait.as_deref()? {
+            "RecoveryPause" => Some(ReplayHold::Paused),
+            "RecoveryApplyDelay" => Some(ReplayHold::Delayed),
+            // PostgreSQL 19 has renamed `BufferPin` to `BufferCleanup`. A barrier waits for every
+            // session, even one whose client has stopped reading. The last two are locks.
+            "RecoveryConflictSnapshot"
+            | "RecoveryConflictTablespace"
+            | "BufferPin"
+            | "BufferCleanup"
+            | "ProcSignalBarrier"
+            | "relation"
+            | "virtualxid" => Some(ReplayHold::Query),
+            _ => None,
+        }
+    }
+
+    /// Whether the startup process has found nothing more to replay.
+    pub(crate) fn waits_for_wal(&self) -> bool {
+        self.waits_to_retry() || self.startup_wait.as_deref() == Some("RecoveryWalStream")
+    }
+
+    /// Whether the startup process is sleeping between two attempts to get WAL.
+    pub(crate) fn waits_to_retry(&self) -> bool {
+        self.startup_wait.as_deref() == Some("RecoveryRetrieveRetryInterval")
+    }
+}
