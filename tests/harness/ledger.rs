@@ -83,7 +83,7 @@ impl Ledger {
 
     #[track_caller]
     fn with_clients(cluster: &Cluster, url: &str, styles: &[Style]) -> Self {
-        cluster.sql(CREATE);
+        cluster.try_psql_at(url, CREATE).expect("the table can be created");
         let shared = Arc::new(Shared::default());
         let mut clients = Vec::new();
         for (client, &style) in (1..).zip(styles) {
@@ -104,6 +104,18 @@ impl Ledger {
             let recent = written.acknowledged.iter().filter(|(_, at)| **at > since);
             recent.map(|((client, _), _)| client).dedup().count() == self.clients.len()
         });
+    }
+
+    /// Waits until a single client is early in the pause between two of its commits.
+    #[track_caller]
+    pub fn await_pause(&self) {
+        let began = Instant::now();
+        let before = self.shared.written.lock().count();
+        while self.shared.written.lock().count() == before {
+            assert!(began.elapsed() < LIMIT, "the client is not committing");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        std::thread::sleep(PAUSE / 4);
     }
 
     /// Returns the errors so far, and forgets them. Each is an SQLSTATE, or `closed`.

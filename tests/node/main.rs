@@ -26,6 +26,7 @@ mod run;
 mod runner;
 mod security;
 mod subscriber;
+mod supervision;
 mod unlogged;
 mod update;
 mod upgrade;

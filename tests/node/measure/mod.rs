@@ -4,10 +4,12 @@
 //! `MEASURE_ROUNDS=10` is how often each figure is measured, or for how many periods of two
 //! seconds.
 
+mod by_hand;
 mod overhead;
 mod patroni;
 mod pauses;
 mod router;
+mod supervision;
 
 use std::fs;
 use std::time::Duration;
@@ -27,7 +29,7 @@ fn observation_time() -> Duration {
 fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    sorted[(sorted.len() - 1) / 2]
+    sorted[(sorted.len() - 1) / 2].midpoint(sorted[sorted.len() / 2])
 }
 
 /// The mean of these percentages, with its 95 % confidence interval.
@@ -58,7 +60,7 @@ fn memory_kb(pid: Pid, file: &str, name: &str) -> f64 {
 }
 
 #[track_caller]
-fn number_after(text: &str, label: &str) -> f64 {
+pub(crate) fn number_after(text: &str, label: &str) -> f64 {
     let number = text.split_once(label).and_then(|(_, rest)| rest.split_whitespace().next());
     number.and_then(|it| it.parse().ok()).unwrap_or_else(|| panic!("no `{label}` in: {text}"))
 }

@@ -1,18 +1,17 @@
-//! What supervision costs: an idle cluster, and the commit fence.
+//! The memory of an idle cluster, and the cost of the commit fence.
 
 use std::thread::sleep;
-use std::time::Duration;
 
 use harness::{Cluster, Condition};
 use pg_replica_cli::demo::processes_in;
 use pg_replica_protocol::control::Mode;
 use rustix::process::Pid;
 
-use super::{cpu_time, mean_with_interval, memory_kb, observation_time, rounds};
+use super::{mean_with_interval, memory_kb, observation_time, rounds};
 
 #[test]
 #[ignore = "measurement"]
-fn idle() {
+fn memory() {
     let Some(cluster) = Cluster::builder().on_disk().with_app().start() else { return };
     cluster.wait_for(Condition::Healthy);
     let nodes_and_guards: Vec<Pid> = processes_in(cluster.directory.root())
@@ -20,24 +19,9 @@ fn idle() {
         .filter(|(_, line)| line.contains(" run ") || line.contains(" guard "))
         .map(|(pid, _)| pid)
         .collect();
-    let cpu_times = || -> [Duration; 2] {
-        let all = (1..=3).flat_map(|member| cluster.processes(member));
-        [all.map(cpu_time).sum(), nodes_and_guards.iter().copied().map(cpu_time).sum()]
-    };
     // The work that follows the start has to end first.
     sleep(observation_time() / 2);
 
-    let span = 3 * observation_time();
-    let before = cpu_times();
-    sleep(span);
-    let after = cpu_times();
-
-    let percent = |kind: usize| 100.0 * (after[kind] - before[kind]).div_duration_f64(3 * span);
-    println!(
-        "an idle member uses {:.2} % of a core, {:.2} % without PostgreSQL",
-        percent(0),
-        percent(1)
-    );
     let mebibytes = |name| {
         nodes_and_guards
             .iter()

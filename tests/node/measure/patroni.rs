@@ -7,7 +7,10 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
 
-use harness::{Cluster, LIMIT, eventually, exits_with, outcome, source_path, tools, within};
+use harness::{
+    Background, Cluster, LIMIT, eventually, exits_with, outcome, source_path, tools, within,
+};
+use itertools::Itertools;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -75,26 +78,41 @@ fn await_health(cluster: &Cluster) -> usize {
     })
 }
 
+/// Starts Patroni and a member of etcd on each of three hosts.
+pub(super) fn start_cluster() -> Option<(Cluster, Vec<Background>)> {
+    exits_with(0, &mut Command::new(source_path("ci/install-patroni")));
+    let mut cluster = Cluster::builder().on_disk().build()?;
+    let peer_urls = cluster.hosts.map(|host| format!("http://{}", host.peers));
+    let members = (1..=3).map(|host| format!("n{host}={}", peer_urls[host])).join(",");
+    let mut etcd_members = Vec::new();
+    for host in [1, 2, 3] {
+        let name = format!("etcd-{host}");
+        let address = free_address();
+        let mut etcd = Command::new("etcd");
+        etcd.args([
+            format!("--name=n{host}"),
+            format!("--data-dir={}", cluster.directory.path(&name)),
+            format!("--initial-cluster={members}"),
+            format!("--listen-peer-urls={}", peer_urls[host]),
+            format!("--initial-advertise-peer-urls={}", peer_urls[host]),
+            format!("--listen-client-urls=http://{address}"),
+            format!("--advertise-client-urls=http://{address}"),
+        ]);
+        etcd_members.push(cluster.background(&name, &mut etcd));
+        fs::write(cluster.path(host, "patroni.yml"), configuration(&cluster, host, address))
+            .expect("the host's directory is writable");
+        start_patroni(&mut cluster, host);
+    }
+    await_health(&cluster);
+    Some((cluster, etcd_members))
+}
+
 #[test]
 #[ignore = "measurement"]
 fn applications_behind_haproxy() {
     let Some(()) = tools::debian(&["haproxy", "curl"]) else { return };
-    exits_with(0, &mut Command::new(source_path("ci/install-patroni")));
-    let Some(mut cluster) = Cluster::builder().on_disk().build() else { return };
+    let Some((mut cluster, _etcd)) = start_cluster() else { return };
     let Some(()) = applications::install(&cluster) else { return };
-    let etcd_address = free_address();
-    let mut etcd = Command::new("etcd");
-    etcd.args(["--data-dir", &cluster.directory.path("etcd")]);
-    etcd.arg(format!("--listen-peer-urls=http://{}", free_address()));
-    etcd.args(
-        ["listen", "advertise"].map(|it| format!("--{it}-client-urls=http://{etcd_address}")),
-    );
-    let _etcd = cluster.background("etcd", &mut etcd);
-    for host in 1..=3 {
-        fs::write(cluster.path(host, "patroni.yml"), configuration(&cluster, host, etcd_address))
-            .unwrap();
-        start_patroni(&mut cluster, host);
-    }
     let primary = await_health(&cluster);
     cluster.psql(primary, "create role app login password 'app'");
     cluster.psql(primary, "create database app owner app");

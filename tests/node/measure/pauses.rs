@@ -1,4 +1,4 @@
-//! How long things take: a switchover, a major upgrade, and the return of a former primary.
+//! How long things take: a major upgrade, and the return of a former primary.
 
 use std::time::{Duration, Instant};
 
@@ -6,31 +6,7 @@ use harness::{Cluster, Condition, Ledger, exits_with, option, within};
 use pg_replica_protocol::control::Mode;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{median, rounds};
 use crate::upgrade::UpgradeCluster;
-
-/// The figures include the 20 ms that the client waits between two commits.
-#[test]
-#[ignore = "measurement"]
-fn switchover() {
-    for mode in [Mode::QuorumSync, Mode::Async] {
-        let builder = Cluster::builder().mode(mode).on_disk().with_app();
-        let Some(cluster) = builder.set("tls.allow_cleartext=true").start() else { return };
-        for (way, url) in [("direct", cluster.direct_app_url()), ("router", cluster.app_url())] {
-            let measure = |_| {
-                cluster.wait_for(Condition::Healthy);
-                within(harness::LIMIT, "the Raft leader is a standby", || {
-                    cluster.raft_leader() != cluster.primary()
-                });
-                let ledger = Ledger::start_at(&cluster, &url);
-                cluster.admin("switchover --yes");
-                ledger.finish().longest_pause().as_secs_f64()
-            };
-            let pauses: Vec<f64> = (0..rounds()).map(measure).collect();
-            println!("a switchover ({mode}, {way}) takes {:.2} s: {pauses:.2?}", median(&pauses));
-        }
-    }
-}
 
 /// `TABLES=10` and `MEGABYTES=0` describe the database.
 #[test]
