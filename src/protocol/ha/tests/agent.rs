@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode};
+use crate::ha::core::RETRY_MIN;
 use crate::ha::{
     Action, Event, GuardDeadline, HeartbeatReply, Lease, Operation, OperationResult, RaftView, Role,
 };
@@ -344,6 +345,23 @@ fn clients_connect_after_the_standbys_have_the_recovered_wal() {
     let stream = crate::postgres::AttachedStandby { flush_lsn: crate::ids::Lsn(500), ..stream };
     bench.sees(420, Observation { attached_standbys: vec![stream], ..closed });
     assert_eq!(bench.operations(), [Operation::AcceptClients]);
+}
+
+#[test]
+fn a_review_during_the_pause_after_a_failure_does_not_postpone_the_retry() {
+    let mut bench = leased_primary(1_000);
+    let closed = Observation { accepts_clients: false, ..primary(bench.core.control(), 100) };
+    bench.sees(1_200, closed.clone());
+    renew_lease(&mut bench, 1_200, 1_200, 1);
+    let id = bench.core.agent.running.as_ref().expect("the server is being opened").id;
+    bench.step(1_201, Event::OperationDone { id, outcome: Outcome::Unknown });
+    let retry_at = bench.core.next_wake();
+
+    bench.core.cx.review_agent_at(at(1_205));
+    bench.sees(1_205, closed);
+
+    assert_eq!(retry_at, Some(at(1_201) + RETRY_MIN));
+    assert_eq!(bench.core.next_wake(), retry_at);
 }
 
 #[test]

@@ -43,6 +43,9 @@ impl Agent {
         } else if let Some(step) = self.reconcile(cx) {
             // One step towards the primary or standby that the control state demands.
             self.take(step, cx);
+        } else if cx.now < self.retry.at {
+            // The timer keeps only its earliest deadline, so it may have fired during the pause.
+            cx.review_agent_at(self.retry.at);
         }
     }
 
