@@ -28,6 +28,8 @@ const OUTAGE_MIN: Duration = Duration::from_millis(250);
 /// If the WAL advances this often within `unresponsive_ms`, clients are committing, however
 /// slowly. An idle server writes a record of its own only every 15 s, and at a checkpoint.
 const ADVANCES_OF_CLIENTS: usize = 3;
+/// The primary copies a new entry of the history to the event log within this time.
+const EVENT_LOG_DELAY: Duration = Duration::from_secs(2);
 /// If a confirmation takes this long, the verdict is NO WRITES even while the standbys progress.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(7);
 /// This covers several minutes of reports.
@@ -53,6 +55,8 @@ pub(super) struct OutageMeter {
     pub(super) busy_at: Moment,
     /// The last times at which `committed` changed, the latest first.
     advances: [Option<Moment>; ADVANCES_OF_CLIENTS],
+    /// The number of the history's last entry, and when that entry appeared.
+    last_event: (u64, Moment),
     /// When no commit had to wait, or `committed` last changed.
     pub(super) unblocked_at: Moment,
     /// Since when clients can commit; `None` if they cannot, or before the first report.
@@ -199,6 +203,9 @@ impl OutageMeter {
             self.outage.get_or_insert(Outage { since, why: OutageCause::NoLease });
         }
         self.heard_at = now;
+        if self.last_event.0 != control.last_event() {
+            self.last_event = (control.last_event(), now);
+        }
         let runs = report.runs_as_primary();
         note_since(&mut self.runs_since, runs, now);
         note_since(&mut self.accepts_since, runs && report.accepts_clients, now);
@@ -240,12 +247,27 @@ impl OutageMeter {
     }
 
     fn advance(&mut self, committed: Lsn, control: &ControlState, now: Moment) {
-        if now.since(self.advanced_at) <= report_limit(&control.settings.timing) {
-            self.busy_at = now;
+        if !self.may_be_logging_outage(now) {
+            if now.since(self.advanced_at) <= report_limit(&control.settings.timing) {
+                self.busy_at = now;
+            }
+            self.advances.rotate_right(1);
+            self.advances[0] = Some(now);
         }
-        self.advances.rotate_right(1);
-        self.advances[0] = Some(now);
-        (self.committed, self.advanced_at, self.unblocked_at) = (committed, now, now);
+        self.committed = committed;
+        self.advanced_at = now;
+        self.unblocked_at = now;
+    }
+
+    /// Whether new WAL may come from the event log rather than from clients.
+    ///
+    /// Suppose that a firewall blocks the primary's port. The history records the outage, and the
+    /// primary's node copies that entry to the event log through its Unix socket. If this commit
+    /// counted as a sign of clients, recording the outage would end it.
+    fn may_be_logging_outage(&self, now: Moment) -> bool {
+        let (_, recorded_at) = self.last_event;
+        let logins_fail = self.ongoing().is_some_and(|outage| outage.why == OutageCause::NoLogin);
+        logins_fail && now.since(recorded_at) < EVENT_LOG_DELAY
     }
 
     /// Begins an outage. If one is already in progress, only its cause changes.

@@ -74,6 +74,25 @@ fn a_one_way_fault_is_no_outage_while_clients_commit_every_few_seconds() {
     assert_eq!(outage_times(run(without_failover(), cut(&[(2, 1), (3, 1)]))).len(), 1);
 }
 
+#[test]
+fn writing_an_outage_to_the_event_log_does_not_end_it() {
+    let blocked = cut(&[(2, 1), (3, 1)]);
+    let commands = run(without_failover(), &blocked);
+    let record = commands.iter().find(|(_, it)| matches!(it, Command::WritesStopped { .. }));
+    let recorded_ms = record.unwrap().0;
+    let ends_if_wal_advances_for = |span_ms: u64| {
+        let commands = run(without_failover(), |ms, reports| {
+            blocked(ms, reports);
+            let written = ms.saturating_sub(recorded_ms).min(span_ms);
+            reports[0].position.as_mut().unwrap().flush_lsn = Lsn(100 + written);
+        });
+        commands.iter().any(|(_, it)| matches!(it, Command::WritesResumed { .. }))
+    };
+
+    assert!(!ends_if_wal_advances_for(1_000));
+    assert!(ends_if_wal_advances_for(3_000), "only clients write for that long");
+}
+
 fn resumed(absent: &[u64]) -> Command {
     let absent = absent.iter().copied().map(NodeId).collect();
     Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent }
