@@ -243,6 +243,8 @@ rules! {
     switch_over_from_full_disk: StayOnFullDisk,
     /// R10: a lease and an open port are not enough for the verdict that clients can write.
     judge_writes_by_evidence: JudgeWritesByLease,
+    /// R10: a stream from a former primary that is now a standby is not a sign of a primary.
+    ignore_stream_from_standby: TrustStreamFromStandby,
     /// A standby whose WAL receiver waits for the replay removes what holds the replay up.
     release_replay_for_receiver: WaitForHeldReplay,
     /// A standby that is starting and waits for WAL of a former primary is restarted.

@@ -295,6 +295,44 @@ fn a_healthy_primary_that_refuses_clients_is_not_ok() {
 
 #[test]
 #[ignore = "release check"]
+fn a_stream_from_a_former_primary_does_not_hide_an_outage() {
+    let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
+    cluster.wait_for(Condition::Healthy);
+    within(LIMIT, "the Raft leader is a standby", || cluster.raft_leader() != cluster.primary());
+    let former = cluster.primary();
+    let leader = cluster.raft_leader();
+    let isolated = cluster.standbys().into_iter().find(|it| *it != leader).unwrap();
+    let verdict = |cluster: &Cluster| cluster.status(isolated).map(|it| it.health.verdict);
+    for other in [former, leader] {
+        cluster.cut_node_link(isolated, other);
+        cluster.cut_node_link(other, isolated);
+    }
+    within(LIMIT, "the verdict is UNKNOWN", || verdict(&cluster) == Some(Verdict::Unknown));
+
+    // The stopped postmaster holds up the election until the majority is gone.
+    let signal_postmaster = |host, signal| {
+        let lock_file = fs::read_to_string(cluster.path(host, "data/postmaster.pid")).unwrap();
+        let pid = lock_file.lines().next().unwrap().parse().unwrap();
+        kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
+    };
+    signal_postmaster(leader, Signal::STOP);
+    signal_postmaster(former, Signal::KILL);
+    cluster.await_log(former, "-> detached (epoch 1)");
+    cluster.kill(leader);
+    let is_cascading = "select distinct pg_is_in_recovery() from pg_stat_replication \
+                        where state = 'streaming'";
+    cluster.await_psql(former, is_cascading, "t");
+
+    // The verdict is also NO WRITES while the receiver is reconnecting, so it has to last.
+    let mut streak = 0;
+    within(LIMIT, "the verdict stays NO WRITES", || {
+        streak = if verdict(&cluster) == Some(Verdict::NoWrites) { streak + 1 } else { 0 };
+        streak == 20
+    });
+}
+
+#[test]
+#[ignore = "release check"]
 fn standbys_that_cannot_reach_each_other_are_not_ready_for_a_failover() {
     let Some(mut cluster) = Cluster::builder().in_namespaces().start() else { return };
     cluster.wait_for(Condition::Verdict(Verdict::Ok));

@@ -82,6 +82,7 @@ cases! {
     checks::checks_tell_a_server_that_runs_from_one_that_does_not(2),
     replication::a_distant_upstream_is_followed_without_blocking_other_operations(2),
     replication::a_standby_hears_an_idle_primary(2),
+    replication::a_standby_notices_that_its_upstream_has_become_a_standby(2),
     replication::a_new_primary_still_has_the_wal_that_the_other_members_need(3),
     sync_standbys::a_commit_waits_for_a_standby_that_streams_in_the_same_epoch(2),
     sync_standbys::asynchronous_replication_is_reported_with_its_epoch(1),

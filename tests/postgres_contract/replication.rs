@@ -166,6 +166,20 @@ pub(crate) async fn a_standby_hears_an_idle_primary(cluster: impl TestCluster) {
     assert!(longest < KEEPALIVE + Duration::from_millis(150), "{longest:?}");
 }
 
+pub(crate) async fn a_standby_notices_that_its_upstream_has_become_a_standby(
+    cluster: impl TestCluster,
+) {
+    let is_cascading = |seen: &Observation| seen.receiver.map(|receiver| receiver.is_cascading);
+    cluster.bootstrap_with_standbys(&[2]).await;
+    cluster.sleep(2 * KEEPALIVE).await;
+    assert_eq!(is_cascading(&cluster.server(2).observe().await.unwrap()), Some(false));
+
+    cluster.server(1).stop(StopMode::Fast).await.unwrap();
+    cluster.start_detached(1).await;
+
+    cluster.wait_until(2, "streams from a standby", |seen| is_cascading(seen) == Some(true)).await;
+}
+
 /// n3 is stopped, and n1 is lost later. Each time, the other servers go through several WAL files.
 pub(crate) async fn a_new_primary_still_has_the_wal_that_the_other_members_need(
     cluster: impl TestCluster,

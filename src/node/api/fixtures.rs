@@ -144,6 +144,7 @@ pub fn standby(flush_lsn: u64) -> Observation {
         epoch: Epoch(1),
         silent_for: Duration::from_millis(5),
         upstream_end: None,
+        is_cascading: false,
     };
     Observation {
         side: Side::Standby,

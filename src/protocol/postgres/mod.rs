@@ -196,6 +196,8 @@ pub struct WalReceiver {
     pub silent_for: Duration,
     /// Where the upstream's WAL ended when it last said so; `None` before its first message.
     pub upstream_end: Option<Lsn>,
+    /// Whether the upstream has reported that it is a standby itself. `false` if that is unknown.
+    pub is_cascading: bool,
 }
 
 /// How far something is that takes long: a copy, a checkpoint, a shutdown, a recovery.

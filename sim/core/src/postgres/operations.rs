@@ -586,13 +586,7 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     let is_held = run.side == Side::Standby && state.flaws.has(PostgresFlaw::ReplayStuck);
     observation.replay_hold = is_held.then_some(ReplayHold::Paused);
     observation.waits_for_wal_disk = run.side == Side::Primary && run.flushing.is_some();
-    observation.receiver =
-        run.receiver.as_ref().filter(|receiver| receiver.is_open()).map(|receiver| WalReceiver {
-            upstream: receiver.upstream.node,
-            epoch: receiver.upstream.epoch,
-            silent_for: true_now().saturating_sub(receiver.last_message_at),
-            upstream_end: receiver.upstream_end,
-        });
+    observation.receiver = run.receiver.as_ref().and_then(wal_receiver);
     observation.attached_standbys =
         run.walsenders.values().filter(has_replied).map(attached_standby).collect();
     observation.attached_standbys.sort_by_key(|standby| standby.node);
@@ -606,6 +600,16 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
 
 fn has_replied(walsender: &&Walsender) -> bool {
     walsender.flush_lsn > Lsn::default()
+}
+
+fn wal_receiver(receiver: &Receiver) -> Option<WalReceiver> {
+    receiver.is_open().then(|| WalReceiver {
+        upstream: receiver.upstream.node,
+        epoch: receiver.upstream.epoch,
+        silent_for: true_now().saturating_sub(receiver.last_message_at),
+        upstream_end: receiver.upstream_end,
+        is_cascading: receiver.is_cascading,
+    })
 }
 
 fn attached_standby(walsender: &Walsender) -> AttachedStandby {

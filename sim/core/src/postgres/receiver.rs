@@ -85,6 +85,7 @@ impl RunningServer<'_> {
             last_message_at: self.now,
             diverges_at: None,
             upstream_end: None,
+            is_cascading: false,
             refusal: None,
             permanent: false,
         });
@@ -159,6 +160,8 @@ impl RunningServer<'_> {
             return;
         };
         receiver.last_message_at = self.now;
+        receiver.is_cascading =
+            matches!(message, ReplicationMessage::Keepalive { in_recovery: true, .. });
         match message {
             ReplicationMessage::Accepted(history, end) => {
                 if !self.dir.can_complete_with(&history) {
@@ -185,8 +188,8 @@ impl RunningServer<'_> {
                 self.reconnect_after(RECONNECT_AFTER_REFUSAL);
             }
             ReplicationMessage::Reset => self.reconnect_after(RECONNECT_AFTER),
-            ReplicationMessage::Keepalive { reply: true } => self.confirm(),
-            ReplicationMessage::Keepalive { reply: false } => {}
+            ReplicationMessage::Keepalive { reply: true, .. } => self.confirm(),
+            ReplicationMessage::Keepalive { reply: false, .. } => {}
             ReplicationMessage::Wal(records) => {
                 let ReceiverConnection::Open(_, history) = &receiver.connection else { return };
                 if self.flaws.has_full_disk() {

@@ -222,6 +222,8 @@ pub(super) struct Receiver {
     pub(super) diverges_at: Option<Lsn>,
     /// Where the upstream's WAL ended when it accepted this receiver.
     pub(super) upstream_end: Option<Lsn>,
+    /// Whether the last message said that the upstream is a standby.
+    pub(super) is_cascading: bool,
     /// Why the upstream refused the last attempt.
     pub(super) refusal: Option<String>,
     /// Whether the upstream will refuse every later attempt too.

@@ -147,7 +147,9 @@ impl RunningServer<'_> {
                 } else if is_due || walsender.due_at() <= self.now {
                     walsender.reply_requested |= is_due;
                     walsender.last_sent = self.now;
-                    walsender.link.send_to_standby(ReplicationMessage::Keepalive { reply: is_due });
+                    let in_recovery = self.run.side == Side::Standby;
+                    let keepalive = ReplicationMessage::Keepalive { reply: is_due, in_recovery };
+                    walsender.link.send_to_standby(keepalive);
                 }
             }
             for number in dead {

@@ -134,7 +134,8 @@ pub(super) enum ReplicationMessage {
     /// A batch of WAL records.
     Wal(Arc<[Record]>),
     /// The upstream is alive and has nothing to send. With `reply` it asks for a confirmation.
-    Keepalive { reply: bool },
+    /// A real standby learns `in_recovery` on a separate connection.
+    Keepalive { reply: bool, in_recovery: bool },
     /// The walsender has ended.
     Reset,
 }

@@ -159,6 +159,7 @@ fn wal_receiver(standby: &StandbyState, upstream: &FollowedUpstream) -> Option<W
         epoch,
         silent_for,
         upstream_end: stream.and_then(|it| it.upstream_lsn),
+        is_cascading: upstream.ping.as_ref().is_some_and(|ping| ping.is_standby()),
     })
 }
 

@@ -23,28 +23,37 @@ const INTERVAL: Duration = KEEPALIVE.saturating_sub(Duration::from_millis(100));
 /// A command of the replication protocol, which reads no catalog that a client could lock.
 const IN_RECOVERY: &str = "SHOW in_hot_standby";
 
-/// When the upstream answered last.
-type LastAnswer = Arc<Mutex<Option<Instant>>>;
+#[derive(Debug, Default)]
+struct PingResults {
+    /// When the upstream last answered as a primary.
+    primary_at: Option<Instant>,
+    /// Whether its last answer on the current connection was that of a standby.
+    is_standby: bool,
+}
 
 /// Queries the upstream regularly until it is dropped.
 #[derive(Debug)]
 pub(crate) struct UpstreamPing {
-    last_answer: LastAnswer,
+    results: Arc<Mutex<PingResults>>,
     task: AbortHandle,
 }
 
 impl UpstreamPing {
     /// Connects to `address`, and again whenever the connection breaks.
     pub(crate) fn start(instance: &PostgresInstance, address: &str) -> Self {
-        let last_answer = LastAnswer::default();
-        let task = ping(instance.clone(), address.to_owned(), last_answer.clone());
-        Self { last_answer, task: tokio::spawn(task).abort_handle() }
+        let results = Arc::new(Mutex::default());
+        let task = ping(instance.clone(), address.to_owned(), results.clone());
+        Self { results, task: tokio::spawn(task).abort_handle() }
     }
 
     /// How long ago the upstream last answered as a primary; `None` if it never did.
     pub(crate) fn silent_for(&self) -> Option<Duration> {
-        let last_answer = *self.last_answer.lock();
-        last_answer.map(|at| at.elapsed())
+        self.results.lock().primary_at.map(|at| at.elapsed())
+    }
+
+    /// Whether the upstream is currently answering as a standby.
+    pub(crate) fn is_standby(&self) -> bool {
+        self.results.lock().is_standby
     }
 }
 
@@ -54,17 +63,19 @@ impl Drop for UpstreamPing {
     }
 }
 
-async fn ping(instance: PostgresInstance, address: String, last_answer: LastAnswer) {
+async fn ping(instance: PostgresInstance, address: String, results: Arc<Mutex<PingResults>>) {
     loop {
         if let Ok(Ok(session)) = timeout(REMOTE_TIMEOUT, check_streaming(&instance, &address)).await
         {
             while let Ok(row) = session.row(IN_RECOVERY, ANSWER_TIMEOUT).await {
-                if row.text(0) == Some("off") {
-                    let now = Some(Instant::now());
-                    *last_answer.lock() = now;
+                let is_primary = row.text(0) == Some("off");
+                results.lock().is_standby = !is_primary;
+                if is_primary {
+                    results.lock().primary_at = Some(Instant::now());
                 }
                 OsClock.tick(INTERVAL).await;
             }
+            results.lock().is_standby = false;
         }
         sleep(INTERVAL).await;
     }

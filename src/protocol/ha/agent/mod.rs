@@ -181,7 +181,11 @@ impl Agent {
         let is_serving = self.has_lease(cx)
             && seen.is_some_and(|seen| seen.process == Process::Up && seen.side == Side::Primary);
         let is_streaming = seen.and_then(|seen| seen.receiver).is_some_and(|receiver| {
+            // A member that is cut off from Raft does not learn that the epoch has ended. When the
+            // former primary restarts as a standby, the WAL receiver simply reconnects to it.
+            let is_demoted = receiver.is_cascading && cx.rules.ignore_stream_from_standby();
             cx.control.elected.primary == Some(receiver.upstream)
+                && !is_demoted
                 && receiver.silent_for < SIGN_OF_PRIMARY_LASTS
         });
         let last_sign = self.leader.primary_leased_at.unwrap_or_default().max(self.epoch_since);

@@ -147,6 +147,7 @@ pub(super) fn streaming_from(upstream: u64, epoch: u64, flush_lsn: u64) -> Obser
         epoch: Epoch(epoch),
         silent_for: Duration::ZERO,
         upstream_end: Some(Lsn(0)),
+        is_cascading: false,
     };
     Observation { receiver: Some(receiver), ..standby(flush_lsn) }
 }

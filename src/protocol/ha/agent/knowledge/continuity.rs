@@ -138,9 +138,13 @@ mod tests {
     }
 
     fn streaming(flush: u64, upstream_end: u64) -> Observation {
-        let (silent_for, upstream_end) = (Duration::ZERO, Some(Lsn(upstream_end)));
-        let receiver =
-            WalReceiver { upstream: NodeId(1), epoch: Epoch(1), silent_for, upstream_end };
+        let receiver = WalReceiver {
+            upstream: NodeId(1),
+            epoch: Epoch(1),
+            silent_for: Duration::ZERO,
+            upstream_end: Some(Lsn(upstream_end)),
+            is_cascading: false,
+        };
         Observation { receiver: Some(receiver), ..standby(flush) }
     }
 
