@@ -13,6 +13,9 @@ use super::by_hand::ByHand;
 use super::{cpu_time, median, number_after, observation_time, patroni, rounds};
 
 const MEMBERS: [usize; 3] = [1, 2, 3];
+/// The work that follows the start of a cluster ends within this time. In particular, the standbys
+/// go back to filling new WAL segments with zeros, without which each flush is slower.
+const SETTLING_TIME: Duration = Duration::from_secs(12);
 
 /// A healthy cluster whose clients connect directly.
 fn managed_cluster(mode: Mode) -> Option<Cluster> {
@@ -30,6 +33,7 @@ fn report(cluster: &Cluster, result: &str, target: &str, is_met: bool) {
 
 /// Runs pgbench on fresh tables for `PGBENCH_SECONDS=10`, and then stops the cluster.
 fn transactions_per_second(cluster: &mut Cluster) -> f64 {
+    sleep(SETTLING_TIME);
     let url = format!("{}&sslmode=require", cluster.direct_app_url());
     cluster.run_tool("pgbench", &["--initialize", "--scale=5", "--quiet", &url]);
     let run = |seconds: u32| {
@@ -89,8 +93,7 @@ fn idle_cpu_of(cluster: &Cluster, others: &[Background]) -> f64 {
         let on_hosts = MEMBERS.into_iter().flat_map(|member| cluster.processes(member));
         on_hosts.chain(others.iter().map(Background::pid)).unique().map(cpu_time).sum()
     };
-    // The work that follows the start has to end first.
-    sleep(Duration::from_secs(12));
+    sleep(SETTLING_TIME);
     let span = 3 * observation_time();
     let before = used();
     sleep(span);
