@@ -159,7 +159,10 @@ impl Cluster {
     pub fn router_command(&self) -> Command {
         // A copy, because the processes of a member are found by its directory.
         let ca = self.directory.path("router-ca.crt");
-        fs::copy(self.path(1, "state/home/tls/ca.crt"), &ca).expect("n1 has written it");
+        // Another router may be reading the file, so it has to be replaced atomically.
+        let new_ca = format!("{ca}.new");
+        fs::copy(self.path(1, "state/home/tls/ca.crt"), &new_ca).expect("n1 has written it");
+        fs::rename(new_ca, &ca).expect("the directory is writable");
         let mut router = self.launchers[CLIENTS].command("router");
         // One member is enough, because the router learns about the others from it.
         router.args(["--ca", &ca, "--members", &self.hosts[1].api.to_string()]);
