@@ -181,9 +181,16 @@ fn details_in(path: &Path) -> Vec<String> {
     let is_list = extension == "txt";
     let is_log = extension == "log" && name_of(path) != "pg_upgrade_internal.log";
     let text = if is_list || is_log { fs::read(path).unwrap_or_default() } else { Vec::new() };
+    let text = String::from_utf8_lossy(&text);
+    // When one of the parallel restores fails, pg_upgrade stops the server under the others. Their
+    // errors would hide the cause.
+    if name_of(path).starts_with("pg_upgrade_dump") && text.contains("due to administrator command")
+    {
+        return Vec::new();
+    }
     // `pg_restore` names the object on a separate line.
     let is_error =
         |line: &str| ["FATAL:", "error:", "from TOC entry"].iter().any(|it| line.contains(it));
     let is_wanted = |line: &&str| is_list || (is_error(line) && !line.contains("\"never\""));
-    String::from_utf8_lossy(&text).lines().filter(is_wanted).take(100).map(String::from).collect()
+    text.lines().filter(is_wanted).take(100).map(String::from).collect()
 }
