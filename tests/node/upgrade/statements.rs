@@ -21,12 +21,13 @@ async fn a_prepared_statement_works_after_an_upgrade_or_its_session_is_closed() 
         "create collation bytes from \"C\"; create collation renamed from \"C\"; \
          create table words as select 'a' collate bytes as word",
     );
+    let mut texts = vec!["table words", "select 'a'::information_schema.sql_identifier"];
+    // Some builds of PostgreSQL 14 have no ICU.
+    if cluster.sql("select count(*) from pg_collation where collname = 'und-x-icu'") == "1" {
+        texts.push("select 'a' collate \"und-x-icu\"");
+    }
     let mut sessions = Vec::new();
-    for text in [
-        "table words",
-        "select 'a' collate \"und-x-icu\"",
-        "select 'a'::information_schema.sql_identifier",
-    ] {
+    for text in texts {
         let client = connect(&cluster).await;
         let statement = client.prepare(text).await.expect(text);
         sessions.push((text, client, statement));
