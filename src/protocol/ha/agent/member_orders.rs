@@ -9,6 +9,7 @@ use super::decide::symptoms::Symptom;
 use crate::ha::action::Operation;
 use crate::ha::context::Context;
 use crate::ha::event::MemberOrder;
+use crate::postgres::CheckFailure;
 
 impl Agent {
     /// Returns what will be done, or why the request is refused.
@@ -50,6 +51,15 @@ impl Agent {
         is_down && !matches!(self.operation(), Some(Operation::Start(_)))
     }
 
+    /// A primary can keep serving with a full volume. After a restart it would stay closed to
+    /// clients, because opening it means writing `hba.conf` and other files.
+    fn could_not_reopen(&self, cx: &Context) -> bool {
+        let failure = self.checks.disk_failure();
+        let is_unwritable =
+            matches!(failure, Some(CheckFailure::Refused(_) | CheckFailure::Full { .. }));
+        is_unwritable && cx.is_elected() && self.postgres.serves_clients()
+    }
+
     fn check_request(&self, request: MemberOrder, cx: &Context) -> Result<String, String> {
         let me = cx.me;
         if !cx.control.keeps_data(me) {
@@ -80,6 +90,10 @@ impl Agent {
                 Some(_) if primary != Some(me) => Err(format!("{me} is not the primary")),
                 Some(_) => Ok(format!("{me} makes a backup")),
             },
+            MemberOrder::Restart if self.could_not_reopen(cx) => Err(format!(
+                "the primary {me} might not come back from a restart, because one of its disks is \
+                 full or not writable; fix the disk that `pg_replica status` names, or switch over"
+            )),
             MemberOrder::Restart => Ok(format!("{me} restarts its PostgreSQL")),
             MemberOrder::Reload => Ok(format!("{me} reloads PostgreSQL's configuration")),
             MemberOrder::Reinitialise if primary == Some(me) => {
