@@ -15,7 +15,7 @@ ssh-keygen -q -t ed25519 -N '' -f "$work/key"
 export ANSIBLE_REMOTE_USER=admin ANSIBLE_PRIVATE_KEY_FILE=$work/key ANSIBLE_PIPELINING=true ANSIBLE_HOST_KEY_CHECKING=false \
     ANSIBLE_SSH_ARGS='-o ControlMaster=auto -o ControlPersist=10s -o UserKnownHostsFile=/dev/null' LC_ALL=C.UTF-8
 
-# empty_host NUMBER [FOLDER:PLACE…]
+# empty_host NUMBER [DIRECTORY:PLACE…]
 empty_host() {
     new_host "$1" "${base:-empty}" "${@:2}"
     ssh "root@10.0.0.$1" 'useradd --create-home admin && echo "admin ALL=(ALL) NOPASSWD: ALL" >/etc/sudoers.d/admin &&

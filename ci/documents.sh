@@ -25,7 +25,7 @@ inline_command() {
         grep '' || echo "fail '$1 has no command that starts with $2'"
 }
 
-# Serves the new folder $served at $releases, and gives gpg a throw-away key.
+# Serves the new directory $served at $releases, and gives gpg a throw-away key.
 start_release_server() {
     export GNUPGHOME=$work/gnupg
     served=$work/served
@@ -42,8 +42,8 @@ serve_packages() {
     "$documents/../deploy/repository" "$served"
 }
 
-# Goes to the user's own computer: a home, and a folder with the artifacts, which is $downloads. They come from
-# target/artifacts, or from the folder in the argument.
+# Goes to the user's own computer: a home, and a directory with the artifacts, which is $downloads. They come from
+# target/artifacts, or from the directory in the argument.
 # shellcheck disable=SC2120
 become_user() {
     export HOME=$work/home

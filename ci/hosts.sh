@@ -11,8 +11,8 @@ fi
 # The first process of each host, by its address.
 declare -A process
 
-# Sets $images, the folder with the root directories from which hosts begin, and creates them unless they exist. It needs
-# this host's network. The folder can be deleted whenever no test runs.
+# Sets $images, the directory with the root directories from which hosts begin, and creates them unless they exist. It needs
+# this host's network. The directory can be deleted whenever no test runs.
 #   empty      systemd, and downloaded packages, so that `apt-get install postgresql pgbackrest` needs no network
 #   postgres   the same with these packages installed, to save time
 #   docker     systemd and Docker
@@ -62,7 +62,7 @@ in_root() {
         fail "cannot prepare $1: $(tail "$work/log")"
 }
 
-# new_host NUMBER IMAGE [FOLDER:PLACE…]: boots the host dbNUMBER at 10.0.0.NUMBER, in which each FOLDER is at its PLACE.
+# new_host NUMBER IMAGE [DIRECTORY:PLACE…]: boots the host dbNUMBER at 10.0.0.NUMBER, in which each DIRECTORY is at its PLACE.
 # A host that had this number is gone then, with its disk.
 new_host() {
     [[ -z ${process[10.0.0.$1]:-} ]] || lose_host "$1"
@@ -72,13 +72,13 @@ new_host() {
 
 # Takes the same arguments as `new_host`, but keeps the disk of a host that has shut down.
 start_host() {
-    local number=$1 address=10.0.0.$1 folder=$work/db$1 group engine=() place
-    mkdir -p "$folder"/{files,temporary,root}
+    local number=$1 address=10.0.0.$1 directory=$work/db$1 group engine=() place
+    mkdir -p "$directory"/{files,temporary,root}
     if [[ $2 == docker ]]; then
         # An overlay cannot be the upper layer of another.
         for place in docker containerd kubelet; do
-            mkdir -p "$folder/$place"
-            engine+=("$folder/$place:/var/lib/$place")
+            mkdir -p "$directory/$place"
+            engine+=("$directory/$place:/var/lib/$place")
         done
     fi
     (
@@ -88,8 +88,8 @@ start_host() {
             join_cgroup "$group" "db$number.$BASHPID"
         done
         exec unshare --net --uts --ipc --mount --cgroup --pid --fork --kill-child \
-            bash -euc "$(declare -f boot mount_cgroups); boot \"\$@\"" boot "$folder" "$images/$2" "${@:3}" "${engine[@]}"
-    ) >"$folder/console" 2>&1 &
+            bash -euc "$(declare -f boot mount_cgroups); boot \"\$@\"" boot "$directory" "$images/$2" "${@:3}" "${engine[@]}"
+    ) >"$directory/console" 2>&1 &
     # Otherwise Bash prints the whole job when the host reboots.
     disown
     wait_for "db$number boots" pgrep -x -P $! systemd
@@ -107,11 +107,11 @@ lose_host() {
 
 # Moves this shell into a new control group below GROUP.
 join_cgroup() {
-    local folder file
-    for folder in "$1" "$1/$2"; do
-        mkdir -p "$folder"
+    local directory file
+    for directory in "$1" "$1/$2"; do
+        mkdir -p "$directory"
         for file in cpuset.cpus cpuset.mems; do
-            [[ ! -e $folder/$file || -e $folder/cgroup.controllers ]] || cat "$folder/../$file" >"$folder/$file"
+            [[ ! -e $directory/$file || -e $directory/cgroup.controllers ]] || cat "$directory/../$file" >"$directory/$file"
         done
     done
     # A group gets the processors like one process. So a busy machine would starve all hosts.
@@ -121,30 +121,30 @@ join_cgroup() {
 
 # Gives a new host the hierarchies in which it has a control group of its own.
 mount_cgroups() {
-    local controllers folder
+    local controllers directory
     if [[ $1 != */docker || $(wc -l </proc/self/cgroup) == 1 ]]; then
         mount -t cgroup2 cgroup2 sys/fs/cgroup
         return
     fi
     mount -t tmpfs -o mode=755 tmpfs sys/fs/cgroup
     while IFS=: read -r _ controllers _; do
-        folder=sys/fs/cgroup/${controllers#name=}
+        directory=sys/fs/cgroup/${controllers#name=}
         case $controllers in
-            "") mkdir "${folder}unified" && mount -t cgroup2 cgroup2 "${folder}unified" ;;
-            name=*) mkdir "$folder" && mount -t cgroup -o "none,$controllers" cgroup "$folder" ;;
-            *) mkdir "$folder" && mount -t cgroup -o "$controllers" cgroup "$folder" ;;
+            "") mkdir "${directory}unified" && mount -t cgroup2 cgroup2 "${directory}unified" ;;
+            name=*) mkdir "$directory" && mount -t cgroup -o "none,$controllers" cgroup "$directory" ;;
+            *) mkdir "$directory" && mount -t cgroup -o "$controllers" cgroup "$directory" ;;
         esac
     done </proc/self/cgroup
 }
 
 # Runs in the namespaces of a new host.
 boot() {
-    local folder=$1 image=$2 shared setting
-    hostname "${folder##*/}"
-    mount -t overlay overlay -o "lowerdir=$image,upperdir=$folder/files,workdir=$folder/temporary" "$folder/root"
-    cd "$folder/root" || exit
-    echo "${folder##*/}" >etc/hostname
-    echo "127.0.0.1 localhost ${folder##*/}" >etc/hosts
+    local directory=$1 image=$2 shared setting
+    hostname "${directory##*/}"
+    mount -t overlay overlay -o "lowerdir=$image,upperdir=$directory/files,workdir=$directory/temporary" "$directory/root"
+    cd "$directory/root" || exit
+    echo "${directory##*/}" >etc/hostname
+    echo "127.0.0.1 localhost ${directory##*/}" >etc/hosts
     : >etc/resolv.conf
     for shared in "${@:3}"; do
         mkdir -p "./${shared#*:}"

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What the scripts of ci/ share. They source it in the top folder of the checkout.
+# What the scripts of ci/ share. They source it in the top directory of the checkout.
 #
 #   CI_PROGRAM=target/debug/pg_replica   every script uses this binary instead of building one
 
@@ -126,7 +126,7 @@ outside() {
     [[ -z ${CI_WORK:-} ]]
 }
 
-# Runs the script again, with its own mounts and processes, and a temporary folder $work. Whatever it starts or
+# Runs the script again, with its own mounts and processes, and a temporary directory $work. Whatever it starts or
 # mounts there ends with it. The first argument has further options of `unshare`; the others are for the script.
 enter_namespaces() {
     if outside; then
@@ -164,14 +164,14 @@ empty_debian() {
     chmod +x "$root/usr/sbin/policy-rc.d"
 }
 
-# Mounts a host's root directory at FOLDER/root. It begins as a copy of LOWER, which never changes.
+# Mounts a host's root directory at DIRECTORY/root. It begins as a copy of LOWER, which never changes.
 mount_host() {
-    local folder=$1 lower=$2 own
-    rm -rf "$folder"/{files,temporary}
-    mkdir -p "$folder"/{files,temporary,root}
-    mount -t overlay overlay -o "lowerdir=$lower,upperdir=$folder/files,workdir=$folder/temporary" "$folder/root"
-    mount --rbind /dev "$folder/root/dev"
-    for own in dev/shm run tmp; do mount -t tmpfs tmpfs "$folder/root/$own"; done
+    local directory=$1 lower=$2 own
+    rm -rf "$directory"/{files,temporary}
+    mkdir -p "$directory"/{files,temporary,root}
+    mount -t overlay overlay -o "lowerdir=$lower,upperdir=$directory/files,workdir=$directory/temporary" "$directory/root"
+    mount --rbind /dev "$directory/root/dev"
+    for own in dev/shm run tmp; do mount -t tmpfs tmpfs "$directory/root/$own"; done
 }
 
 # Creates the network 10.0.0.0/24 for the hosts.

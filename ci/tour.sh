@@ -83,7 +83,7 @@ primary_host() {
     done | grep .
 }
 
-can_fail_over() { [[ $(ask status --json | jq .failover.writes_go_on) == true ]]; }
+can_fail_over() { [[ $(ask status --json | jq .failover.writes_continue) == true ]]; }
 make_standby() { [[ $(primary_host) != "$1" ]] || run "switch over first" <<<'pg_replica switchover'; }
 now() { date --utc '+%F %T.%6N+00'; }
 
@@ -158,7 +158,7 @@ archive_wal() {
 
 check_cluster() {
     local host scrape=(curl --fail --max-time 5 --cacert tls/ca.crt)
-    [[ ! -v completed[rights] ]] || scrape+=(--oauth2-bearer "$(cat monitoring.token)")
+    [[ ! -v completed[access] ]] || scrape+=(--oauth2-bearer "$(cat monitoring.token)")
     for host in $hosts; do
         wait_for "$host has all $last acknowledged rows" answers "$host" "$(count_rows)" "$last"
         [[ ! -v completed[tablespace] ]] || wait_for "$host has the tablespace" answers "$host" 'select count(*) from fast' 1000
@@ -305,8 +305,8 @@ task_router() {
 
 task_floating_ip() { follow tasks/floating-ip.md 'On hosts'; }
 
-task_rights() {
-    follow tasks/rights.md 'Grant and revoke rights'
+task_access() {
+    follow tasks/access.md 'Grant and revoke rights'
     expect "anonymous access" "$(curl --silent --output /dev/null --write-out '%{http_code}' "http://$db1:8008/metrics")" 401
 }
 

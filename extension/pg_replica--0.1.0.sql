@@ -87,16 +87,16 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
 $$;
 COMMENT ON FUNCTION events IS 'what happened to the cluster, oldest first';
 
-CREATE FUNCTION orders(
-    OUT id bigint, OUT command text, OUT outcome text, OUT message text, OUT ordered_by text)
+CREATE FUNCTION requests(
+    OUT id bigint, OUT command text, OUT outcome text, OUT message text, OUT requested_by text)
 RETURNS SETOF record
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT (o->>'id')::bigint, o->>'order', o->>'outcome', o->>'message', o->>'by'
-    FROM CAST(replica.request('GET'::text, '/orders'::text, ''::text) AS jsonb) AS s,
-        jsonb_array_elements(s) WITH ORDINALITY AS orders(o, number)
+    SELECT (o->>'id')::bigint, o->>'request', o->>'outcome', o->>'message', o->>'by'
+    FROM CAST(replica.request('GET'::text, '/requests'::text, ''::text) AS jsonb) AS s,
+        jsonb_array_elements(s) WITH ORDINALITY AS requests(o, number)
     ORDER BY number
 $$;
-COMMENT ON FUNCTION orders IS 'the last orders of operators and how they ended, oldest first';
+COMMENT ON FUNCTION requests IS 'the last requests of operators and how they ended, oldest first';
 
 CREATE FUNCTION metrics(OUT name text, OUT labels jsonb, OUT value double precision)
 RETURNS SETOF record
@@ -111,10 +111,10 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
 $$;
 COMMENT ON FUNCTION metrics IS 'the metrics of the node, as Prometheus gets them';
 
--- An order returns its ID as soon as the cluster has accepted it: a switchover ends the session that
--- asked for it. To learn the outcome, look for the ID in orders(). Repeating an order with the same ID
+-- A request returns its ID as soon as the cluster has accepted it: a switchover ends the session that
+-- asked for it. To learn the outcome, look for the ID in requests(). Repeating a request with the same ID
 -- does not carry it out twice.
-CREATE FUNCTION send_order(method text, path text, fields jsonb, id bigint) RETURNS bigint
+CREATE FUNCTION send_request(method text, path text, fields jsonb, id bigint) RETURNS bigint
 LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $$
     SELECT (CAST(replica.request(method, path,
         jsonb_strip_nulls(fields || jsonb_build_object('id', id, 'wait', false, 'by', session_user))::text) AS jsonb)->>'id')::bigint
@@ -122,7 +122,7 @@ $$;
 
 CREATE FUNCTION switchover(target text DEFAULT NULL, id bigint DEFAULT NULL) RETURNS bigint
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT replica.send_order('POST'::text, '/switchover'::text, jsonb_build_object('to', target), id)
+    SELECT replica.send_request('POST'::text, '/switchover'::text, jsonb_build_object('to', target), id)
 $$;
 COMMENT ON FUNCTION switchover IS 'makes a standby the primary without losing a commit';
 
@@ -130,7 +130,7 @@ CREATE FUNCTION failover(
     target text DEFAULT NULL, accept_data_loss boolean DEFAULT false, id bigint DEFAULT NULL)
 RETURNS bigint
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT replica.send_order('POST'::text, '/failover'::text,
+    SELECT replica.send_request('POST'::text, '/failover'::text,
         jsonb_build_object('to', target, 'accept_data_loss', accept_data_loss), id)
 $$;
 COMMENT ON FUNCTION failover IS 'replaces a failed primary by hand';
@@ -140,17 +140,17 @@ CREATE FUNCTION add_node(
     id bigint DEFAULT NULL)
 RETURNS bigint
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT replica.send_order('POST'::text, '/members'::text, jsonb_build_object(
+    SELECT replica.send_request('POST'::text, '/members'::text, jsonb_build_object(
         'node', node, 'address', address, 'postgres', postgres, 'witness', witness), id)
 $$;
 COMMENT ON FUNCTION add_node IS 'adds a member whose node is running already';
 
 CREATE FUNCTION remove_node(node text, id bigint DEFAULT NULL) RETURNS bigint
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT replica.send_order('DELETE'::text, '/members/' || node, '{}'::jsonb, id)
+    SELECT replica.send_request('DELETE'::text, '/members/' || node, '{}'::jsonb, id)
 $$;
 COMMENT ON FUNCTION remove_node IS 'removes a member for good';
 
 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA replica FROM PUBLIC;
 GRANT USAGE ON SCHEMA replica TO PUBLIC;
-GRANT EXECUTE ON FUNCTION lease(), status(), health_checks(), members(), events(), orders(), metrics() TO pg_monitor;
+GRANT EXECUTE ON FUNCTION lease(), status(), health_checks(), members(), events(), requests(), metrics() TO pg_monitor;

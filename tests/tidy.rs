@@ -28,18 +28,18 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Every file below `folder` with this ending, in order. The folder must exist: after a move, a
-/// rule would otherwise check nothing, and pass.
-fn files(folder: &str, ending: &str) -> Vec<String> {
-    fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
-        let entries = fs::read_dir(folder);
-        for entry in entries.unwrap_or_else(|error| panic!("{}: {error}", folder.display())) {
+/// Every file below `directory` with this ending, in order. The directory must exist: after a move,
+/// a rule would otherwise check nothing, and pass.
+fn files(directory: &str, ending: &str) -> Vec<String> {
+    fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
+        let entries = fs::read_dir(directory);
+        for entry in entries.unwrap_or_else(|error| panic!("{}: {error}", directory.display())) {
             let path = entry.expect("a readable entry").path();
             if path.is_dir() { walk(&path, found) } else { found.push(path) }
         }
     }
     let mut found = Vec::new();
-    walk(&root().join(folder), &mut found);
+    walk(&root().join(directory), &mut found);
     let mut paths: Vec<String> = found
         .iter()
         .filter(|path| path.extension().is_some_and(|extension| extension == ending))
@@ -49,8 +49,8 @@ fn files(folder: &str, ending: &str) -> Vec<String> {
     paths
 }
 
-fn sources(folder: &str) -> Vec<Source> {
-    files(folder, "rs")
+fn sources(directory: &str) -> Vec<Source> {
+    files(directory, "rs")
         .into_iter()
         .map(|path| {
             let text = read(&path);
@@ -61,7 +61,7 @@ fn sources(folder: &str) -> Vec<Source> {
 }
 
 fn all_sources() -> Vec<Source> {
-    ["src", "sim", "chaos", "tests"].iter().flat_map(|folder| sources(folder)).collect()
+    ["src", "sim", "chaos", "tests"].iter().flat_map(|directory| sources(directory)).collect()
 }
 
 /// The text without line comments and without what stands in string literals.
@@ -146,8 +146,8 @@ fn the_protocol_uses_no_runtime_clock_or_io() {
 }
 
 /// The names in the table `[dependencies]` of a crate.
-fn dependencies(folder: &str) -> Vec<String> {
-    let manifest = read(&format!("{folder}/Cargo.toml"));
+fn dependencies(directory: &str) -> Vec<String> {
+    let manifest = read(&format!("{directory}/Cargo.toml"));
     let table = manifest.lines().skip_while(|line| *line != "[dependencies]").skip(1);
     let keys = table.take_while(|line| !line.starts_with('[')).filter(|line| line.contains('='));
     keys.filter_map(|line| line.split(['.', ' ']).next()).map(String::from).collect()
@@ -158,21 +158,25 @@ fn the_crates_depend_only_on_those_below_them() {
     // None of these has IO, so the compiler keeps it out of the protocol.
     let pure = ["derive_more", "itertools", "serde", "serde_json", "strum", "thiserror", "time"];
     assert_eq!(dependencies("src/protocol"), pure);
-    for folder in ["src/node", "sim/core", "sim"] {
-        let used = dependencies(folder);
-        assert!(used.contains(&"pg_replica_protocol".into()), "{folder}: {used:?}");
+    for directory in ["src/node", "sim/core", "sim"] {
+        let used = dependencies(directory);
+        assert!(used.contains(&"pg_replica_protocol".into()), "{directory}: {used:?}");
         for real in ["pg_replica_host", "pg_replica_cli"] {
-            assert!(!used.contains(&real.into()), "{folder} runs in a simulation, {real} cannot");
+            assert!(
+                !used.contains(&real.into()),
+                "{directory} runs in a simulation, {real} cannot"
+            );
         }
     }
 }
 
-/// The sources in `folders` whose paths begin with none of `exceptions`. Each of these must exist.
-fn sources_except(folders: &[&str], exceptions: &[&str]) -> Vec<Source> {
+/// The sources in `directories` whose paths begin with none of `exceptions`. Each of these must
+/// exist.
+fn sources_except(directories: &[&str], exceptions: &[&str]) -> Vec<Source> {
     for exception in exceptions {
         assert!(root().join(exception).exists(), "{exception} does not exist");
     }
-    let all = folders.iter().flat_map(|folder| sources(folder));
+    let all = directories.iter().flat_map(|directory| sources(directory));
     all.filter(|source| !exceptions.iter().any(|path| source.path.starts_with(path))).collect()
 }
 
@@ -279,7 +283,7 @@ fn files_and_lines_are_short() {
 fn every_file_begins_with_a_module_header() {
     let bare: Vec<String> = ["src", "sim/core/src", "sim/src", "chaos/src"]
         .iter()
-        .flat_map(|folder| sources(folder))
+        .flat_map(|directory| sources(directory))
         .filter(|source| !source.text.starts_with("//!"))
         .map(|source| source.path)
         .collect();
@@ -324,7 +328,7 @@ const RETIRED: &[(&str, &str)] = &[
     ("primacies", "epochs"),
     ("primacy", "the elected primary"),
     ("sabot", "mutant"),
-    ("set aside", "moved aside"),
+    ("set aside", "retained"),
     ("vacan", "without a primary"),
     ("vacat", "to end an epoch"),
     ("whoever", "who, or name the reader"),
@@ -335,12 +339,12 @@ const FOREIGN_WORDS: [&str; 3] = ["\"master", "/master", " master hub "];
 
 #[test]
 fn retired_words_do_not_come_back() {
-    let folders = ["src", "sim", "chaos", "tests", "scenarios", "docs", "ci", ".ci"];
+    let directories = ["src", "sim", "chaos", "tests", "scenarios", "docs", "ci", ".ci"];
     let endings = ["rs", "toml", "md", "sh", "snap", "css"];
     let mut paths: Vec<String> =
         ["README.md", "ARCHITECTURE.md", "CHANGELOG.md"].map(String::from).into();
-    for folder in folders {
-        paths.extend(endings.iter().flat_map(|ending| files(folder, ending)));
+    for directory in directories {
+        paths.extend(endings.iter().flat_map(|ending| files(directory, ending)));
     }
     let mut violations = Vec::new();
     for path in paths.iter().filter(|path| *path != "tests/tidy.rs") {
@@ -472,10 +476,11 @@ fn every_link_of_the_documents_leads_somewhere() {
     let mut violations = Vec::new();
     for document in documents() {
         let text = read(&document);
-        let folder = root().join(&document).parent().expect("a file has a folder").to_owned();
+        let directory = root().join(&document).parent().expect("a file has a directory").to_owned();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { root().join(&document) } else { folder.join(file) };
+            let target =
+                if file.is_empty() { root().join(&document) } else { directory.join(file) };
             let leads = target.exists() && (heading.is_empty() || has_heading(&target, heading));
             if !link.contains("://") && !leads {
                 violations.push(format!("{document} links to {link}"));

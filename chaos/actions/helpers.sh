@@ -76,7 +76,7 @@ for_each_number() {
     primary_sql "do \$\$ begin for n in 1..$1 loop execute format('$2', n); if n % 200 = 0 then commit; end if; end loop; end \$\$"
 }
 
-# For `before_start`: gives the host its own folder of locales, which has en_DK.utf8.
+# For `before_start`: gives the host its own directory of locales, which has en_DK.utf8.
 install_locale() {
     mkdir -p "$HOST/locales"
     cp -aT /usr/lib/locale/C.utf8 "$HOST/locales/C.utf8"
@@ -177,11 +177,11 @@ handshake() {
     printf '{"release":{"version":"0.1.0","level":1},"cluster":"chaos","from":%d,"store_id":0}' "$1"
 }
 
-# Sends the first messages of the member n2 and an order to the port for nodes, without TLS, and prints the answer.
+# Sends the first messages of the member n2 and a request to the port for nodes, without TLS, and prints the answer.
 pose_as_member() (
     exec 3<>"/dev/tcp/$ADDRESS/7400"
     frame "$(handshake 2)" >&3
-    frame '{"id":1,"body":{"Propose":{"Operate":{"id":1,"order":"Pause","by":null}}}}' >&3
+    frame '{"id":1,"body":{"Propose":{"Operate":{"id":1,"request":"Pause","by":null}}}}' >&3
     timeout 1 cat <&3 || true
 )
 
@@ -229,7 +229,7 @@ login_message() {
     printf '\\x00\\x00\\x%02x\\x%02x\\x00\\x03\\x00\\x00%s\\x00' $((length / 256)) $((length % 256)) "$text"
 }
 
-# Copies the member's data volume and its node's state into a new folder, as a snapshot at one instant would. A long stop
+# Copies the member's data volume and its node's state into a new directory, as a snapshot at one instant would. A long stop
 # would cause a failover, so the processes stop only for the files that have changed during a first copy.
 snapshot() (
     cd "$HOST"
@@ -240,9 +240,9 @@ snapshot() (
     declare -A users=([state]=$(node_pid))
     if pid=$(postmaster 2>/dev/null) && kill -STOP "$pid"; then users[server]="$pid $(pgrep -P "$pid" || true)"; fi
     # The node stops last, and so for the shortest time.
-    for folder in server state; do
-        xargs -r kill -STOP <<<"${users[$folder]:-}" || true
-        find "$folder" -fprint "$1.$folder" -type f -cnewer "$1.began" -exec cp -a --parents -t "$1" {} + || true
+    for directory in server state; do
+        xargs -r kill -STOP <<<"${users[$directory]:-}" || true
+        find "$directory" -fprint "$1.$directory" -type f -cnewer "$1.began" -exec cp -a --parents -t "$1" {} + || true
     done 2>/dev/null
     xargs kill -CONT <<<"${users[*]}" || true
     cd "$1"

@@ -12,7 +12,7 @@ use itertools::Itertools;
 use sim::scenario::{files_of, read_file};
 use sim::tools::{Seeds, parse_seeds};
 
-use crate::bench::{Manager, ResultFolder, Selection, TrialRun};
+use crate::bench::{Manager, ResultDirectory, Selection, TrialRun};
 use crate::explore::{self, Catalog, Exploration, PlannedRun};
 use crate::requirements;
 use crate::runner::{self, Experiment, Report, RunnerOptions};
@@ -34,7 +34,7 @@ type Exit = Result<u8, Box<dyn Error>>;
 struct Cli {
     #[command(subcommand)]
     subcommand: CliCommand,
-    /// The program of a node. Default: `node` in the folder of this program.
+    /// The program of a node. Default: `node` in the directory of this program.
     #[arg(long, global = true, value_name = "PROGRAM", value_parser = absolute)]
     node: Option<PathBuf>,
 }
@@ -53,7 +53,7 @@ enum CliCommand {
 
 #[derive(Args)]
 struct RunArgs {
-    /// Scenarios or plans: TOML files, or folders with such files.
+    /// Scenarios or plans: TOML files, or directories with such files.
     #[arg(required = true)]
     files: Vec<String>,
     #[command(flatten)]
@@ -67,7 +67,7 @@ struct RunArgs {
 #[derive(Args)]
 #[command(group(ArgGroup::new("what").required(true).args(["plans", "seeds"])))]
 struct ExploreArgs {
-    /// Saved plans: TOML files, or folders with such files, such as `chaos/plans`.
+    /// Saved plans: TOML files, or directories with such files, such as `chaos/plans`.
     plans: Vec<String>,
     /// Draw one plan from each of these seeds, such as 1..300 (both ends included) or 7.
     #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
@@ -79,14 +79,14 @@ struct ExploreArgs {
     print: bool,
     #[command(flatten)]
     options: RunnerOptions,
-    /// The folder with the actions. Default: `chaos/actions` in the source code of this program.
-    #[arg(long, value_name = "FOLDER", default_value = explore::ACTIONS, hide_default_value = true)]
+    /// The directory with the actions. Default: `chaos/actions` in the source code of this program.
+    #[arg(long, value_name = "DIRECTORY", default_value = explore::ACTIONS, hide_default_value = true)]
     actions: PathBuf,
 }
 
 #[derive(Args)]
 struct BenchArgs {
-    /// The folder for the results, `results.jsonl`, and their table. Trials that have a result
+    /// The directory for the results, `results.jsonl`, and their table. Trials that have a result
     /// there are not run again. The published results are in `docs/bench`.
     #[arg(short, long, default_value = "target/bench")]
     output: PathBuf,
@@ -95,7 +95,7 @@ struct BenchArgs {
     /// Run nothing, and write the table of the existing results.
     #[arg(long)]
     table: bool,
-    /// Keep the folders and the logs of the trials.
+    /// Keep the directories and the logs of the trials.
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
@@ -171,7 +171,7 @@ fn explore(args: &ExploreArgs, node: &Path) -> Exit {
 
 fn bench(args: BenchArgs, node: &Path) -> Exit {
     let BenchArgs { output, mut selection, table, keep, patroni } = args;
-    let results = ResultFolder::new(output);
+    let results = ResultDirectory::new(output);
     if !table {
         let mut missing = requirements::missing_for_patroni(&patroni.program);
         if selection.runners.is_empty() && !missing.is_empty() {
@@ -183,7 +183,9 @@ fn bench(args: BenchArgs, node: &Path) -> Exit {
         let runs = trials.iter().map(|trial| TrialRun { trial: *trial, patroni: &patroni.program });
         let options = RunnerOptions { json: false, keep, jobs: NonZeroUsize::MIN };
         if trials.is_empty() {
-            println!("{results} already has all results; measure again in another folder with -o");
+            println!(
+                "{results} already has all results; measure again in another directory with -o"
+            );
         } else {
             let code = run_all(runs, node, options, missing, |run, it| results.add(run.trial, it))?;
             if code == VIOLATION {
@@ -224,7 +226,7 @@ fn run_all<E: Experiment>(
     Ok(if totals.ok == 0 { NOT_HERE } else { CLEAN })
 }
 
-/// Makes a path absolute, because the programs are started in another folder.
+/// Makes a path absolute, because the programs are started in another directory.
 fn absolute(program: &str) -> io::Result<PathBuf> {
     std::path::absolute(program)
 }

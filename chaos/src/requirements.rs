@@ -112,7 +112,7 @@ pub fn missing_for_patroni(program: &Path) -> Vec<String> {
     missing
 }
 
-/// The program `node` in the folder of this program.
+/// The program `node` in the directory of this program.
 #[must_use]
 pub fn program() -> PathBuf {
     let own = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("chaos"));

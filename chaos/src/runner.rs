@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use sim::report::panic_message;
 use sim::tools::run_parallel;
 
-/// The folder for the logs of failed runs.
+/// The directory for the logs of failed runs.
 const FAILURES: &str = "target/chaos-failures";
 
 /// One run of one cluster: a scenario, a plan of `explore`, or a trial of the benchmark.
 pub trait Experiment: Send {
-    /// The name of its line, and of the folder with its logs.
+    /// The name of its line, and of the directory with its logs.
     fn name(&self) -> String;
     /// What its JSON object says about it, however it ends.
     fn describe(&self) -> Value;
@@ -34,7 +34,7 @@ pub struct RunnerOptions {
     /// Print one JSON object per run, and nothing else, on standard output.
     #[arg(long)]
     pub json: bool,
-    /// Save the logs of clean runs, too, and keep the folders that are not in memory.
+    /// Save the logs of clean runs, too, and keep the directories that are not in memory.
     #[arg(long)]
     pub keep: bool,
     /// How many clusters run at the same time.
@@ -157,24 +157,24 @@ fn show(experiment: &impl Experiment, report: &Report, took: Duration, options: 
     println!("{}", if options.json { object.to_string() } else { text });
 }
 
-/// Saves the result, the logs and the plan. Returns their folder, and a line that names it.
+/// Saves the result, the logs and the plan. Returns their directory, and a line that names it.
 fn save(
     experiment: &impl Experiment,
     report: &Report,
     text: &str,
 ) -> io::Result<(PathBuf, String)> {
-    let folder = Path::new(FAILURES).join(experiment.name());
-    let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(&folder)?;
-    fs::write(folder.join("result"), format!("{text}\n"))?;
-    report.logs.iter().try_for_each(|(name, log)| fs::write(folder.join(name), log))?;
-    let mut hint = format!("logs: {}", folder.display());
+    let directory = Path::new(FAILURES).join(experiment.name());
+    let _ = fs::remove_dir_all(&directory);
+    fs::create_dir_all(&directory)?;
+    fs::write(directory.join("result"), format!("{text}\n"))?;
+    report.logs.iter().try_for_each(|(name, log)| fs::write(directory.join(name), log))?;
+    let mut hint = format!("logs: {}", directory.display());
     if let Some((command, plan)) = experiment.replay() {
-        let file = folder.join(format!("{}.toml", experiment.name()));
+        let file = directory.join(format!("{}.toml", experiment.name()));
         fs::write(&file, plan)?;
         hint = format!("again: chaos {command} {} (the logs are beside it)", file.display());
     }
-    Ok((folder, hint))
+    Ok((directory, hint))
 }
 
 impl Totals {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use sim::nemesis::{self, FaultInjector};
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
-use sim::scenario::{Answer, Fault, Order, Plan, PlanEvent, Process};
+use sim::scenario::{Answer, ClusterRequest, Fault, Plan, PlanEvent, Process};
 use sim::streams::lock;
 use tokio::time::sleep;
 
@@ -72,7 +72,7 @@ async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
     measured.ended = world.stop_writing().saturating_sub(began);
     let mut violations = verdict::judge(world, world.final_rows().await, &mut measured).await;
     (measured.rewinds, measured.base_backups) = world.repairs_since(repairs);
-    measured.wrong_answers = lock(&world.orders).unexpected.clone();
+    measured.wrong_answers = lock(&world.requests).unexpected.clone();
     let cut_off = world.evidence.lock().cut_off.clone();
     world.workload.history(|history| measured.hear(history, &cut_off, began));
     // If the lab failed, the measured values say nothing.
@@ -99,7 +99,7 @@ async fn end_of_faults(world: &World, began: Duration) {
     let mut last_unhealthy = world.now();
     while world.now() < end.min(last_unhealthy + HEALTHY_FOR) {
         sleep(POLL_INTERVAL).await;
-        if lock(&world.orders).pending > 0 || world.recovery_obstacle(&mut target).is_some() {
+        if lock(&world.requests).pending > 0 || world.recovery_blocker(&mut target).is_some() {
             last_unhealthy = world.now();
         }
     }
@@ -108,21 +108,21 @@ async fn end_of_faults(world: &World, began: Duration) {
 fn has_an_end(event: &PlanEvent) -> bool {
     let is_momentary = matches!(
         event.fault,
-        Fault::Order { .. } | Fault::Crash { process: Process::Postgres, .. }
+        Fault::Request { .. } | Fault::Crash { process: Process::Postgres, .. }
     );
     is_momentary || event.lasts.is_some()
 }
 
 async fn recover(world: &World) {
-    world.wait_for_orders().await;
+    world.wait_for_requests().await;
     if world.view().paused {
-        // The order that began the pause arrived after the one that ended it.
-        world.order(Order::Resume, Answer::Any, 1, None);
-        world.wait_for_orders().await;
+        // The request that began the pause arrived after the one that ended it.
+        world.request(ClusterRequest::Resume, Answer::Any, 1, None);
+        world.wait_for_requests().await;
     }
-    if let Some(obstacle) = world.wait_for_recovery(RECOVERY_LIMIT).await {
+    if let Some(blocker) = world.wait_for_recovery(RECOVERY_LIMIT).await {
         let within = RECOVERY_LIMIT.as_secs();
-        world.report_violation("I9", format!("{within} s after the faults ended, {obstacle}"));
+        world.report_violation("I9", format!("{within} s after the faults ended, {blocker}"));
     } else {
         world.evidence.lock().recovered = true;
     }
@@ -135,7 +135,7 @@ async fn recover(world: &World) {
 fn report(world: &World, measured: &Measured, violations: &[Violation]) -> Report {
     let Measured { acknowledged, lost, failovers, rewinds, base_backups, .. } = measured;
     let mut logs = world.logs(world.all_hosts());
-    let (evidence, orders) = (world.evidence.lock().clone(), lock(&world.orders).lines.clone());
+    let (evidence, requests) = (world.evidence.lock().clone(), lock(&world.requests).lines.clone());
     let history = world.workload.history(|history| evidence.lines(history));
     logs.push(("history.jsonl".into(), history.into_bytes()));
     // The second leaves out how long clients wait for a dead host.
@@ -154,7 +154,7 @@ fn report(world: &World, measured: &Measured, violations: &[Violation]) -> Repor
             "violations": violations, "outages": outages, "servers_outage": servers_outage,
             "acknowledged": acknowledged, "overlap": measured.overlap, "late": measured.late,
             "lost": lost, "failovers": failovers, "rewinds": rewinds, "clones": base_backups,
-            "primary": measured.last_primary.map(|node| node.0), "orders": orders,
+            "primary": measured.last_primary.map(|node| node.0), "requests": requests,
         }}),
         counts: Vec::new(),
         logs,

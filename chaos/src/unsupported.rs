@@ -1,6 +1,6 @@
 //! What this world cannot do, and why. Scenarios that need it are skipped with the reason.
 
-use sim::scenario::{DiskFlaw, Fault, Order, Plan, PostgresFlaw};
+use sim::scenario::{ClusterRequest, DiskFlaw, Fault, Plan, PostgresFlaw};
 
 use crate::cluster_under_test::WrappedProgram;
 
@@ -30,7 +30,7 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
     match fault {
         Fault::PowerLoss { .. } => Some("all hosts share one kernel, which keeps unsynced writes"),
         Fault::HostCopy { .. } => Some("`chaos explore` has the copies of hosts"),
-        Fault::Install { .. } | Fault::Order { order: Order::UseNextLevel, .. } => {
+        Fault::Install { .. } | Fault::Request { request: ClusterRequest::UseNextLevel, .. } => {
             Some("`tests/node/update.rs` has the updates")
         }
         Fault::Older { .. } => Some("`chaos explore` has the disks that go back"),
@@ -41,13 +41,13 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
             Some("a disk cannot be made to return errors or wrong data")
         }
         Fault::Postgres { flaw, .. } => fault_method(*flaw).err(),
-        Fault::Order { order: Order::Failover { to: None, .. }, .. } => {
+        Fault::Request { request: ClusterRequest::Failover { to: None, .. }, .. } => {
             Some("the HTTP API needs a candidate for a failover")
         }
-        Fault::Order { order: Order::Upgrade { .. }, .. } => {
+        Fault::Request { request: ClusterRequest::Upgrade { .. }, .. } => {
             Some("`tests/node/upgrade` has the major upgrades")
         }
-        Fault::Order { order: Order::SetRepository { .. }, .. } => {
+        Fault::Request { request: ClusterRequest::SetRepository { .. }, .. } => {
             Some("`chaos explore` and `tests/node/backup` have the backups")
         }
         Fault::Partition { .. }
@@ -57,7 +57,7 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
         | Fault::ReplaceHost { .. }
         | Fault::Link { .. }
         | Fault::Disk { flaw: DiskFlaw::Slow { .. } | DiskFlaw::Full | DiskFlaw::Stall, .. }
-        | Fault::Order { .. } => None,
+        | Fault::Request { .. } => None,
     }
 }
 

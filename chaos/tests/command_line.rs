@@ -29,7 +29,7 @@ fn an_unreadable_file_gives_one_sentence_and_exit_code_2() {
 
 #[test]
 fn a_missing_program_is_named_with_a_remedy_and_exit_code_3() {
-    let output = chaos(&["run", "scenarios/orders/switchover.toml", "--node", "/nowhere/node"]);
+    let output = chaos(&["run", "scenarios/requests/switchover.toml", "--node", "/nowhere/node"]);
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(3), "{text}");
     assert!(text.contains("/nowhere/node does not exist: run `cargo build"), "{text}");
@@ -39,7 +39,7 @@ fn a_missing_program_is_named_with_a_remedy_and_exit_code_3() {
 fn bad_input_to_explore_is_named_and_gives_exit_code_2() {
     for (arguments, expected) in [
         (&["explore", "chaos/plans/none.toml"][..], "chaos/plans/none.toml: cannot read this file"),
-        (&["explore", "scenarios/orders/switchover.toml"], "unknown field"),
+        (&["explore", "scenarios/requests/switchover.toml"], "unknown field"),
         (&["explore", "--seeds", "1", "--actions", "docs"], "docs/helpers.sh: cannot read"),
         (&["explore", "--seeds", "one"], "write 1..500 or 7"),
         (&["explore"], "--seeds <A..B>"),
@@ -59,17 +59,18 @@ fn explore_prints_the_plan_of_a_seed_without_a_lab() {
 
 /// The output of `check` if only these programs are installed, each one a script of one line.
 fn check_with(programs: &[(&str, &str)]) -> (Option<i32>, String) {
-    let folder = std::env::temp_dir().join(format!("chaos-path-{}", std::process::id()));
-    let folder = folder.join(programs.iter().map(|(name, _)| *name).collect::<String>() + "-only");
-    fs::create_dir_all(&folder).expect("a folder");
+    let directory = std::env::temp_dir().join(format!("chaos-path-{}", std::process::id()));
+    let directory =
+        directory.join(programs.iter().map(|(name, _)| *name).collect::<String>() + "-only");
+    fs::create_dir_all(&directory).expect("a directory");
     for (name, script) in programs {
-        let file = folder.join(name);
+        let file = directory.join(name);
         fs::write(&file, format!("#!/bin/sh\n{script}\n")).expect("a script");
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("its mode");
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
-    let output = command.arg("check").env("PATH", &folder).output().expect("the program starts");
-    let _ = fs::remove_dir_all(&folder);
+    let output = command.arg("check").env("PATH", &directory).output().expect("the program starts");
+    let _ = fs::remove_dir_all(&directory);
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -108,7 +109,7 @@ fn an_account_other_than_root_is_told_to_use_root() {
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
     let Ok(output) = command.arg("check").uid(65_534).current_dir("/").output() else {
-        eprintln!("skipped: other accounts cannot run the program in its folder");
+        eprintln!("skipped: other accounts cannot run the program in its directory");
         return;
     };
     let text = String::from_utf8_lossy(&output.stdout);
@@ -121,9 +122,9 @@ fn an_account_other_than_root_is_told_to_use_root() {
 
 #[test]
 fn most_scenarios_can_be_run_and_the_others_have_a_reason() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios");
     let mut possible = 0;
-    for file in files_of(&[folder.to_string_lossy()]).expect("there are scenarios") {
+    for file in files_of(&[directory.to_string_lossy()]).expect("there are scenarios") {
         let document = read_file(&file).expect("a good scenario");
         let Document::Plan(plan) = document else { panic!("{file} is a profile") };
         match unsupported(&plan) {

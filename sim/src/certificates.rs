@@ -10,19 +10,19 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::sockets::{CLUSTER, MEMBERS_MAX};
 
-/// The folder with the certificates. All simulated clusters share one certificate authority.
-pub(crate) fn certificate_folder() -> &'static Path {
-    match certificate_folder_once() {
-        Ok(folder) => folder,
+/// The directory with the certificates. All simulated clusters share one certificate authority.
+pub(crate) fn certificate_directory() -> &'static Path {
+    match certificate_directory_once() {
+        Ok(directory) => directory,
         Err(why) => panic!("{why}"),
     }
 }
 
 /// Creates the certificates once per process and keeps them for later processes. They are made in a
 /// separate thread, because the thread of a run must not do anything else.
-pub(crate) fn certificate_folder_once() -> &'static Result<PathBuf, String> {
-    static FOLDER: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    FOLDER.get_or_init(|| {
+pub(crate) fn certificate_directory_once() -> &'static Result<PathBuf, String> {
+    static DIRECTORY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    DIRECTORY.get_or_init(|| {
         let made = thread::scope(|scope| scope.spawn(made).join());
         made.expect("the thread that creates certificates does not panic")
     })
@@ -30,56 +30,56 @@ pub(crate) fn certificate_folder_once() -> &'static Result<PathBuf, String> {
 
 fn made() -> Result<PathBuf, String> {
     let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
-    let made = made_in(&target, MEMBERS_MAX).and_then(|folder| {
+    let made = made_in(&target, MEMBERS_MAX).and_then(|directory| {
         // The files may belong to another user, who created them.
         let names = (1..=MEMBERS_MAX).map(|member| format!("n{member}"));
-        for name in names.chain(["operator".to_owned()]) {
-            File::open(folder.join(format!("{name}.key")))?;
+        for name in names.chain(["admin".to_owned()]) {
+            File::open(directory.join(format!("{name}.key")))?;
         }
-        Ok(folder)
+        Ok(directory)
     });
     made.map_err(|error| {
-        let folder = folder_for(&target, MEMBERS_MAX);
+        let directory = directory_for(&target, MEMBERS_MAX);
         format!(
             "cannot use {} for the certificates of the simulated members: {error}; run as the \
-             user who owns this folder, or delete it",
-            folder.display()
+             user who owns this directory, or delete it",
+            directory.display()
         )
     })
 }
 
-fn folder_for(target: &Path, members: u64) -> PathBuf {
+fn directory_for(target: &Path, members: u64) -> PathBuf {
     target.join(format!("sim-authority-{members}"))
 }
 
-/// The folder with certificates for this number of members. A folder for another number is left
-/// alone: another version of this program may use it.
+/// The directory with certificates for this number of members. A directory for another number is
+/// left alone: another version of this program may use it.
 fn made_in(target: &Path, members: u64) -> io::Result<PathBuf> {
-    let folder = folder_for(target, members);
+    let directory = directory_for(target, members);
     // This certificate is written last: if it exists, all of them do.
-    let last = folder.join(format!("n{members}.crt"));
+    let last = directory.join(format!("n{members}.crt"));
     if last.exists() {
-        return Ok(folder);
+        return Ok(directory);
     }
     let own = target.join(format!("sim-authority-{members}.{}", std::process::id()));
     let wanted = CertificatePlan {
         cluster: CLUSTER.into(),
         nodes: (1..=members).map(NodeId).collect(),
         hosts: Vec::new(),
-        folder: own.clone(),
+        directory: own.clone(),
         users: Vec::new(),
     };
     provide(&wanted).map_err(io::Error::other)?;
-    // Renaming makes the folder appear complete, even if two processes do this at the same time.
-    if fs::rename(&own, &folder).is_err() {
+    // Renaming makes the directory appear complete, even if two processes do this at the same time.
+    if fs::rename(&own, &directory).is_err() {
         if last.exists() {
             fs::remove_dir_all(&own)?;
         } else {
-            fs::remove_dir_all(&folder)?;
-            fs::rename(&own, &folder)?;
+            fs::remove_dir_all(&directory)?;
+            fs::rename(&own, &directory)?;
         }
     }
-    Ok(folder)
+    Ok(directory)
 }
 
 #[cfg(test)]
@@ -90,15 +90,15 @@ mod tests {
     fn incomplete_certificates_are_created_again_and_complete_ones_are_kept() {
         let target = std::env::temp_dir().join(format!("sim-authority-{}", std::process::id()));
         let _ = fs::remove_dir_all(&target);
-        let read = |folder: &Path| fs::read(folder.join("ca.crt")).expect("an authority");
-        let two = made_in(&target, 2).expect("a folder");
+        let read = |directory: &Path| fs::read(directory.join("ca.crt")).expect("an authority");
+        let two = made_in(&target, 2).expect("a directory");
         let first = read(&two);
-        assert_eq!(read(&made_in(&target, 2).expect("a folder")), first);
-        // One more member needs a new authority. The folder for two members stays unchanged.
-        let three = made_in(&target, 3).expect("a folder");
+        assert_eq!(read(&made_in(&target, 2).expect("a directory")), first);
+        // One more member needs a new authority. The directory for two members stays unchanged.
+        let three = made_in(&target, 3).expect("a directory");
         assert!(three.join("n3.key").exists() && read(&two) == first && read(&three) != first);
         fs::remove_file(two.join("n2.crt")).expect("it was there");
-        assert!(read(&made_in(&target, 2).expect("a folder")) != first);
+        assert!(read(&made_in(&target, 2).expect("a directory")) != first);
         assert!(two.join("n2.crt").exists());
         fs::remove_dir_all(&target).expect("it was there");
     }

@@ -13,7 +13,7 @@ use pg_replica_node::sockets::Sockets;
 use sim_core::world::{FullNodes, MemberHost, run_with, run_with_board, status_board};
 use tokio_rustls::TlsConnector;
 
-use crate::certificates::certificate_folder;
+use crate::certificates::certificate_directory;
 use crate::env::endpoint::Endpoint;
 use crate::env::engine;
 use crate::env::host::SimEnv;
@@ -29,7 +29,7 @@ pub fn run(plan: &Plan, options: &RunOptions) -> RunReport {
     if options.world == WorldKind::Messages {
         return sim_core::world::run(plan, options);
     }
-    certificate_folder();
+    certificate_directory();
     run_with(&OverTcp, plan, options)
 }
 
@@ -62,7 +62,7 @@ impl FullNodes for OverTcp {
         deadline: Duration,
     ) -> BoxFuture<'a, Result<HttpResponse, HttpError>> {
         Box::pin(async move {
-            let tls = as_operator.then(operator_tls);
+            let tls = as_operator.then(admin_tls);
             match tcp.map(|tcp| tcp.at(Endpoint::Operator)) {
                 Some(tcp) => request.send_over(&tcp, address, tls.as_ref(), deadline).await,
                 None => request.send_over(&TurmoilTcp, address, tls.as_ref(), deadline).await,
@@ -103,17 +103,17 @@ async fn run_full_node<S: Sockets>(
 /// A member's certificates. Each process reads its own copy, because they also contain the TLS
 /// sessions that can be resumed, which a new process must not have.
 fn member_certificates(name: &str) -> Certificates {
-    let folder = certificate_folder();
-    let file = |end: &str| folder.join(format!("{name}.{end}"));
-    Certificates::read(&folder.join("ca.crt"), &file("crt"), &file("key"))
+    let directory = certificate_directory();
+    let file = |end: &str| directory.join(format!("{name}.{end}"));
+    Certificates::read(&directory.join("ca.crt"), &file("crt"), &file("key"))
         .expect("every simulated member has certificates")
 }
 
 /// The operator's TLS configuration for the members' HTTP interfaces.
-fn operator_tls() -> TlsConnector {
-    let folder = certificate_folder();
-    let read = |name| Pem::read(&folder.join(name)).expect("the operator has a certificate");
-    let [authority, certificate, key] = ["ca.crt", "operator.crt", "operator.key"].map(read);
+fn admin_tls() -> TlsConnector {
+    let directory = certificate_directory();
+    let read = |name| Pem::read(&directory.join(name)).expect("the operator has a certificate");
+    let [authority, certificate, key] = ["ca.crt", "admin.crt", "admin.key"].map(read);
     let config = client_config_for_any_member(&authority, Some((&certificate, &key)));
     TlsConnector::from(Arc::new(config.expect("the operator has a certificate")))
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use pg_replica_host::postgres::ServerTls;
 use pg_replica_host::{OsClock, OsEntropy};
-use pg_replica_node::api::requests::{ApiRequest, order_end};
-use pg_replica_node::api::{OrderEnd, Status};
+use pg_replica_node::api::requests::{ApiRequest, request_end};
+use pg_replica_node::api::{RequestEnd, Status};
 use pg_replica_node::env::{Clock, Entropy};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse, read_token};
 use pg_replica_node::net::{Pem, TlsError, client_config_for_any_member};
@@ -24,8 +24,8 @@ use crate::screen::{print_json, print_line};
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node may take to answer `/liveness`, if there are other nodes to try.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an order may take: longer than a node waits for the outcome of one.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(65);
+/// How long a request may take: longer than a node waits for the outcome of one.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// The arguments that all subcommands of this module have: where the API is, and how to reach it.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -52,11 +52,11 @@ pub struct ApiArgs {
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_CA", hide_env_values = true)]
     pub ca: Option<PathBuf>,
-    /// Client certificate, such as operator.crt. If there is a token, too, the token counts.
+    /// Client certificate, such as admin.crt. If there is a token, too, the token counts.
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_CERT", hide_env_values = true)]
     pub cert: Option<PathBuf>,
-    /// Private key of the client certificate (operator.key).
+    /// Private key of the client certificate (admin.key).
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_KEY", hide_env_values = true)]
     pub key: Option<PathBuf>,
@@ -106,7 +106,7 @@ pub enum ClientError {
     Unconfirmed(String),
     /// The arguments are wrong.
     Usage(String),
-    /// An order was sent, and its outcome is unknown.
+    /// A request was sent, and its outcome is unknown.
     Unknown(String),
     /// No node responds.
     Unreachable(String),
@@ -204,15 +204,15 @@ impl ApiClient {
         if self.args.json { print_json(json) } else { print_line(text) }
     }
 
-    /// Prints the response to an order.
+    /// Prints the response to a request.
     pub(crate) fn print_outcome(&self, response: &Value) {
         let message = response["message"].as_str().filter(|text| !text.is_empty());
         self.print(response, message.unwrap_or("done"));
     }
 
-    /// Sends an order and prints its outcome.
-    pub(crate) async fn order(&self, request: impl Into<ApiRequest>) -> Result<(), ClientError> {
-        self.send_order(request).await.map(|response| self.print_outcome(&response))
+    /// Sends a request and prints its outcome.
+    pub(crate) async fn request(&self, request: impl Into<ApiRequest>) -> Result<(), ClientError> {
+        self.send_request(request).await.map(|response| self.print_outcome(&response))
     }
 
     /// Gets a page and prints it, as JSON or as text.
@@ -238,7 +238,7 @@ impl ApiClient {
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let (token, tls) = (self.token()?, self.tls()?);
         // For this page, the node has to wait for the repository.
-        let limit = if path == "/backups" { ORDER_TIMEOUT } else { PAGE_TIMEOUT };
+        let limit = if path == "/backups" { REQUEST_TIMEOUT } else { PAGE_TIMEOUT };
         let (mut errors, mut isolated) = (Vec::new(), None);
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
@@ -276,9 +276,9 @@ impl ApiClient {
     }
 
     /// Sends a request to one node after the other until one returns its outcome. All nodes get the
-    /// same order ID, so an order is executed once. A request that does not go through Raft is not
-    /// repeated if it may have arrived.
-    pub async fn send_order(&self, request: impl Into<ApiRequest>) -> Result<Value, ClientError> {
+    /// same request ID, so a request is executed once. A request that does not go through Raft is
+    /// not repeated if it may have arrived.
+    pub async fn send_request(&self, request: impl Into<ApiRequest>) -> Result<Value, ClientError> {
         let request = request.into();
         let (token, tls) = (self.token()?, self.tls()?);
         let id = CommandId::fresh(OsClock.wall_ms(), OsEntropy.next_u64());
@@ -286,16 +286,16 @@ impl ApiClient {
         loop {
             match send().await {
                 // The first checkpoint of a switchover may take minutes.
-                Err(ClientError::Unknown(_)) if request.may_repeat && self.has_handover().await => {
-                }
+                Err(ClientError::Unknown(_))
+                    if request.may_repeat && self.has_switchover().await => {}
                 ended => return ended,
             }
         }
     }
 
     /// Whether a switchover or failover is in progress.
-    async fn has_handover(&self) -> bool {
-        self.status().await.is_ok_and(|status| status.handover.is_some())
+    async fn has_switchover(&self) -> bool {
+        self.status().await.is_ok_and(|status| status.switchover.is_some())
     }
 
     /// Sends the request to one node after the other, until one returns its outcome.
@@ -319,21 +319,21 @@ impl ApiClient {
                 redact: self.redact,
                 body,
             };
-            match self.send(endpoint, tls, http, ORDER_TIMEOUT).await {
-                Ok(HttpResponse { status, body, .. }) => match order_end(status, &body) {
-                    OrderEnd::Done(_) | OrderEnd::InProgress => {
+            match self.send(endpoint, tls, http, REQUEST_TIMEOUT).await {
+                Ok(HttpResponse { status, body, .. }) => match request_end(status, &body) {
+                    RequestEnd::Done(_) | RequestEnd::InProgress => {
                         return Ok(serde_json::from_slice(&body).unwrap_or_default());
                     }
-                    OrderEnd::Refused(_) => return Err(refusal(address, status, &body)),
-                    OrderEnd::Unknown(why) => unknown = Some(ClientError::Unknown(why)),
-                    OrderEnd::NotAccepted(why) => {
+                    RequestEnd::Refused(_) => return Err(refusal(address, status, &body)),
+                    RequestEnd::Unknown(why) => unknown = Some(ClientError::Unknown(why)),
+                    RequestEnd::NotAccepted(why) => {
                         let why = format!("{address}: {why}");
                         not_accepted = not_accepted.or(Some(ClientError::Refused(why)));
                     }
                 },
                 Err(HttpError::NotSent(why)) => errors.push(why),
                 Err(HttpError::NoAnswer(why)) => {
-                    let why = format!("{why}; whether the order was executed is unknown");
+                    let why = format!("{why}; whether the request was executed is unknown");
                     unknown = Some(ClientError::Unknown(why));
                 }
             }

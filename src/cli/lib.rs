@@ -6,7 +6,7 @@
 //! - [`client`]: a client of a cluster's HTTP interface
 //! - `container`: the entrypoint of the image, and the start of a member in plugin mode
 //! - [`demo`]: a cluster of three on this host
-//! - `replacement`: the orders that replace a member
+//! - `replacement`: the requests that replace a member
 //! - [`screen`]: what people see in a terminal
 
 pub mod client;

@@ -1,6 +1,6 @@
 //! Replaces a member by a node with a new number. The new member gets the name and the tags.
 //!
-//! It takes several orders. Each follows from the status alone, so a caller that was interrupted
+//! It takes several requests. Each follows from the status alone, so a caller that was interrupted
 //! can go on. `pg_replica members replace` uses this, and so does a container that has lost its
 //! volume.
 
@@ -131,20 +131,21 @@ mod tests {
         MemberStatus { node, number, address, postgres, priority: 7, ..MemberStatus::default() }
     }
 
-    /// The next order for a new member 4 on `host`, without its empty fields.
+    /// The next request for a new member 4 on `host`, without its empty fields.
     fn step(host: &str, members: &[MemberStatus]) -> String {
         let [address, postgres] =
             [7400, 5432].map(|port| format!("{host}:{port}").parse().unwrap());
         let plan =
             Replacement { old: NodeId(3), new: NodeId(4), address, postgres: Some(postgres) };
-        let order = match plan.next_step(&Status { members: members.into(), ..Status::default() }) {
-            ReplacementStep::Send(order) => order,
+        let request = match plan.next_step(&Status { members: members.into(), ..Status::default() })
+        {
+            ReplacementStep::Send(request) => request,
             other @ (ReplacementStep::Wait | ReplacementStep::Done) => return format!("{other:?}"),
         };
-        let body: Value = serde_json::from_slice(&order.body(CommandId(1))).unwrap();
+        let body: Value = serde_json::from_slice(&request.body(CommandId(1))).unwrap();
         let fields = ["name", "address", "priority"].map(|key| &body[key]);
         let given = fields.iter().filter(|it| !it.is_null()).map(|it| format!(" {it}"));
-        format!("{} {}{}", order.method, order.path, given.collect::<String>()).replace('"', "")
+        format!("{} {}{}", request.method, request.path, given.collect::<String>()).replace('"', "")
     }
 
     #[test]

@@ -17,7 +17,7 @@ const RESERVE_BYTES: u64 = 8 << 20;
 /// The directory with the node's files. A lock makes sure that only one node uses it.
 #[derive(Clone, Debug)]
 pub struct OsDisk {
-    folder: Arc<PathBuf>,
+    directory: Arc<PathBuf>,
     /// Holds the lock. The kernel releases it when the process ends.
     _lock: Arc<File>,
 }
@@ -27,21 +27,21 @@ pub struct OsDisk {
 pub struct ReservedFile(File);
 
 impl OsDisk {
-    /// Opens the directory `folder`, and creates it if it does not exist. Fails if another node
+    /// Opens the directory `directory`, and creates it if it does not exist. Fails if another node
     /// uses it.
-    pub fn new(folder: &Path) -> io::Result<Self> {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    pub fn new(directory: &Path) -> io::Result<Self> {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let lock = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(false)
             .mode(0o600)
-            .open(folder.join("lock"))?;
+            .open(directory.join("lock"))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
             Errno::WOULDBLOCK => io::Error::other("another node already uses this directory"),
             other => other.into(),
         })?;
-        Ok(Self { folder: Arc::new(folder.to_owned()), _lock: Arc::new(lock) })
+        Ok(Self { directory: Arc::new(directory.to_owned()), _lock: Arc::new(lock) })
     }
 }
 
@@ -49,7 +49,7 @@ impl Disk for OsDisk {
     type File = ReservedFile;
 
     fn open(&self, name: &str) -> Result<ReservedFile, DiskError> {
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         let open_error =
             |cause: String| DiskError::Open { file: path.display().to_string(), cause };
         let file = OpenOptions::new()
@@ -61,8 +61,9 @@ impl Disk for OsDisk {
             .open(&path)
             .map_err(|error| open_error(error.to_string()))?;
         // Without this sync, the new file's name could be lost in a power failure.
-        let folder = File::open(&*self.folder).map_err(|error| open_error(error.to_string()))?;
-        folder.sync_all().map_err(|error| open_error(error.to_string()))?;
+        let directory =
+            File::open(&*self.directory).map_err(|error| open_error(error.to_string()))?;
+        directory.sync_all().map_err(|error| open_error(error.to_string()))?;
         let file = ReservedFile(file);
         file.reserve();
         Ok(file)
@@ -70,7 +71,7 @@ impl Disk for OsDisk {
 
     fn boot_mark(&self, name: &str) -> Option<String> {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-        let file = std::fs::metadata(self.folder.join(name)).ok()?;
+        let file = std::fs::metadata(self.directory.join(name)).ok()?;
         // A new file may get the inode of the one that it replaces.
         Some(format!("{} {} {} {:?}", boot.trim(), file.dev(), file.ino(), file.created().ok()))
     }

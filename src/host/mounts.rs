@@ -30,14 +30,14 @@ pub fn is_mount_point(path: &Path) -> bool {
 
 /// The mount points above this path and at it, without `/`.
 pub fn mount_points_of(path: &Path) -> impl Iterator<Item = &Path> {
-    path.ancestors().filter(|folder| folder.parent().is_some() && is_mount_point(folder))
+    path.ancestors().filter(|directory| directory.parent().is_some() && is_mount_point(directory))
 }
 
 /// The directories of a node, and the record of their mount points.
 #[derive(Clone, Debug, Default)]
 pub struct Disks {
     /// The directories, without links.
-    pub folders: Vec<PathBuf>,
+    pub directories: Vec<PathBuf>,
     /// The file [`RECORD`].
     pub record: PathBuf,
 }
@@ -51,11 +51,11 @@ impl Disks {
         let of_fstab = fstab_points(&fstab).map(|point| (point, Path::new(FSTAB)));
         let of_record = recorded.lines().map(|line| (line.into(), &*self.record));
         for (point, source) in of_fstab.chain(of_record) {
-            let needed = self.folders.iter().find(|folder| folder.starts_with(&point));
-            if let Some(folder) = needed.filter(|_| !is_mount_point(&point)) {
-                let [point, folder, source] = [&*point, folder, source].map(Path::display);
+            let needed = self.directories.iter().find(|directory| directory.starts_with(&point));
+            if let Some(directory) = needed.filter(|_| !is_mount_point(&point)) {
+                let [point, directory, source] = [&*point, directory, source].map(Path::display);
                 return Err(format!(
-                    "no disk is mounted at {point}, so {folder} would be on the wrong disk; mount \
+                    "no disk is mounted at {point}, so {directory} would be on the wrong disk; mount \
                      it, or remove its line from {source} if it is gone for good"
                 ));
             }
@@ -67,7 +67,7 @@ impl Disks {
     pub fn record(&self) -> io::Result<()> {
         // A sandbox of systemd adds mounts, such as that of the state directory. They are no disks.
         let device = |path: &Path| rustix::fs::stat(path).map(|it| it.st_dev).ok();
-        let points = self.folders.iter().flat_map(|folder| mount_points_of(folder));
+        let points = self.directories.iter().flat_map(|directory| mount_points_of(directory));
         let disks: BTreeSet<_> = points.filter(|it| device(it) != device(&it.join(".."))).collect();
         let text: String = disks.iter().map(|point| format!("{}\n", point.display())).collect();
         if fs::read_to_string(&self.record).unwrap_or_default() == text {
@@ -97,8 +97,8 @@ mod tests {
     #[test]
     fn a_disk_of_the_last_start_has_to_be_mounted() {
         let file = std::env::temp_dir().join(format!("pg_replica-mounts-{}", std::process::id()));
-        let folders = ["/proc/self/main", "/nowhere/data/main"].map(PathBuf::from);
-        let disks = Disks { folders: folders.into(), record: file.clone() };
+        let directories = ["/proc/self/main", "/nowhere/data/main"].map(PathBuf::from);
+        let disks = Disks { directories: directories.into(), record: file.clone() };
         disks.record().unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), "/proc\n");
         assert_eq!(disks.check(), Ok(()));

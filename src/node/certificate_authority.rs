@@ -1,6 +1,6 @@
 //! The private certificate authority (CA) of a cluster, and the certificates that it signs.
 //!
-//! There are two kinds. [`provide`] keeps a CA in a folder, with a certificate and key for every
+//! There are two kinds. [`provide`] keeps a CA in a directory, with a certificate and key for every
 //! member and every person. Existing files are never overwritten, so a member that is added later
 //! gets a certificate of the same CA. A [`SharedSecret`] derives the CA instead, and needs no file.
 
@@ -31,8 +31,8 @@ pub struct CertificatePlan {
     pub nodes: Vec<NodeId>,
     /// Host names and addresses of the HTTP API, of one member or (with `None`) of all members.
     pub hosts: Vec<(Option<NodeId>, String)>,
-    /// The folder for the files.
-    pub folder: PathBuf,
+    /// The directory for the files.
+    pub directory: PathBuf,
     /// People and tools that need a certificate, beside `operator`.
     pub users: Vec<String>,
 }
@@ -72,12 +72,12 @@ pub enum AuthorityError {
     },
     /// An existing certificate belongs to another member or cluster.
     #[error(
-        "{0}; use a folder of its own for each cluster, or move the file away to create a new one"
+        "{0}; use a directory of its own for each cluster, or move the file away to create a new one"
     )]
     Foreign(#[from] TlsError),
     /// The existing CA belongs to another cluster.
     #[error(
-        "{} is not the CA of the cluster {cluster} ({why}); use a folder of its own for each \
+        "{} is not the CA of the cluster {cluster} ({why}); use a directory of its own for each \
          cluster",
         file.display()
     )]
@@ -112,28 +112,33 @@ pub fn provide_with(
 ) -> Result<Vec<ProvidedFile>, AuthorityError> {
     let hosts = wanted.hosts.iter().map(|(node, host)| Ok((*node, host_name(host)?)));
     let hosts = hosts.collect::<Result<Vec<_>, AuthorityError>>()?;
-    let users = ["operator"].into_iter().chain(wanted.users.iter().map(String::as_str));
+    let users = ["admin"].into_iter().chain(wanted.users.iter().map(String::as_str));
     let users = users.map(|user| Ok((user, user_name(user, &wanted.cluster)?)));
     let users = users.collect::<Result<Vec<_>, AuthorityError>>()?;
-    let folder = &wanted.folder;
-    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(file_error(folder))?;
+    let directory = &wanted.directory;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(file_error(directory))?;
     let (issuer, authority) = provide_authority(wanted, secret)?;
     let mut provided = vec![authority];
     for node in &wanted.nodes {
         let own = hosts.iter().filter(|(whose, _)| whose.is_none_or(|whose| whose == *node));
         let own = own.map(|(_, host)| host.clone()).collect();
         // On the member's host, the key belongs to root, and the node reads it through its group.
-        let pair = key_pair_files(folder, &node.to_string(), 0o640, || {
+        let pair = key_pair_files(directory, &node.to_string(), 0o640, || {
             issue(&issuer, &member_name(*node, &wanted.cluster), own)
         })?;
         if pair.kept {
-            let (ca, key) = (folder.join("ca.crt"), pair.file.with_extension("key"));
+            let (ca, key) = (directory.join("ca.crt"), pair.file.with_extension("key"));
             Certificates::read(&ca, &pair.file, &key)?.check_as_member(*node, &wanted.cluster)?;
         }
         provided.push(pair);
     }
     for (user, name) in users {
-        provided.push(key_pair_files(folder, user, 0o600, || issue(&issuer, &name, Vec::new()))?);
+        provided
+            .push(key_pair_files(directory, user, 0o600, || issue(&issuer, &name, Vec::new()))?);
     }
     Ok(provided)
 }
@@ -225,7 +230,7 @@ fn provide_authority(
     secret: Option<&SharedSecret>,
 ) -> Result<(Issuer<'static, KeyPair>, ProvidedFile), AuthorityError> {
     let params = authority_params(&wanted.cluster);
-    let pair = key_pair_files(&wanted.folder, "ca", 0o600, || {
+    let pair = key_pair_files(&wanted.directory, "ca", 0o600, || {
         let key = match secret {
             Some(secret) => derived_key(&secret.0[0], &wanted.cluster)?,
             None => KeyPair::generate()?,
@@ -269,13 +274,13 @@ fn issue(
 
 /// Finds or creates a certificate and its key, as two files.
 fn key_pair_files(
-    folder: &Path,
+    directory: &Path,
     name: &str,
     key_mode: u32,
     make: impl FnOnce() -> Result<(Certificate, KeyPair), AuthorityError>,
 ) -> Result<ProvidedFile, AuthorityError> {
-    let certificate = folder.join(format!("{name}.crt"));
-    let key = folder.join(format!("{name}.key"));
+    let certificate = directory.join(format!("{name}.crt"));
+    let key = directory.join(format!("{name}.key"));
     match (certificate.exists(), key.exists()) {
         (true, true) => return Ok(ProvidedFile { file: certificate, kept: true }),
         (true, false) => return Err(AuthorityError::Half { present: certificate, absent: key }),
@@ -333,13 +338,13 @@ fn file_error(file: &Path) -> impl FnOnce(io::Error) -> AuthorityError + use<> {
 mod tests {
     use super::*;
 
-    struct AuthorityFolder(PathBuf);
+    struct AuthorityDirectory(PathBuf);
 
-    impl AuthorityFolder {
+    impl AuthorityDirectory {
         fn new(name: &str) -> Self {
-            let folder = std::env::temp_dir().join(format!("{name}-{}", std::process::id()));
-            let _ = fs::remove_dir_all(&folder);
-            Self(folder)
+            let directory = std::env::temp_dir().join(format!("{name}-{}", std::process::id()));
+            let _ = fs::remove_dir_all(&directory);
+            Self(directory)
         }
 
         fn wanted(&self, cluster: &str, nodes: &[u64]) -> CertificatePlan {
@@ -347,21 +352,21 @@ mod tests {
                 cluster: cluster.into(),
                 nodes: nodes.iter().copied().map(NodeId).collect(),
                 hosts: vec![(None, "localhost".into()), (Some(NodeId(1)), "10.0.0.1".into())],
-                folder: self.0.clone(),
+                directory: self.0.clone(),
                 users: vec!["alice".into()],
             }
         }
     }
 
-    impl Drop for AuthorityFolder {
+    impl Drop for AuthorityDirectory {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
     }
 
-    fn check(folder: &Path, file: &str, node: u64) -> Result<(), TlsError> {
-        let [ca, cert, key] =
-            ["ca.crt".into(), format!("{file}.crt"), format!("{file}.key")].map(|f| folder.join(f));
+    fn check(directory: &Path, file: &str, node: u64) -> Result<(), TlsError> {
+        let [ca, cert, key] = ["ca.crt".into(), format!("{file}.crt"), format!("{file}.key")]
+            .map(|f| directory.join(f));
         Certificates::read(&ca, &cert, &key)?.check_as_member(NodeId(node), "main")
     }
 
@@ -377,15 +382,15 @@ mod tests {
 
     #[test]
     fn a_members_certificate_is_valid_for_that_member_only() {
-        let folder = AuthorityFolder::new("authority-members");
-        let pairs = provide(&folder.wanted("main", &[1, 2])).unwrap();
+        let directory = AuthorityDirectory::new("authority-members");
+        let pairs = provide(&directory.wanted("main", &[1, 2])).unwrap();
         assert_eq!(pairs.len(), 5);
         assert!(pairs.iter().all(|pair| !pair.kept));
-        check(&folder.0, "n1", 1).unwrap();
-        check(&folder.0, "n2", 2).unwrap();
-        let why = check(&folder.0, "n1", 2).unwrap_err().to_string();
+        check(&directory.0, "n1", 1).unwrap();
+        check(&directory.0, "n2", 2).unwrap();
+        let why = check(&directory.0, "n1", 2).unwrap_err().to_string();
         assert!(why.contains("not the certificate of this member (n2.main.pg-replica)"), "{why}");
-        assert!(check(&folder.0, "operator", 1).is_err());
+        assert!(check(&directory.0, "admin", 1).is_err());
     }
 
     #[test]
@@ -433,10 +438,10 @@ mod tests {
 
     #[test]
     fn a_members_certificate_contains_its_own_hosts_and_the_common_ones() {
-        let folder = AuthorityFolder::new("authority-hosts");
-        provide(&folder.wanted("main", &[1, 2])).unwrap();
+        let directory = AuthorityDirectory::new("authority-hosts");
+        provide(&directory.wanted("main", &[1, 2])).unwrap();
         let is_for = |node: u64, host: &str| {
-            let chain = Pem::read(&folder.0.join(format!("n{node}.crt"))).unwrap();
+            let chain = Pem::read(&directory.0.join(format!("n{node}.crt"))).unwrap();
             let chain = chain.certificates().unwrap();
             let parsed = webpki::EndEntityCert::try_from(&chain[0]).unwrap();
             let name = ServerName::try_from(host.to_owned()).unwrap();
@@ -482,43 +487,43 @@ mod tests {
 
     #[test]
     fn other_users_cannot_read_the_keys() {
-        let folder = AuthorityFolder::new("authority-modes");
-        provide(&folder.wanted("main", &[1])).unwrap();
+        let directory = AuthorityDirectory::new("authority-modes");
+        provide(&directory.wanted("main", &[1])).unwrap();
         for (file, mode) in
             [("", 0o700), ("ca.key", 0o600), ("n1.key", 0o640), ("alice.key", 0o600)]
         {
-            let found = fs::metadata(folder.0.join(file)).unwrap().permissions().mode();
+            let found = fs::metadata(directory.0.join(file)).unwrap().permissions().mode();
             assert_eq!(found & 0o777, mode, "{file}");
         }
     }
 
     #[test]
     fn a_new_member_gets_a_certificate_of_the_same_ca_and_no_file_is_overwritten() {
-        let folder = AuthorityFolder::new("authority-later");
-        provide(&folder.wanted("main", &[1])).unwrap();
-        let before = fs::read(folder.0.join("n1.crt")).unwrap();
-        let pairs = provide(&folder.wanted("main", &[1, 4])).unwrap();
+        let directory = AuthorityDirectory::new("authority-later");
+        provide(&directory.wanted("main", &[1])).unwrap();
+        let before = fs::read(directory.0.join("n1.crt")).unwrap();
+        let pairs = provide(&directory.wanted("main", &[1, 4])).unwrap();
         let kept: Vec<bool> = pairs.iter().map(|pair| pair.kept).collect();
         assert_eq!(kept, [true, true, false, true, true]);
-        assert_eq!(fs::read(folder.0.join("n1.crt")).unwrap(), before);
-        check(&folder.0, "n4", 4).unwrap();
+        assert_eq!(fs::read(directory.0.join("n1.crt")).unwrap(), before);
+        check(&directory.0, "n4", 4).unwrap();
     }
 
     #[test]
     fn the_ca_of_another_cluster_is_refused_and_no_file_is_created() {
-        let folder = AuthorityFolder::new("authority-foreign");
-        provide(&folder.wanted("other", &[1])).unwrap();
-        let why = provide(&folder.wanted("main", &[2])).unwrap_err().to_string();
+        let directory = AuthorityDirectory::new("authority-foreign");
+        provide(&directory.wanted("other", &[1])).unwrap();
+        let why = provide(&directory.wanted("main", &[2])).unwrap_err().to_string();
         assert!(why.contains("not the CA of the cluster main"), "{why}");
-        assert!(!folder.0.join("n2.crt").exists());
+        assert!(!directory.0.join("n2.crt").exists());
     }
 
     #[test]
     fn a_key_without_its_certificate_is_refused() {
-        let folder = AuthorityFolder::new("authority-half");
-        provide(&folder.wanted("main", &[1])).unwrap();
-        fs::remove_file(folder.0.join("n1.crt")).unwrap();
-        let why = provide(&folder.wanted("main", &[1])).unwrap_err().to_string();
+        let directory = AuthorityDirectory::new("authority-half");
+        provide(&directory.wanted("main", &[1])).unwrap();
+        fs::remove_file(directory.0.join("n1.crt")).unwrap();
+        let why = provide(&directory.wanted("main", &[1])).unwrap_err().to_string();
         assert!(why.contains("n1.key exists, but") && why.contains("n1.crt does not"), "{why}");
     }
 

@@ -1,7 +1,7 @@
 //! A limit on open connections that idle clients cannot use up.
 //!
 //! A new connection is *unidentified* until its rights were checked: it is from a member, or has an
-//! order that its author may give. If all slots are taken, a new connection replaces the oldest
+//! request that its author may give. If all slots are taken, a new connection replaces the oldest
 //! unidentified one. So strangers can never keep out a member or a load balancer. Only the newest
 //! few connections of each member count as identified.
 

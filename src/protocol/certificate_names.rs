@@ -26,8 +26,8 @@ pub fn is_server_name(name: &str) -> bool {
 
 /// The name of the first administrator.
 #[must_use]
-pub fn operator_name(cluster: &str) -> String {
-    format!("operator.{cluster}{DOMAIN}")
+pub fn admin_name(cluster: &str) -> String {
+    format!("admin.{cluster}{DOMAIN}")
 }
 
 /// The member and its cluster, if this is the name of a member.

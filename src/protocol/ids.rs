@@ -91,11 +91,12 @@ number!(
     ClusterId(u64), "cluster-"
 );
 number!(
-    /// The ID of an operator's order. The sender chooses it and repeats it when it tries again, so
-    /// that the cluster carries out the order only once (I10).
+    /// The ID of an operator's request. The sender chooses it and repeats it when it tries again,
+    /// so that the cluster carries out the request only once (I10).
     ///
-    /// An ID starts with the date and time, so newer orders have greater IDs. The cluster remembers
-    /// only the latest orders. For an ID below those it answers that the outcome is unknown.
+    /// An ID starts with the date and time, so newer requests have greater IDs. The cluster
+    /// remembers only the latest requests. For an ID below those it answers that the outcome is
+    /// unknown.
     CommandId(u64), "c"
 );
 number!(

@@ -79,7 +79,7 @@ impl Rules {
         Self { limit_divisor, ..self }
     }
 
-    /// How many orders, timelines or entries of the history the control state keeps.
+    /// How many requests, timelines or entries of the history the control state keeps.
     #[must_use]
     pub fn limit(self, usual: usize) -> usize {
         #[cfg(feature = "sim")]
@@ -137,9 +137,9 @@ rules! {
     number_timelines_by_epoch: ReuseTimelineNumber,
     /// A former primary with WAL of its own is rewound before it follows the new one.
     rewind_diverged_standby: RejoinWithoutRewind,
-    /// A replaced data directory is moved aside, not deleted (I7).
+    /// A replaced data directory is retained, not deleted (I7).
     keep_replaced_directory: WipeDivergedDirectory,
-    /// The operator is told of WAL that only this member has, before it is moved aside (I7).
+    /// The operator is told of WAL that only this member has, before it is retained (I7).
     announce_diverged_wal: ReplaceWithoutNotice,
     /// A data directory is replaced only after a quorum confirmed that the control state is
     /// current.
@@ -189,10 +189,10 @@ rules! {
     require_second_failure_signal: OneSignalIsEnough,
     /// If every standby is unfit, the last primary has `unresponsive_ms` to come back.
     await_primary_before_unfit_standby: FailOverToUnfitAtOnce,
-    /// I10: an order that arrives twice is carried out once.
-    carry_out_orders_once: RepeatOrders,
-    /// I10: every order gets an answer.
-    answer_every_order: DropOrders,
+    /// I10: a request that arrives twice is carried out once.
+    carry_out_requests_once: RepeatRequests,
+    /// I10: every request gets an answer.
+    answer_every_request: DropRequests,
     /// The control state keeps the latest entries of the history after they were written to the
     /// event log: a failover in async mode can lose them there.
     keep_written_history: DropWrittenHistory,
@@ -258,19 +258,19 @@ rules! {
     /// L6: a report counts in an election only if the member has the WAL that it was known to have.
     discount_member_that_went_back: CountMemberThatWentBack,
     /// L6: an election waits for all members, instead of relying on one that has restarted.
-    gather_after_restart: ElectWithoutGathering,
+    election_wait_after_restart: ElectWithoutGathering,
     /// I3: commits wait for at most one standby fewer per witness.
     spare_one_standby_per_witness: LowerKWithoutWitness,
     /// Commits wait for fewer standbys while only a witness keeps the majority.
     wait_for_fewer_after_site_loss: KeepKAfterSiteLoss,
     /// I2: a recovery skips the epochs that only the lost members may have begun.
-    skip_epochs_of_lost_members: RecoverWithoutEpochJump,
+    skip_epochs_of_lost_members: ForceQuorumWithoutEpochJump,
     /// I1: a member that was declared lost stops when it reaches a remaining member.
     stop_when_declared_lost: IgnoreRecovery,
     /// The first election after a recovery waits for all remaining members.
-    await_all_after_recovery: ElectBeforeAllRecovered,
+    await_all_after_forced_quorum: ElectBeforeAllRecovered,
     /// That election chooses the most WAL, even if its member has failed lately.
-    rank_all_after_recovery: PassOverAfterRecovery,
+    rank_all_after_forced_quorum: PassOverAfterRecovery,
     /// I1: after a restart of most voters, an election waits for members that may have recovered.
     await_far_zone_after_restart: ElectWithoutFarZone,
     /// L6: that wait lasts for as long as the crash recovery of a missing member advances.

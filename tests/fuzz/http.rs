@@ -47,13 +47,13 @@ async fn send(text: &str) {
     let api = TestApi::with(&TestNode::primary(), 1_001, access);
     let Some(of_stranger) = request(text, None) else { return };
     api.send(of_stranger).await;
-    assert!(api.backend.ordered().is_empty());
-    assert_eq!(api.backend.member_orders.lock().ok().as_deref(), Some(&0));
+    assert!(api.backend.requested().is_empty());
+    assert_eq!(api.backend.member_requests.lock().ok().as_deref(), Some(&0));
 
     let Some(of_admin) = request(text, Some(&format!("Bearer {token}"))) else { return };
     api.send(of_admin).await;
-    for order in api.backend.ordered() {
-        let command = Command::Operate { id: CommandId(1), order, by: None };
+    for request in api.backend.requested() {
+        let command = Command::Operate { id: CommandId(1), request, by: None };
         cluster().apply(&command, UnixTime::default(), Rules::ALL_KEPT);
     }
 }

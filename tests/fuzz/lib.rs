@@ -1,10 +1,10 @@
 //! What the fuzz targets share. Each target fails by a panic, which includes an overflow.
 
-/// Writes the inputs that the fuzzer starts from into its folder, `FUZZ_CORPUS`. They come from the
-/// product's own types and documents, so that they stay valid when those change.
+/// Writes the inputs that the fuzzer starts from into its directory, `FUZZ_CORPUS`. They come from
+/// the product's own types and documents, so that they stay valid when those change.
 pub fn start_from(inputs: impl IntoIterator<Item = impl AsRef<[u8]>>) {
-    let Ok(folder) = std::env::var("FUZZ_CORPUS") else { return };
+    let Ok(directory) = std::env::var("FUZZ_CORPUS") else { return };
     for (number, input) in inputs.into_iter().enumerate() {
-        std::fs::write(format!("{folder}/first-{number}"), input).expect("a writable folder");
+        std::fs::write(format!("{directory}/first-{number}"), input).expect("a writable directory");
     }
 }

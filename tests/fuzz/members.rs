@@ -6,7 +6,7 @@ use pg_replica_node::api::fixtures::{TestNode, cluster, report, standby};
 use pg_replica_node::net::messages_in;
 use pg_replica_node::runtime::PeerKind;
 use pg_replica_node::runtime::wire::Request;
-use pg_replica_protocol::control::{Command, Order, SettingsChange};
+use pg_replica_protocol::control::{Command, ClusterRequest, SettingsChange};
 use pg_replica_protocol::ha::{Ask, Event};
 use pg_replica_protocol::ids::{CommandId, NodeId, Term, UnixTime};
 use pg_replica_protocol::rules::Rules;
@@ -18,14 +18,14 @@ const OF_RAFT: [&str; 2] = [
 
 fn examples() -> impl Iterator<Item = String> {
     let member = cluster().members[&NodeId(1)].clone();
-    let orders = [
-        Order::Pause,
-        Order::AddMember { node: NodeId(4), member },
-        Order::RemoveMember { node: NodeId(3) },
-        Order::Configure(SettingsChange::default()),
-        Order::Revoke { name: "anybody".into() },
+    let requests = [
+        ClusterRequest::Pause,
+        ClusterRequest::AddMember { node: NodeId(4), member },
+        ClusterRequest::RemoveMember { node: NodeId(3) },
+        ClusterRequest::Configure(SettingsChange::default()),
+        ClusterRequest::Revoke { name: "anonymous".into() },
     ];
-    let commands = orders.map(|order| Command::Operate { id: CommandId(1), order, by: None });
+    let commands = requests.map(|request| Command::Operate { id: CommandId(1), request, by: None });
     let report = Box::new(report(2, &standby(900)));
     let heartbeat =
         Request::Heartbeat { report, ask: Ask::Nothing, relayed: false, promise: false };

@@ -1,4 +1,4 @@
-//! PostgreSQL's programs in a folder of each host, some of them behind a wrapper script.
+//! PostgreSQL's programs in a directory of each host, some of them behind a wrapper script.
 //!
 //! The wrapper counts the successful rewinds and base backups, and makes a program fail if the
 //! scenario says so. If there is a script `notes/<program>.next`, the wrapper lets that script
@@ -34,7 +34,7 @@ impl WrappedProgram {
     }
 }
 
-/// The folder with the programs of one host.
+/// The directory with the programs of one host.
 #[derive(Clone, Debug)]
 pub struct Programs(pub PathBuf);
 

@@ -72,13 +72,14 @@ fn a_replaced_member_keeps_its_name_and_its_tags() {
     let log = cluster.log(1);
     assert!(log.contains("remove member db3.old-3") && !log.contains(" n1 "), "{log}");
 
-    // The copy has its own folder for the WAL, and the old one is deleted with the old directory.
-    let wal_folders = || fs::read_dir(cluster.path(4, "wal")).expect("it exists").count();
-    assert_eq!(wal_folders(), 1);
+    // The copy has its own directory for the WAL, and the old one is deleted with the old
+    // directory.
+    let wal_directories = || fs::read_dir(cluster.path(4, "wal")).expect("it exists").count();
+    assert_eq!(wal_directories(), 1);
     until_done(&cluster, "reinit db3 --yes");
     until_done(&cluster, "purge db3 --yes");
     cluster.wait_for(Condition::Streaming);
-    within(LIMIT, "the old WAL is deleted", || wal_folders() == 1);
+    within(LIMIT, "the old WAL is deleted", || wal_directories() == 1);
 }
 
 #[test]
@@ -96,11 +97,11 @@ fn a_primary_whose_data_directory_is_renamed_is_killed() {
 fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
     let Some(mut cluster) = started() else { return };
     cluster.ask(1, "config set parameters.work_mem=7MB").expect("it is valid");
-    let recover = "recover --lost db2,db3 --yes";
+    let recover = "force-quorum --lost db2,db3 --yes";
     assert_contains(&cluster.ask(1, recover).unwrap_err(), "is not lost");
     cluster.stop(&[3]);
     cluster.stop(&[2]);
-    let refused = cluster.ask(1, "recover --lost db2 --yes").unwrap_err();
+    let refused = cluster.ask(1, "force-quorum --lost db2 --yes").unwrap_err();
     assert_contains(&refused, "db3 does not answer");
     for _ in 0..2 {
         assert_contains(&cluster.ask(1, recover).expect("it works"), "db1 is primary");
@@ -112,7 +113,7 @@ fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
         cluster.await_log(number, "was declared lost");
     }
     let status = cluster.status(1).expect("it answers");
-    assert_eq!((status.recoveries, status.members.len(), status.epoch > 100), (1, 1, true));
+    assert_eq!((status.forced_quorums, status.members.len(), status.epoch > 100), (1, 1, true));
 }
 
 #[test]
@@ -132,10 +133,10 @@ fn the_only_living_standby_is_not_tagged_no_failover() {
 /// db1 has gone on alone, and all nodes are stopped.
 fn recovered(setting: &str) -> Option<Cluster> {
     let mut cluster = started()?;
-    until_done(&cluster, &format!("config set timing.gather_ms=1000 {setting}"));
+    until_done(&cluster, &format!("config set timing.election_wait_ms=1000 {setting}"));
     cluster.kill(2);
     cluster.kill(3);
-    until_done(&cluster, "recover --lost db2,db3 --yes");
+    until_done(&cluster, "force-quorum --lost db2,db3 --yes");
     cluster.stop(&[1]);
     Some(cluster)
 }
@@ -152,7 +153,7 @@ fn await_status(cluster: &Cluster, host: usize, text: &str) {
 fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
     let Some(mut cluster) = recovered("mode=async") else { return };
     let secret = cluster.path(1, "secret");
-    fs::write(&secret, "7c1e94b05fd3a862e0b7419cd58f263a").expect("the folder is ours");
+    fs::write(&secret, "7c1e94b05fd3a862e0b7419cd58f263a").expect("the directory is ours");
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("it exists");
     give_to_nodes(secret.as_ref());
     cluster.spawn(1, cluster.node("run", 1, &[&format!("tls.secret_file={secret}")]));
@@ -165,11 +166,11 @@ fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
 
 #[test]
 #[ignore = "release check"]
-fn with_wait_for_all_lost_members_elect_only_on_an_order() {
+fn with_wait_for_all_lost_members_elect_only_on_a_request() {
     let Some(mut cluster) = recovered("wait_for_all=true") else { return };
     cluster.start(&[2, 3]);
     await_status(&cluster, 2, "there is no answer from db1");
-    within(LIMIT, "the order ends the wait", || {
+    within(LIMIT, "the request ends the wait", || {
         drop(cluster.ask(2, "failover --to db2 --yes"));
         cluster.status(2).is_some_and(|status| status.primary.is_some())
     });
@@ -195,7 +196,7 @@ fn a_member_that_only_the_lost_ones_knew_stops_too() {
     }
 
     cluster.start(&[1]);
-    until_done(&cluster, "recover --lost db2,db3 --yes");
+    until_done(&cluster, "force-quorum --lost db2,db3 --yes");
     cluster.start(&[4]);
     cluster.await_log(4, "-> removed");
 }

@@ -14,9 +14,9 @@ fn single() -> Option<Cluster> {
 }
 
 fn start_by_hand(cluster: &Cluster, host: usize) {
-    let [data, log, folder] = ["data", "postgres.log", ""].map(|name| cluster.path(host, name));
+    let [data, log, directory] = ["data", "postgres.log", ""].map(|name| cluster.path(host, name));
     // An empty Debian has no /etc/hosts, and so no `localhost`.
-    let options = format!("-h 127.0.0.1 -p {} -k {folder}", cluster.hosts[host].postgres.port());
+    let options = format!("-h 127.0.0.1 -p {} -k {directory}", cluster.hosts[host].postgres.port());
     cluster.run_tool("pg_ctl", &["-D", &data, "-l", &log, "-o", &options, "-w", "start"]);
 }
 

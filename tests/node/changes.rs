@@ -8,7 +8,7 @@ const RULE: &str = "mode = 'quorum-sync'\nhba = ['host all postgres samenet trus
 
 fn apply(cluster: &Cluster, text: &str, option: &str) -> Result<String, String> {
     let file = cluster.directory.path("settings.toml");
-    fs::write(&file, text).expect("the folder is ours");
+    fs::write(&file, text).expect("the directory is ours");
     cluster.ask(1, format!("config apply {file} {option}").trim())
 }
 

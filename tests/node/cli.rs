@@ -23,8 +23,8 @@ fn replace_in(file: &str, old: &str, new: &str) {
 }
 
 /// Creates the password file, and changes its path in the configuration.
-fn create_secret(folder: &Directory, file: &str) {
-    replace_in(file, "/etc/pg_replica/tls/secret", &folder.secret());
+fn create_secret(directory: &Directory, file: &str) {
+    replace_in(file, "/etc/pg_replica/tls/secret", &directory.secret());
 }
 
 #[test]
@@ -62,9 +62,9 @@ fn without_a_command_pg_replica_prints_the_help_and_node_starts_the_demo() {
 
 #[test]
 fn packages_get_man_pages_of_the_visible_commands_and_completions() {
-    let folder = Directory::on_disk();
-    run(0, &["package-files", &folder.path("out")]);
-    let read = |file: &str| fs::read_to_string(folder.path(&format!("out/{file}")));
+    let directory = Directory::on_disk();
+    run(0, &["package-files", &directory.path("out")]);
+    let read = |file: &str| fs::read_to_string(directory.path(&format!("out/{file}")));
     let manual = read("man1/pg_replica.1").expect("the program has a man page");
     let commands = manual.split_once("SUBCOMMANDS").expect("it lists the commands").1;
     assert!(commands.starts_with("\n.TP\npg_replica\\-status(1)"), "{manual}");
@@ -83,13 +83,13 @@ fn an_unknown_subcommand_is_refused() {
 
 #[test]
 fn init_writes_a_valid_configuration_and_does_not_overwrite_it() {
-    let folder = Directory::on_disk();
-    let file = folder.path("node.toml");
+    let directory = Directory::on_disk();
+    let file = directory.path("node.toml");
     run(0, &["init", "--cluster", "shop", "--node", "2", "--output", &file]);
     let text = read(&file);
     assert_contains(&run(2, &["init", "--output", &file]), "exists already and was not changed");
     assert_eq!(read(&file), text);
-    create_secret(&folder, &file);
+    create_secret(&directory, &file);
     let checked = run(0, &["check", "--config", &file]);
     for part in ["is valid", "shop, initial members n1", "n2, with PostgreSQL", "127.0.0.1:7402"] {
         assert_contains(&checked, part);
@@ -98,8 +98,8 @@ fn init_writes_a_valid_configuration_and_does_not_overwrite_it() {
 
 #[test]
 fn init_gives_a_member_that_joins_a_new_number_and_the_settings_of_the_others() {
-    let folder = Directory::on_disk();
-    let cluster = folder.path("cluster");
+    let directory = Directory::on_disk();
+    let cluster = directory.path("cluster");
     let init = |code, words: &str| {
         exits_with(code, program(["init", "--dir", &cluster]).args(words.split(' ')))
     };
@@ -123,8 +123,8 @@ fn init_gives_a_member_that_joins_a_new_number_and_the_settings_of_the_others() 
 
 #[test]
 fn init_writes_nothing_for_invalid_arguments() {
-    let folder = Directory::on_disk();
-    let file = folder.path("node.toml");
+    let directory = Directory::on_disk();
+    let file = directory.path("node.toml");
     let invalid: [&[&str]; 4] = [
         &["--cluster", "My Shop"],
         &["--hosts", "db1,db2"],
@@ -139,8 +139,8 @@ fn init_writes_nothing_for_invalid_arguments() {
 
 #[test]
 fn check_names_the_line_of_an_error() {
-    let folder = Directory::on_disk();
-    let file = folder.path("node.toml");
+    let directory = Directory::on_disk();
+    let file = directory.path("node.toml");
     run(0, &["init", "--output", &file]);
     let line = read(&file).lines().position(|line| line == "node = 1").expect("its line") + 1;
     replace_in(&file, "node = 1", "node = \"one\"");
@@ -151,10 +151,10 @@ fn check_names_the_line_of_an_error() {
 
 #[test]
 fn environment_variables_and_set_override_the_file() {
-    let folder = Directory::on_disk();
-    let file = folder.path("node.toml");
+    let directory = Directory::on_disk();
+    let file = directory.path("node.toml");
     run(0, &["init", "--output", &file]);
-    create_secret(&folder, &file);
+    create_secret(&directory, &file);
     let mut check = program(["check", "--set", "settings.lease_ms=4000"]);
     check.env("PG_REPLICA_CONFIG", &file).env("PG_REPLICA_POSTGRES_DATA_DIR", "/elsewhere");
     let text = printed(&mut check);
@@ -170,8 +170,8 @@ fn environment_variables_and_set_override_the_file() {
 
 #[test]
 fn the_certificates_of_certs_are_accepted_by_check() {
-    let folder = Directory::on_disk();
-    let (file, certs) = (folder.path("node.toml"), folder.path("tls"));
+    let directory = Directory::on_disk();
+    let (file, certs) = (directory.path("node.toml"), directory.path("tls"));
     run(0, &["init", "--output", &file, "--hosts", "10.0.0.1,10.0.0.2,10.0.0.3"]);
     replace_in(&file, "/etc/pg_replica/tls", &certs);
     assert_contains(&run(2, &["check", "--config", &file]), "pg_replica certs --cluster main");
@@ -185,16 +185,16 @@ fn the_certificates_of_certs_are_accepted_by_check() {
     let later = make(0, "--nodes 1,3");
     assert!(later.contains("kept  ") && later.contains("created  "), "{later}");
     let mode =
-        fs::metadata(folder.path("tls/n3.key")).expect("the key exists").permissions().mode();
+        fs::metadata(directory.path("tls/n3.key")).expect("the key exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o640);
     make(2, "--nodes 1 --hosts 7=db7");
 }
 
 #[test]
 fn a_guard_without_a_node_exits() {
-    let folder = Directory::on_disk();
-    let socket = folder.path("guard.sock");
-    let data = folder.path("data");
+    let directory = Directory::on_disk();
+    let socket = directory.path("guard.sock");
+    let data = directory.path("data");
     // With `--with-node` the guard exits if no node connects.
     run(0, &["guard", "--socket", &socket, "--data", &data, "--with-node"]);
     let text = run(1, &["guard", "--socket", "/nowhere/guard.sock", "--data", &data]);

@@ -76,11 +76,11 @@ fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
     assert!(cluster.psql(3, "select event from replica.events()").contains("n1"));
     check_rights(&cluster);
 
-    // On the primary, the switchover could end the session before it has received the order's ID.
-    let order = cluster.psql(3, "select replica.switchover('n2')");
-    let outcome = format!("select outcome from replica.orders() where id = {order}");
+    // On the primary, the switchover could end the session before it has received the request's ID.
+    let request = cluster.psql(3, "select replica.switchover('n2')");
+    let outcome = format!("select outcome from replica.requests() where id = {request}");
     cluster.await_psql(3, &outcome, "done");
-    let author = format!("select ordered_by from replica.orders() where id = {order}");
+    let author = format!("select requested_by from replica.requests() where id = {request}");
     assert_eq!(cluster.psql(3, &author), "database role \"postgres\"");
     cluster.await_psql(2, "insert into kept values (2) returning number", "2");
     let refused =
@@ -129,9 +129,9 @@ fn check_rights(cluster: &Cluster) {
         let statement = format!("begin; create role someone; {rights}; set role someone; {call}");
         cluster.try_psql(1, &statement).unwrap_or_else(|error| error)
     };
-    let orders = "replica.switchover('n2'), replica.failover('n2'), replica.add_node('n4', 'h:1'), \
+    let requests = "replica.switchover('n2'), replica.failover('n2'), replica.add_node('n4', 'h:1'), \
                   replica.remove_node('n3'), replica.request('GET', '/')";
-    for call in orders.split("), ") {
+    for call in requests.split("), ") {
         let call = format!("select {})", call.trim_end_matches(')'));
         let monitor = as_user("grant pg_monitor to someone", &call);
         assert!(monitor.contains("permission denied for function"), "{call}: {monitor}");

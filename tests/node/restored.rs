@@ -16,7 +16,7 @@ fn await_status(cluster: &Cluster, host: usize, text: &str) {
 
 /// Copies the Raft store from one state directory to another.
 fn copy_store(from: &str, to: &str) {
-    fs::create_dir_all(format!("{to}/raft")).expect("the folder is ours");
+    fs::create_dir_all(format!("{to}/raft")).expect("the directory is ours");
     fs::copy(format!("{from}/{STORE}"), format!("{to}/{STORE}")).expect("the store exists");
     give_to_nodes(to.as_ref());
 }

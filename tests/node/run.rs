@@ -17,11 +17,11 @@ use pg_replica_protocol::control::Mode;
 #[ignore = "release check"]
 fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
     let Some(_) = Postgres::under_test() else { return };
-    let folder = Directory::on_disk();
+    let directory = Directory::on_disk();
     let mut demo = program(["demo"]);
     let mut demo =
-        demo.env("TMPDIR", folder.root()).stdout(Stdio::null()).spawn().expect("it runs");
-    let home = folder.root().join(format!("pg_replica-demo-{}", demo.id()));
+        demo.env("TMPDIR", directory.root()).stdout(Stdio::null()).spawn().expect("it runs");
+    let home = directory.root().join(format!("pg_replica-demo-{}", demo.id()));
     let members = [1, 2, 3].map(|number| home.join(format!("n{number}")));
     within(LIMIT, "a primary", || {
         let mut logs = members.iter().flat_map(|member| fs::read_to_string(member.join("log")));
@@ -35,7 +35,7 @@ fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
     demo.kill().expect("it is running");
     demo.wait().expect("it was started here");
     within(Duration::from_secs(20), "all processes are gone", || {
-        processes_in(folder.root()).is_empty()
+        processes_in(directory.root()).is_empty()
     });
 }
 
@@ -77,8 +77,8 @@ fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
     });
     assert_eq!(service_manager.messages(), ["READY=1"], "only the node sends any");
     cluster.stop(&[1, 2, 3]);
-    let folder = cluster.directory.root();
-    within(Duration::from_secs(5), "nothing is left", || processes_in(folder).is_empty());
+    let directory = cluster.directory.root();
+    within(Duration::from_secs(5), "nothing is left", || processes_in(directory).is_empty());
     assert_eq!(service_manager.messages(), ["STOPPING=1"]);
 }
 
@@ -135,8 +135,8 @@ fn a_member_that_has_lost_its_raft_store_does_not_report_ready() {
 struct ServiceManager(UnixDatagram);
 
 impl ServiceManager {
-    fn new(folder: &Directory) -> Self {
-        let path = folder.path("notify");
+    fn new(directory: &Directory) -> Self {
+        let path = directory.path("notify");
         let socket = UnixDatagram::bind(&path).expect("the path is free");
         socket.set_nonblocking(true).expect("it is open");
         // PostgreSQL may run under another account, and could send messages, too.

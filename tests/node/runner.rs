@@ -1,4 +1,4 @@
-//! The script that provides PostgreSQL in a checkout uses only a folder that is its own.
+//! The script that provides PostgreSQL in a checkout uses only a directory that is its own.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -7,15 +7,15 @@ use std::process::Command;
 
 use harness::{assert_contains, printed};
 
-/// Runs the script with this private folder, and with a PostgreSQL that does not exist.
-fn provide_in(folder: &Path) -> String {
+/// Runs the script with this private directory, and with a PostgreSQL that does not exist.
+fn provide_in(directory: &Path) -> String {
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.cargo/provide-postgres"));
-    script.env("POSTGRES_CACHE_DIR", folder).env("PG_REPLICA_POSTGRES_BIN_DIR", "/nowhere");
+    script.env("POSTGRES_CACHE_DIR", directory).env("PG_REPLICA_POSTGRES_BIN_DIR", "/nowhere");
     printed(&mut script)
 }
 
 #[test]
-fn a_folder_with_other_files_or_open_to_other_users_is_refused() {
+fn a_directory_with_other_files_or_open_to_other_users_is_refused() {
     let top = std::env::temp_dir().join(format!("pg_replica-runner-{}", std::process::id()));
     let thesis = top.join("home/work/thesis");
     fs::create_dir_all(&thesis).unwrap();

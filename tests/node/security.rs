@@ -21,7 +21,7 @@ use pg_replica_node::env::{Network, NetworkError, Peer};
 use pg_replica_node::net::{Certificates, Identity, OsNetwork};
 use pg_replica_node::runtime::raft::{Ballot, RaftCall, RaftRequest};
 use pg_replica_node::runtime::wire::{Request, Response};
-use pg_replica_protocol::control::{Command, Mode, Order};
+use pg_replica_protocol::control::{ClusterRequest, Command, Mode};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, Term};
 use rustix::process::geteuid;
 use tokio::runtime::{Builder, Runtime};
@@ -55,8 +55,8 @@ impl SecureCluster {
         cluster.start(&[1, 2, 3, 4]);
         cluster.await_health();
         let address = cluster.hosts[4].peers;
-        cluster.must("operator", &format!("members add n4 --witness --address {address}"));
-        cluster.must("operator", "members remove n4 --yes");
+        cluster.must("admin", &format!("members add n4 --witness --address {address}"));
+        cluster.must("admin", "members remove n4 --yes");
         Some(cluster)
     }
 
@@ -132,7 +132,7 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
     strangers_get_nowhere(&cluster);
     a_removed_witness_gets_nowhere_on_the_members_port(&cluster);
     values_of_parameters_are_for_administrators(&cluster);
-    cluster.must("operator", "rights grant operator alice.c.pg-replica");
+    cluster.must("admin", "access grant operator alice.c.pg-replica");
     cluster.must("alice", "reload n2");
     assert!(cluster.run("alice", "purge n2 --yes").unwrap_err().contains("needs the role admin"));
     let recorded = "certificate alice.c.pg-replica at 127.0.0.1 (claims to be";
@@ -142,7 +142,7 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
     });
 
     let longest = while_a_client_writes(&cluster, &before, || {
-        cluster.must("operator", "rights revoke alice.c.pg-replica");
+        cluster.must("admin", "access revoke alice.c.pg-replica");
         within(LIMIT, "alice is refused", || cluster.run("alice", "reload n2").is_err());
         replace_the_ca(&cluster);
     });
@@ -150,7 +150,7 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
     let after = cluster.await_health();
     assert_eq!(after.epoch, before.epoch, "there was a failover");
     // Only new connections prove that everybody has the new certificates.
-    cluster.must("operator", "switchover --yes");
+    cluster.must("admin", "switchover --yes");
     assert_ne!(cluster.await_health().primary, before.primary);
 }
 
@@ -160,8 +160,8 @@ fn a_program_that_a_file_of_another_user_names_does_not_get_the_terminal_of_root
     if !geteuid().is_root() {
         return;
     }
-    let folder = Directory::in_memory();
-    let root = folder.root().display();
+    let directory = Directory::in_memory();
+    let root = directory.root().display();
     let script = format!(
         r#"cd {root}; mkdir bin
         od -An -tx8 -N16 /dev/urandom | tr -d " " >secret; chmod 600 secret
@@ -179,7 +179,7 @@ fn a_program_that_a_file_of_another_user_names_does_not_get_the_terminal_of_root
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", &script, env!("CARGO_BIN_EXE_node")]);
     let said = printed(shell.env_clear().env("PATH", "/usr/bin:/bin"));
-    let exists = |name: &str| folder.root().join(name).exists();
+    let exists = |name: &str| directory.root().join(name).exists();
     assert!(exists("ran") && !exists("got"), "{said}");
 }
 
@@ -199,8 +199,8 @@ fn strangers_get_nowhere(cluster: &SecureCluster) {
     }
     let refusal = "refused PATCH /config of certificate printer.c.pg-replica at 127.0.0.1";
     assert!(cluster.log(3).contains(refusal));
-    let order = b"POST /switchover HTTP/1.0\r\n\r\n";
-    assert!(send_plain(cluster.hosts[1].api, order).starts_with("HTTP/1.0 401"));
+    let request = b"POST /switchover HTTP/1.0\r\n\r\n";
+    assert!(send_plain(cluster.hosts[1].api, request).starts_with("HTTP/1.0 401"));
     let rebound = b"GET /events HTTP/1.0\r\nHost: evil.example.org\r\n\r\n";
     assert!(send_plain(cluster.hosts[1].api, rebound).starts_with("HTTP/1.0 403"));
     let handshake =
@@ -232,8 +232,8 @@ fn vote(term: u64, node: u64) -> Request {
 }
 
 fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &SecureCluster) {
-    let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
-    let requests = [Request::Propose(Box::new(order)), vote(u64::MAX, 2)];
+    let request = Command::Operate { id: CommandId(1), request: ClusterRequest::Pause, by: None };
+    let requests = [Request::Propose(Box::new(request)), vote(u64::MAX, 2)];
     for (number, request) in (1..=3).flat_map(|it| requests.clone().map(|one| (it, one))) {
         let answer = cluster.call(4, number, request);
         assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");
@@ -253,20 +253,20 @@ fn a_new_node_does_not_follow_a_removed_member() {
     let answer = cluster.call(4, 5, vote(1, 4));
     assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");
     let address = cluster.hosts[5].peers;
-    cluster.must("operator", &format!("members add n5 --witness --address {address}"));
+    cluster.must("admin", &format!("members add n5 --witness --address {address}"));
     cluster.await_log(5, "bootstrapped");
 }
 
 fn values_of_parameters_are_for_administrators(cluster: &SecureCluster) {
     cluster.must(
-        "operator",
+        "admin",
         &format!("config set parameters.archive_command=true#{PASSWORD} backup.s3_key={PASSWORD}"),
     );
-    within(LIMIT, "it is set", || cluster.must("operator", "config show").contains(PASSWORD));
+    within(LIMIT, "it is set", || cluster.must("admin", "config show").contains(PASSWORD));
     for page in ["config show", "history", "status"] {
         assert!(!cluster.must("printer", page).contains(PASSWORD), "{page}");
     }
-    cluster.must("operator", "rights revoke anybody");
+    cluster.must("admin", "access revoke anonymous");
     within(LIMIT, "pages need a role", || cluster.run("printer", "status").is_err());
 }
 
@@ -277,15 +277,15 @@ fn renewal_covers_the_current_members_and_keeps_their_names_and_addresses() {
     cluster.hosts[5].peers.set_ip([127, 0, 0, 5].into());
     cluster.start(&[5]);
     let address = cluster.hosts[5].peers;
-    cluster.must("operator", &format!("members add n5 --witness --address {address}"));
+    cluster.must("admin", &format!("members add n5 --witness --address {address}"));
     cluster.kill(3);
     let new = cluster.directory.path("new");
 
-    let refusal = cluster.run("operator", &format!("renew --dir {new}")).unwrap_err();
+    let refusal = cluster.run("admin", &format!("renew --dir {new}")).unwrap_err();
     assert_contains(&refusal, "cannot read the current certificate");
     assert!(!Path::new(&new).exists());
     let renew = format!("renew --dir {new} --skip n3");
-    eventually(LIMIT, "the renewal", || cluster.run("operator", &renew));
+    eventually(LIMIT, "the renewal", || cluster.run("admin", &renew));
 
     let members = fs::read_to_string(format!("{new}/members")).unwrap();
     assert_eq!(members, "n1 n1 127.0.0.1\nn2 n2 127.0.0.1\nn5 n5 127.0.0.5\n");
@@ -299,15 +299,15 @@ fn renewal_covers_the_current_members_and_keeps_their_names_and_addresses() {
         assert!(!names_of("n1").contains(name));
     }
     assert_contains(&names_of("n5"), "127.0.0.5");
-    assert_contains(&cluster.run("operator", &renew).unwrap_err(), "already exists");
+    assert_contains(&cluster.run("admin", &renew).unwrap_err(), "already exists");
 }
 
 /// The three steps of docs/tasks/certificates.md. Each waits until the nodes have noticed it.
 fn replace_the_ca(cluster: &SecureCluster) {
     let renew = format!("renew --dir {}", cluster.directory.path("new"));
-    cluster.must("operator", &renew);
+    cluster.must("admin", &renew);
     let read = |name: &str| fs::read(cluster.directory.path(name)).expect("it exists");
-    let own = ["n1", "n2", "n3", "operator"].into_iter();
+    let own = ["n1", "n2", "n3", "admin"].into_iter();
     let own = own.flat_map(|who| [format!("{who}.crt"), format!("{who}.key")]);
     let steps = [
         vec![("ca.crt".to_owned(), [read("tls/ca.crt"), read("new/ca.crt")].concat())],
@@ -328,7 +328,7 @@ fn replace_the_ca(cluster: &SecureCluster) {
             (1..=3).all(|number| changes(number) >= count) && (1..=2).all(has_copy)
         });
     }
-    assert!(cluster.run("printer", "rights whoami").is_err(), "the old CA is still trusted");
+    assert!(cluster.run("printer", "access whoami").is_err(), "the old CA is still trusted");
 }
 
 /// Returns the longest time between two commits. Every commit has to succeed.
@@ -368,18 +368,18 @@ fn root_runs_the_programs_that_another_users_file_names_as_that_user() {
     if !geteuid().is_root() {
         return;
     }
-    let folder = Directory::on_disk();
-    let (file, trace) = (folder.path("pg_replica.toml"), folder.path("trace"));
+    let directory = Directory::on_disk();
+    let (file, trace) = (directory.path("pg_replica.toml"), directory.path("trace"));
     exits_with(0, &mut program(["init", "--output", &file]));
     for name in ["initdb", "postgres"] {
-        fs::write(folder.path(name), format!("#!/bin/sh\ntouch {trace}\n")).expect("it is ours");
-        fs::set_permissions(folder.path(name), fs::Permissions::from_mode(0o755)).expect("ours");
+        fs::write(directory.path(name), format!("#!/bin/sh\ntouch {trace}\n")).expect("it is ours");
+        fs::set_permissions(directory.path(name), fs::Permissions::from_mode(0o755)).expect("ours");
     }
-    for path in [Path::new(&file), folder.root()] {
+    for path in [Path::new(&file), directory.root()] {
         chown(path, Some(NOBODY), None).expect("this is root");
     }
     let mut check = program(["check"]);
-    check.current_dir(folder.root()).env("PG_REPLICA_POSTGRES_BIN_DIR", folder.root());
+    check.current_dir(directory.root()).env("PG_REPLICA_POSTGRES_BIN_DIR", directory.root());
     check.output().expect("it runs");
     assert_eq!(fs::metadata(trace).expect("it has asked for the version").uid(), NOBODY);
 }
@@ -410,26 +410,26 @@ fn a_removed_member_gets_no_memory_for_a_long_message() {
 fn a_removed_member_cannot_report_a_split() {
     let Some(cluster) = SecureCluster::start() else { return };
     for _ in 0..5 {
-        cluster.call(4, 1, Request::LastRecovery { known: Some(7) }).expect("an answer");
+        cluster.call(4, 1, Request::LastForcedQuorum { known: Some(7) }).expect("an answer");
         sleep(Duration::from_secs(1));
     }
     assert!(!cluster.must("n1", "status").contains("has split"));
 }
 
 #[test]
-fn an_admin_runs_no_program_on_a_host_with_lock_programs() {
+fn an_admin_runs_no_program_on_a_host_with_restrict_commands() {
     let builder = Cluster::builder()
         .mode(Mode::Async)
         .set("postgres.hba=['host all all samehost trust']")
-        .set_each(|_, number| vec![format!("postgres.lock_programs={}", number == 2)]);
+        .set_each(|_, number| vec![format!("postgres.restrict_commands={}", number == 2)]);
     let Some(cluster) = builder.start() else { return };
-    let order = "config set parameters.archive_cleanup_command=evil parameters.work_mem=7MB";
+    let request = "config set parameters.archive_cleanup_command=evil parameters.work_mem=7MB";
     for setting in ["log_directory=/var/lib/postgresql", "log_filename=.profile"] {
         let refusal = cluster.ask(2, &format!("config set parameters.{setting}")).unwrap_err();
-        assert_contains(&refusal, "lock_programs");
+        assert_contains(&refusal, "restrict_commands");
     }
-    assert!(cluster.ask(2, order).expect_err("a refusal").contains("lock_programs"));
-    cluster.ask(1, order).expect("n1 allows it");
+    assert!(cluster.ask(2, request).expect_err("a refusal").contains("restrict_commands"));
+    cluster.ask(1, request).expect("n1 allows it");
     let both = "select current_setting('work_mem') || current_setting('archive_cleanup_command')";
     cluster.await_psql(1, both, "7MBevil");
     cluster.await_psql(2, both, "7MB");

@@ -86,7 +86,7 @@ impl Update {
         release.install(&mut self.cluster, member);
         self.cluster.start(&[member]);
         let line = format!("n{member} runs {}", release.name());
-        within(LIMIT, &line, || self.cluster.admin("update").lines().any(|it| it == line));
+        within(LIMIT, &line, || self.cluster.admin("release status").lines().any(|it| it == line));
         assert!(release.runs_on(&self.cluster, member));
         self.settle();
     }
@@ -126,11 +126,13 @@ impl Update {
 
     /// Whether this is the oldest release that the cluster accepts.
     fn needs(&self, release: &Release) -> bool {
-        self.cluster.admin("update").contains(&format!(" needs {} or later", release.name()))
+        self.cluster
+            .admin("release status")
+            .contains(&format!(" needs {} or later", release.name()))
     }
 
     fn finalize(&self, release: &Release) {
-        self.cluster.admin("update --finish --yes");
+        self.cluster.admin("release finalize --yes");
         within(LIMIT, "the cluster needs the new release", || self.needs(release));
     }
 
@@ -173,7 +175,7 @@ fn a_cluster_fails_over_between_releases_and_can_roll_back_until_the_update_is_f
     let Some(mut update) = Update::start(&old) else { return };
 
     update.change_standbys(&new);
-    let too_early = update.cluster.try_admin("update --finish --yes").unwrap_err();
+    let too_early = update.cluster.try_admin("release finalize --yes").unwrap_err();
     assert_names_both(&too_early, &old, &new);
     update.fail_over_to(&new);
     update.change_all(&new);

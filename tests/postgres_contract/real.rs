@@ -37,7 +37,7 @@ const PARAMETERS: [(&str, &str); 3] =
 const SEGMENT: u64 = 16 << 20;
 
 pub(crate) struct RealCluster {
-    folder: PathBuf,
+    directory: PathBuf,
     servers: Vec<(PostgresInstance, OsPostgres)>,
     /// The ports of the relays that add latency, by server.
     relays: BTreeMap<u64, u16>,
@@ -57,7 +57,7 @@ impl Drop for RealCluster {
                 eprintln!("the end of the server log of {}:\n{}", instance.node, end.join("\n"));
             }
         }
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -98,8 +98,8 @@ fn history_file(instance: &PostgresInstance, timeline: Timeline) -> PathBuf {
     instance.data.join("pg_wal").join(format!("{:08X}.history", timeline.0))
 }
 
-fn certificates(folder: &Path, node: u64) -> ServerTls {
-    let file = |name: String| folder.join("tls").join(name);
+fn certificates(directory: &Path, node: u64) -> ServerTls {
+    let file = |name: String| directory.join("tls").join(name);
     let (own, key) = (file(format!("n{node}.crt")), file(format!("n{node}.key")));
     let member = Certificates::read(&file("ca.crt".into()), &own, &key).expect("they were created");
     ServerTls { server: member.clone(), member }
@@ -131,14 +131,15 @@ pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealClu
     harness::account().inspect(|account| account.assume().unwrap());
     let user = Account::named(&geteuid().as_raw().to_string()).expect("the user has a name").name;
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let folder = std::env::temp_dir().join(format!("pg-contract-{}-{number}", std::process::id()));
-    fs::create_dir(&folder).unwrap();
-    fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
+    let directory =
+        std::env::temp_dir().join(format!("pg-contract-{}-{number}", std::process::id()));
+    fs::create_dir(&directory).unwrap();
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o755)).unwrap();
     let wanted = CertificatePlan {
         cluster: "contract".into(),
         nodes: (1..=hosts).map(NodeId).collect(),
         hosts: Vec::new(),
-        folder: folder.join("tls"),
+        directory: directory.join("tls"),
         users: Vec::new(),
     };
     provide(&wanted).expect("certificates can be created");
@@ -157,18 +158,18 @@ pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealClu
                 node: NodeId(node),
                 cluster: "contract".into(),
                 installation: installation.clone(),
-                data: folder.join(format!("n{node}/data")),
-                home: folder.join(format!("n{node}/home")),
+                data: directory.join(format!("n{node}/data")),
+                home: directory.join(format!("n{node}/home")),
                 listen: "127.0.0.1".into(),
                 port,
-                public_socket_folder: None,
+                public_socket_directory: None,
                 user: user.clone(),
-                tls: certificates(&folder, node),
+                tls: certificates(&directory, node),
                 locks_programs: false,
                 superuser: "postgres".into(),
                 hba: vec!["local all postgres,app trust".into()],
                 initdb_options: Vec::new(),
-                keep_moved_aside: None,
+                keep_retained: None,
                 parameters: parameters.clone(),
             };
             let server = OsPostgres::new(instance.clone()).unwrap();
@@ -176,7 +177,7 @@ pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealClu
             (instance, server)
         });
         let (servers, relays) = (servers.collect(), BTreeMap::new());
-        case(RealCluster { folder: folder.clone(), servers, relays }).await;
+        case(RealCluster { directory: directory.clone(), servers, relays }).await;
     });
 }
 
@@ -216,7 +217,7 @@ impl RealCluster {
     pub(crate) async fn client_in(&self, node: u64, database: &str, role: &str) -> Option<Client> {
         let instance = self.instance(node);
         let mut config = tokio_postgres::Config::new();
-        config.host_path(instance.socket_folder()).port(instance.port).user(role);
+        config.host_path(instance.socket_directory()).port(instance.port).user(role);
         let (client, connection) = config.dbname(database).connect(NoTls).await.ok()?;
         drop(tokio::spawn(connection));
         Some(client)

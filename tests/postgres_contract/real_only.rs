@@ -105,7 +105,7 @@ fn a_primary_that_is_not_open_says_that_it_is_starting() {
         cluster.server(1).stop(StopMode::Fast).await.unwrap();
         cluster.server(1).start(&as_primary(1)).await.unwrap();
         let (instance, mut config) = (cluster.instance(1), tokio_postgres::Config::new());
-        config.host_path(instance.socket_folder()).port(instance.port).user("postgres");
+        config.host_path(instance.socket_directory()).port(instance.port).user("postgres");
         let refusal = config.connect(NoTls).await.err().expect("a refusal");
         assert_eq!(refusal.code(), Some(&SqlState::CANNOT_CONNECT_NOW), "{refusal:?}");
         cluster.server(1).accept_clients().await.unwrap();
@@ -132,7 +132,7 @@ fn a_standby_with_the_history_of_its_new_upstream_is_not_restarted() {
     });
 }
 
-/// If a node is killed, the programs that it started go on, in the folder of the next attempt.
+/// If a node is killed, the programs that it started go on, in the directory of the next attempt.
 #[test]
 fn initdb_first_kills_programs_that_another_node_process_left_running() {
     run(1, false, async |cluster| {
@@ -436,16 +436,16 @@ fn a_checkpoint_goes_on_in_the_background() {
     });
 }
 
-/// `pg_basebackup` needs an empty folder for each tablespace, and the old data directory still uses
-/// the usual one.
+/// `pg_basebackup` needs an empty directory for each tablespace, and the old data directory still
+/// uses the usual one.
 #[test]
 fn a_database_with_a_tablespace_can_be_copied_again_and_purged() {
     run(2, false, async |cluster| {
         cluster.bootstrap_pair().await;
         let usual = cluster.instance(2).home.join("fast disk");
         let (primary, standby) = (cluster.instance(1).home.join("fast disk"), cluster.server(2));
-        for folder in [&primary, &usual] {
-            fs::create_dir(folder).unwrap();
+        for directory in [&primary, &usual] {
+            fs::create_dir(directory).unwrap();
         }
         standby.stop(StopMode::Fast).await.unwrap();
         cluster.sql(1, &format!("create tablespace fast location '{}'", primary.display())).await;
@@ -459,9 +459,9 @@ fn a_database_with_a_tablespace_can_be_copied_again_and_purged() {
         let row = client.query_one("select number from quick", &[]).await.unwrap();
         assert_eq!(row.get::<_, i32>(0), 7);
         standby.maintain(&[NodeId(1)].into(), &[].into()).await.unwrap();
-        assert!(standby.observe().await.unwrap().details.moved_aside_bytes > 20 << 20);
+        assert!(standby.observe().await.unwrap().details.retained_bytes > 20 << 20);
         standby.purge().await.unwrap();
-        cluster.wait_until(2, "purged", |seen| seen.details.moved_aside_bytes == 0).await;
+        cluster.wait_until(2, "purged", |seen| seen.details.retained_bytes == 0).await;
         let row = client.query_one("select number from quick", &[]).await.unwrap();
         assert_eq!(row.get::<_, i32>(0), 7);
     });
@@ -549,11 +549,11 @@ fn a_connection_that_is_not_a_members_may_be_silent_for_longer() {
         cluster.restart_node_with_hba(1, "local all,replication all trust");
         cluster.bootstrap_with_standbys(&[]).await;
         let instance = cluster.instance(1);
-        let folder = instance.home.join("received");
-        fs::create_dir(&folder).unwrap();
+        let directory = instance.home.join("received");
+        fs::create_dir(&directory).unwrap();
         let mut receiver = Command::new(instance.installation.program("pg_receivewal"));
-        receiver.args(["-U", "postgres", "-p", &instance.port.to_string(), "-D"]).arg(&folder);
-        let mut receiver = receiver.arg("-h").arg(instance.socket_folder()).spawn().unwrap();
+        receiver.args(["-U", "postgres", "-p", &instance.port.to_string(), "-D"]).arg(&directory);
+        let mut receiver = receiver.arg("-h").arg(instance.socket_directory()).spawn().unwrap();
         let connected = "select 1 / count(*) from pg_stat_replication \
                          where application_name = 'pg_receivewal'";
         let client = cluster.client(1).await.unwrap();
@@ -575,8 +575,8 @@ fn a_connection_that_is_not_a_members_may_be_silent_for_longer() {
 fn a_promoted_standby_archives_what_the_former_primary_did_not() {
     run(2, false, async |cluster| {
         cluster.bootstrap_pair().await;
-        let folder = cluster.instance(1).home.join("../../archive");
-        let archive = folder.display();
+        let directory = cluster.instance(1).home.join("../../archive");
+        let archive = directory.display();
         let command = format!("test -d {archive} && cp %p {archive}/%f");
         let changes = [("archive_mode", "on"), ("archive_command", &*command)];
         for node in [1, 2] {
@@ -603,13 +603,13 @@ fn a_promoted_standby_archives_what_the_former_primary_did_not() {
         assert!(state.waiting_files >= 3, "{state:?}");
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
 
-        fs::create_dir(&folder).unwrap();
+        fs::create_dir(&directory).unwrap();
         cluster.server(2).detach().await.unwrap();
         cluster.promote(2, 2).await;
         cluster.server(2).accept_clients().await.unwrap();
         cluster.sql(2, "select pg_switch_wal()").await;
         let archived = || {
-            let files = fs::read_dir(&folder).unwrap().map(|file| file.unwrap().file_name());
+            let files = fs::read_dir(&directory).unwrap().map(|file| file.unwrap().file_name());
             let mut names: Vec<_> = files.map(|name| name.into_string().unwrap()).collect();
             names.retain(|name| name.len() == 24);
             names.sort();

@@ -37,11 +37,11 @@ fn a_subscription_confirms_no_row_that_the_standbys_lack() {
         cluster.retry(|| async { server.set_sync_standbys(&wanted).await }).await;
         publisher.batch_execute("create table rows (number bigint primary key)").await.unwrap();
         publisher.batch_execute("create publication p for all tables").await.unwrap();
-        let (folder, port) = (cluster.instance(3).socket_folder(), cluster.instance(3).port);
+        let (directory, port) = (cluster.instance(3).socket_directory(), cluster.instance(3).port);
         let subscribe = format!(
             "create subscription s connection 'host={} port={port} user=postgres dbname=postgres' \
              publication p with (copy_data = false)",
-            folder.display()
+            directory.display()
         );
         let subscriber = cluster.client(1).await.unwrap();
         subscriber.batch_execute(&subscribe).await.unwrap();

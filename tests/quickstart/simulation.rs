@@ -75,8 +75,9 @@ fn main() -> ExitCode {
 }
 
 fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> {
-    let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let root = folders.find(|folder| folder.join(PROFILE).exists()).ok_or("no repository")?;
+    let mut directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let root =
+        directories.find(|directory| directory.join(PROFILE).exists()).ok_or("no repository")?;
     env::set_current_dir(root).map_err(|error| format!("{}: {error}", root.display()))?;
     let seeds =
         variable("SIM_SEEDS", parse_seeds)?.map_or_else(|| parse_seeds(DEFAULT_SEEDS), Ok)?;

@@ -30,7 +30,7 @@ fn bootstrap_command() -> Command {
         members: (1..=3).map(|id| (NodeId(id), member(id))).collect(),
         settings: Settings { mode: Mode::Async, ..Settings::default() },
         adopts: None,
-        waits_for_first_copy: false,
+        waits_for_first_standby: false,
         grants: None,
         removed_members: std::collections::BTreeSet::new(),
         release: Release::THIS,

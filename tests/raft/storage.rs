@@ -182,7 +182,7 @@ async fn an_older_program_refuses_the_store_from_the_first_write_of_the_next_lev
             let meta = SnapshotMetaOf::<C>::from(AppliedProgress::default());
             RaftStateMachine::<C>::install_snapshot(&mut machine, &meta, control).await.unwrap();
         } else {
-            let command = Command::EndUpdate { id: CommandId(1), release: Ok(Release::NEXT) };
+            let command = Command::EndFinalization { id: CommandId(1), release: Ok(Release::NEXT) };
             append(&mut store, vec![entry(3, command)]).await.unwrap();
         }
         let left = after_power_loss(&disk);

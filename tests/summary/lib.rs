@@ -39,7 +39,7 @@ fn note(line: &str) {
     let file = OpenOptions::new().create(true).append(true).open(notes_file());
     // One write for each note, because tests run in parallel.
     let written = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
-    written.expect("cargo has just written the test program into the same folder");
+    written.expect("cargo has just written the test program into the same directory");
 }
 
 /// A file beside the test programs, named after the cargo process that started them. The time of

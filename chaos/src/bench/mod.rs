@@ -17,11 +17,11 @@ use clap::{Args, ValueEnum};
 use itertools::iproduct;
 use pg_replica_protocol::control::Mode;
 use serde::{Deserialize, Serialize};
-use sim::scenario::{Answer, Fault, Order, Ports, Process, Shape, Side, Target};
+use sim::scenario::{Answer, ClusterRequest, Fault, Ports, Process, Shape, Side, Target};
 
 use crate::cluster_under_test::PatroniTiming;
 
-pub use results::ResultFolder;
+pub use results::ResultDirectory;
 pub use trial::TrialRun;
 
 /// How long clients write before the fault, at least.
@@ -73,7 +73,7 @@ pub enum Incident {
     IsolatedWithClients,
     /// It receives from the other members, but cannot send to them.
     OneWay,
-    /// An operator orders a switchover.
+    /// An operator requests a switchover.
     Switchover,
     /// Nothing happens, and no client writes.
     Idle,
@@ -142,8 +142,8 @@ impl Incident {
             Self::OneWay => partition(Shape::OneWay { from: target, to: Target::Others }),
             Self::Switchover => {
                 // A switchover that is not carried out makes the trial invalid.
-                let order = Order::Switchover { to: None };
-                Fault::Order { order, answer: Answer::Done, times: 1, name: None }
+                let request = ClusterRequest::Switchover { to: None };
+                Fault::Request { request, answer: Answer::Done, times: 1, name: None }
             }
             Self::Idle => return None,
         })

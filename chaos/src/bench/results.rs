@@ -1,4 +1,4 @@
-//! The folder with the results of a benchmark: one line for each trial, and their table.
+//! The directory with the results of a benchmark: one line for each trial, and their table.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,12 +23,12 @@ const TABLE: &str = "table.txt";
 /// again, and are in no table.
 const HARNESS_VERSION: u32 = 4;
 
-/// The folder. It is shown as its file with the results.
+/// The directory. It is shown as its file with the results.
 #[derive(Debug, Display)]
 #[display("{}", path.join(RESULTS).display())]
-pub struct ResultFolder {
+pub struct ResultDirectory {
     path: PathBuf,
-    /// The commit from which the programs were built, judging by the current folder.
+    /// The commit from which the programs were built, judging by the current directory.
     commit: String,
 }
 
@@ -56,8 +56,8 @@ impl<T> Line<T> {
     }
 }
 
-impl ResultFolder {
-    /// The folder at this path. It is created with the first result.
+impl ResultDirectory {
+    /// The directory at this path. It is created with the first result.
     pub fn new(path: PathBuf) -> Self {
         Self { path, commit: commit() }
     }
@@ -69,7 +69,7 @@ impl ResultFolder {
         Ok(selection.trials().filter(|trial| !done.contains(trial)).collect())
     }
 
-    /// Adds the end of a trial to the folder and to its table.
+    /// Adds the end of a trial to the directory and to its table.
     pub fn add(&self, trial: Trial, report: &Report) -> io::Result<()> {
         if let Ending::Broken(why) = &report.ending {
             self.append(FAILED_TRIALS, trial, Failure { why: why.clone() })?;
@@ -164,8 +164,10 @@ mod tests {
     #[test]
     fn results_of_another_harness_version_are_ignored() {
         let path = std::env::temp_dir().join(format!("chaos-race-{}", std::process::id()));
-        let folder = ResultFolder::new(path.clone());
-        folder.add(TRIAL, &Ending::Broken("no server acknowledges writes".into()).into()).unwrap();
+        let directory = ResultDirectory::new(path.clone());
+        directory
+            .add(TRIAL, &Ending::Broken("no server acknowledges writes".into()).into())
+            .unwrap();
         let result = |harness| {
             let line = Line { harness, ..Line::new(TRIAL, "", Measurements::default()) };
             serde_json::to_string(&line).unwrap()
@@ -173,10 +175,10 @@ mod tests {
         let before = r#"{"runner":"patroni","run":1}"#;
         let lines = [before, &result(HARNESS_VERSION - 1), &result(HARNESS_VERSION)].join("\n");
         fs::write(path.join(RESULTS), lines).unwrap();
-        let done = folder.lines::<Measurements>(RESULTS);
-        let broken = folder.lines::<Failure>(FAILED_TRIALS);
+        let done = directory.lines::<Measurements>(RESULTS);
+        let broken = directory.lines::<Failure>(FAILED_TRIALS);
         fs::write(path.join(RESULTS), "no JSON\n").unwrap();
-        let bad = folder.write_table().unwrap_err().to_string();
+        let bad = directory.write_table().unwrap_err().to_string();
         fs::remove_dir_all(&path).unwrap();
         assert_eq!(done.unwrap().len(), 1);
         assert_eq!(broken.unwrap()[0].trial, TRIAL);

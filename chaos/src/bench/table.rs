@@ -14,11 +14,11 @@ use super::{Incident, Manager, Replication, Trial, name};
 /// The results, by the cell that they belong to.
 type Cells<'a> = BTreeMap<(Replication, Incident, Manager), Vec<&'a Measurements>>;
 
-/// The tables, in Markdown, of the results that are in this folder.
+/// The tables, in Markdown, of the results that are in this directory.
 pub(super) fn write(
     trials: &[Line<Measurements>],
     failed_trials: &[Line<Failure>],
-    folder: &Path,
+    directory: &Path,
 ) -> String {
     let mut cells = Cells::new();
     let mut commits = BTreeMap::<&str, usize>::new();
@@ -36,7 +36,7 @@ pub(super) fn write(
          measured with the builds of {}.\n\n\
          Runs for each cell, unless a row says otherwise: {runs}. Times are the median and, in \
          brackets, the worst.\n\n",
-        folder.display(),
+        directory.display(),
         commits.join(" and ")
     );
     let quorum = "Synchronous: one of two standbys (`quorum-sync`; Patroni's `quorum`)";

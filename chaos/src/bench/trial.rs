@@ -24,7 +24,7 @@ use crate::world::host::{Host, resource_use_of};
 use crate::world::{self, World, WorldOptions};
 
 const HOSTS: u32 = 3;
-/// How long the fault lasts after the takeover if its result is not known earlier: two servers
+/// How long the fault lasts after the failover if its result is not known earlier: two servers
 /// may go on acknowledging for as long as the fault lasts.
 const AFTERMATH: Duration = Duration::from_secs(5);
 /// How long the fault lasts at most.
@@ -102,7 +102,7 @@ impl Trial {
             self.fail_over(world, began).await
         };
         let failure = world.evidence.lock().violations.first().map(|it| it.what.clone());
-        failure.or(lock(&world.orders).unexpected.pop()).map_or(measured, Err)
+        failure.or(lock(&world.requests).unexpected.pop()).map_or(measured, Err)
     }
 
     async fn fail_over(self, world: &World, began: Duration) -> Result<Measurements, String> {
@@ -110,14 +110,14 @@ impl Trial {
         let mut healed = began;
         let end = async {
             world.apply_cuts();
-            self.wait_for_takeover(world).await;
+            self.wait_for_failover(world).await;
             healed = world.now();
         };
         nemesis::run_until(&world.plan, began, world, end).await;
         // The consequences of healing the fault belong to the trial as well. A cluster that has not
         // recovered in time is still counted, and marked.
         let whole = world.wait_for_recovery(WHOLE_LIMIT).await.is_none();
-        world.wait_for_orders().await;
+        world.wait_for_requests().await;
         let counted_at = world.stop_writing();
         let last = world.primary().ok_or("there is no primary in the end")?;
         let counting = world.rows_of(last).await;
@@ -138,7 +138,7 @@ impl Trial {
 
     /// Keeps the fault until another server has acknowledged a write, and the result is known. The
     /// same server counts too, if the fault allows it to recover.
-    async fn wait_for_takeover(self, world: &World) {
+    async fn wait_for_failover(self, world: &World) {
         let in_place = matches!(self.fault, Incident::PostgresKilled | Incident::PostgresFrozen);
         let Some(hit) = world.primary() else { return };
         let fault_at = world.evidence.lock().last_fault_at;

@@ -18,9 +18,9 @@ use harness::lab::host_address;
 use pg_replica_host::OsEntropy;
 use pg_replica_host::account::Account;
 use pg_replica_node::env::Entropy;
-use pg_replica_protocol::control::OrderOutcome;
+use pg_replica_protocol::control::RequestOutcome;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
-use sim::scenario::{Order, Plan, Process};
+use sim::scenario::{ClusterRequest, Plan, Process};
 
 pub use harness::{Programs, WrappedProgram};
 pub use patroni::PatroniTiming;
@@ -71,17 +71,17 @@ pub struct ClusterView {
 pub struct ClusterSetup {
     /// The plan.
     pub plan: Plan,
-    /// The folder of the lab.
-    pub folder: PathBuf,
+    /// The directory of the lab.
+    pub directory: PathBuf,
     /// The clients' role. Their database has the same name.
     pub writer: Credentials,
     /// The superuser, who connects through a private socket.
     pub superuser: Credentials,
 }
 
-/// A kind of cluster, with its files in the folder of a lab.
+/// A kind of cluster, with its files in the directory of a lab.
 pub trait ClusterUnderTest: Send + Sync {
-    /// Writes the files that a host needs in its folder before it can start. A `joining` member
+    /// Writes the files that a host needs in its directory before it can start. A `joining` member
     /// joins an existing cluster.
     fn prepare_host(&self, node: NodeId, joining: bool) -> io::Result<()>;
     /// The services that a host starts at boot: the node first, then the services that it needs.
@@ -89,41 +89,41 @@ pub trait ClusterUnderTest: Send + Sync {
     /// What a process is, judging by its command line. `None` for a service that the node needs:
     /// only faults of the whole host affect it.
     fn process_kind(&self, command_line: &[&str]) -> Option<Process>;
-    /// The folder with a server's private socket.
+    /// The directory with a server's private socket.
     fn socket(&self, node: NodeId) -> PathBuf;
     /// The data directory of a host. Its parent belongs to the same server.
     fn data_dir(&self, node: NodeId) -> PathBuf;
     /// What the cluster was built from.
     fn setup(&self) -> &ClusterSetup;
-    /// The folder with all files of a host.
-    fn folder(&self, node: NodeId) -> PathBuf {
-        self.setup().folder.join(node.to_string())
+    /// The directory with all files of a host.
+    fn directory(&self, node: NodeId) -> PathBuf {
+        self.setup().directory.join(node.to_string())
     }
-    /// The folder in which a host's node keeps its state.
+    /// The directory in which a host's node keeps its state.
     fn state_dir(&self, node: NodeId) -> PathBuf {
-        self.folder(node).join("state")
+        self.directory(node).join("state")
     }
     /// The file with the node's standard error.
     fn node_log(&self, node: NodeId) -> PathBuf {
-        self.folder(node).join("log")
+        self.directory(node).join("log")
     }
     /// The programs of PostgreSQL on a host.
     fn programs(&self, node: NodeId) -> Programs {
-        Programs(self.folder(node).join("bin"))
+        Programs(self.directory(node).join("bin"))
     }
     /// Asks a member for its view of the cluster.
     fn view(&self, node: NodeId) -> Reply<'_, ClusterView>;
     /// Asks a member for the PostgreSQL parameters that are set for the cluster.
     fn parameters(&self, node: NodeId) -> Reply<'_, BTreeMap<String, String>>;
-    /// Sends an order with this ID to a member. `Pending` and `None` mean: ask again. `began` is
+    /// Sends a request with this ID to a member. `Pending` and `None` mean: ask again. `began` is
     /// the wall clock at the plan's time 0.
-    fn send_order(
+    fn send_request(
         &self,
         to: NodeId,
         id: CommandId,
-        order: Order,
+        request: ClusterRequest,
         began: UnixTime,
-    ) -> Reply<'_, OrderOutcome>;
+    ) -> Reply<'_, RequestOutcome>;
 }
 
 /// How much a node logs.
@@ -145,11 +145,12 @@ pub enum ClusterKind {
 }
 
 /// Builds the cluster that a plan asks for.
-pub fn build(folder: PathBuf, kind: ClusterKind, plan: Plan) -> Arc<dyn ClusterUnderTest> {
+pub fn build(directory: PathBuf, kind: ClusterKind, plan: Plan) -> Arc<dyn ClusterUnderTest> {
     let login = |role: &str| Credentials { role: role.into(), password: secret() };
     // The superuser is not the node's role, so that a run can break the node's login and still look
     // inside.
-    let setup = ClusterSetup { plan, folder, writer: login("chaos"), superuser: login("postgres") };
+    let setup =
+        ClusterSetup { plan, directory, writer: login("chaos"), superuser: login("postgres") };
     match kind {
         ClusterKind::PgReplica(program, log) => Arc::new(node::NodeCluster { program, log, setup }),
         ClusterKind::Patroni(program, timing) => {
@@ -158,10 +159,10 @@ pub fn build(folder: PathBuf, kind: ClusterKind, plan: Plan) -> Arc<dyn ClusterU
     }
 }
 
-/// Creates a folder that only PostgreSQL's account can use, or gives it an existing one.
-pub fn create_server_folder(folder: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    give_to_server(folder)
+/// Creates a directory that only PostgreSQL's account can use, or gives it an existing one.
+pub fn create_server_directory(directory: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    give_to_server(directory)
 }
 
 fn give_to_server(path: &Path) -> io::Result<()> {

@@ -17,13 +17,13 @@ use harness::lab::host_address;
 use harness::service_command;
 use itertools::Itertools;
 use pg_replica_node::http::HttpRequest;
-use pg_replica_protocol::control::{Mode, OrderOutcome};
+use pg_replica_protocol::control::{Mode, RequestOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use serde_json::{Value, json};
-use sim::scenario::{Order, Process, Target};
+use sim::scenario::{ClusterRequest, Process, Target};
 
 use super::{
-    ClusterSetup, ClusterUnderTest, ClusterView, POSTGRES, Reply, api, create_server_folder,
+    ClusterSetup, ClusterUnderTest, ClusterView, POSTGRES, Reply, api, create_server_directory,
     give_to_server, server_account,
 };
 
@@ -32,7 +32,7 @@ const ETCD: (u16, u16) = (2379, 2380);
 /// The timeout for a GET request.
 const GET_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for a switchover.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings that determine how fast Patroni reacts, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,9 +155,9 @@ impl ClusterUnderTest for PatroniCluster {
     fn prepare_host(&self, node: NodeId, _joining: bool) -> io::Result<()> {
         let state = self.state_dir(node);
         for part in [&state, &state.join("socket"), &state.join("etcd")] {
-            create_server_folder(part)?;
+            create_server_directory(part)?;
         }
-        let file = self.folder(node).join("patroni.yml");
+        let file = self.directory(node).join("patroni.yml");
         // JSON is valid YAML.
         fs::write(&file, serde_json::to_string_pretty(&self.configuration(node))?)?;
         give_to_server(&file)
@@ -165,8 +165,8 @@ impl ClusterUnderTest for PatroniCluster {
 
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>> {
         let mut patroni = service_command(&self.program);
-        patroni.arg(self.folder(node).join("patroni.yml"));
-        let etcd_log = self.folder(node).join("etcd.log");
+        patroni.arg(self.directory(node).join("patroni.yml"));
+        let etcd_log = self.directory(node).join("etcd.log");
         Ok(vec![
             self.as_service(patroni, &self.node_log(node))?,
             self.as_service(self.etcd(node), &etcd_log)?,
@@ -204,16 +204,16 @@ impl ClusterUnderTest for PatroniCluster {
         Box::pin(async { Some(BTreeMap::new()) })
     }
 
-    fn send_order(
+    fn send_request(
         &self,
         to: NodeId,
         _: CommandId,
-        order: Order,
+        request: ClusterRequest,
         _: UnixTime,
-    ) -> Reply<'_, OrderOutcome> {
+    ) -> Reply<'_, RequestOutcome> {
         Box::pin(async move {
-            let Order::Switchover { to: wanted } = order else {
-                return Some(OrderOutcome::Refused("only switchovers are supported here".into()));
+            let ClusterRequest::Switchover { to: wanted } = request else {
+                return Some(RequestOutcome::Refused("only switchovers are supported here".into()));
             };
             let leader = self.view(to).await?.primary?.to_string();
             let mut body = json!({ "leader": leader });
@@ -222,7 +222,8 @@ impl ClusterUnderTest for PatroniCluster {
             }
             let (status, reply) = request_json(to, Method::POST, "/switchover", body).await?;
             let reply = reply.as_str().unwrap_or_default().to_owned();
-            let outcome = if status == 200 { OrderOutcome::Done } else { OrderOutcome::refused };
+            let outcome =
+                if status == 200 { RequestOutcome::Done } else { RequestOutcome::refused };
             Some(outcome(reply))
         })
     }
@@ -236,7 +237,7 @@ async fn request_json(
     path: &str,
     body: Value,
 ) -> Option<(u16, Value)> {
-    let within = if method == Method::GET { GET_TIMEOUT } else { ORDER_TIMEOUT };
+    let within = if method == Method::GET { GET_TIMEOUT } else { REQUEST_TIMEOUT };
     let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
     let request = HttpRequest { method, body, ..HttpRequest::get(path) };
     let answer = request.send(&api(node), None, within).await.ok()?;

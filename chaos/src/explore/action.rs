@@ -180,7 +180,7 @@ pub struct Action {
     pub run: Option<String>,
     /// After `run` the host loses power. This script runs then, and the host boots again.
     pub while_off: Option<String>,
-    /// Whether another host boots from the folder `COPY`, which `run` has filled.
+    /// Whether another host boots from the directory `COPY`, which `run` has filled.
     pub boots_copy: bool,
     /// Whether it is done at the moment of the fault, and not some seconds before.
     pub with_fault: bool,
@@ -257,7 +257,7 @@ impl Action {
     }
 }
 
-/// Everything in the folder of the actions.
+/// Everything in the directory of the actions.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     /// The actions by name.
@@ -271,9 +271,9 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Reads the folder.
-    pub fn read(folder: &Path) -> Result<Self, BadInput> {
-        let path = |name: &str| folder.join(name).display().to_string();
+    /// Reads the directory.
+    pub fn read(directory: &Path) -> Result<Self, BadInput> {
+        let path = |name: &str| directory.join(name).display().to_string();
         let mut catalog = Self { helpers: read_text(&path(HELPERS))?, ..Self::default() };
         let file = path(FAULTS);
         catalog.faults = catalog.parse(&file, &read_text(&file)?, Actor::Platform)?;

@@ -29,7 +29,7 @@ pub use plan::Exploration;
 use record::Record;
 use run::Explorer;
 
-/// The folder with the actions of this repository.
+/// The directory with the actions of this repository.
 pub const ACTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/actions");
 
 /// A plan, with the actions that it names.
@@ -78,7 +78,7 @@ fn report(plan: &Exploration, record: &Record) -> Report {
         Some(_) | None => Ending::Failed,
     };
     broken.retain(|_| ending == Ending::Failed);
-    let promised: Vec<bool> = rounds.iter().map(|round| round.promise.writes_go_on).collect();
+    let promised: Vec<bool> = rounds.iter().map(|round| round.promise.writes_continue).collect();
     let outages: Vec<f64> =
         rounds.iter().map(|it| record.outage(it).length().as_secs_f64()).collect();
     let summary = format!(

@@ -460,8 +460,8 @@ mod tests {
         let on_all =
             |plan: &&Exploration| plan.steps.iter().any(|it| it.on == Some(Place::Servers));
         assert!(plans.iter().filter(on_all).count() >= 150);
-        let orders = plans.iter().flat_map(|plan| &plan.steps).filter_map(|it| it.primary_after);
-        assert_eq!(orders.collect::<BTreeSet<_>>().len(), 5);
+        let requests = plans.iter().flat_map(|plan| &plan.steps).filter_map(|it| it.primary_after);
+        assert_eq!(requests.collect::<BTreeSet<_>>().len(), 5);
         let crashes =
             plans.iter().filter(|it| catalog.named(&it.faults[0]).kind == FaultKind::Crash);
         assert!((120..180).contains(&crashes.count()));

@@ -16,7 +16,7 @@ pub struct Promise {
     /// The verdict.
     pub verdict: Verdict,
     /// Whether writes would go on.
-    pub writes_go_on: bool,
+    pub writes_continue: bool,
     /// After about how long. `None`: it names no time.
     pub expected: Option<Duration>,
     /// Everything that it names as wrong.
@@ -31,7 +31,7 @@ impl Promise {
         let expected = status["failover"]["expected_ms"].as_u64().map(Duration::from_millis);
         Self {
             verdict: health(status).verdict,
-            writes_go_on: status["failover"]["writes_go_on"] == true,
+            writes_continue: status["failover"]["writes_continue"] == true,
             expected,
             complaints,
         }
@@ -109,13 +109,13 @@ mod tests {
             check("STANDBY_NOT_READY", "pg_replica explain n3", ""),
         ];
         let promise = Promise::of(&json!({"verdict": "DEGRADED", "checks": checks}));
-        assert!(!promise.writes_go_on);
+        assert!(!promise.writes_continue);
         assert_eq!(promise.commands(), ["pg_replica reinit n2", "pg_replica resume"]);
     }
 
     #[test]
     fn a_cluster_without_a_primary_promises_nothing() {
-        assert!(!Promise::of(&json!({"failover": null})).writes_go_on);
-        assert!(Promise::of(&json!({"failover": {"writes_go_on": true}})).writes_go_on);
+        assert!(!Promise::of(&json!({"failover": null})).writes_continue);
+        assert!(Promise::of(&json!({"failover": {"writes_continue": true}})).writes_continue);
     }
 }

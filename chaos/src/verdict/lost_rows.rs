@@ -1,5 +1,5 @@
 //! I7, checked from outside: an acknowledged row that does not exist in the end must still be in
-//! the WAL on the host that acknowledged it. That WAL is either in use, or was moved aside after
+//! the WAL on the host that acknowledged it. That WAL is either in use, or was retained after
 //! the operator was told.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ struct WalFiles {
     data_dir: PathBuf,
     /// The segments by name.
     files: BTreeMap<String, Vec<PathBuf>>,
-    /// The WAL ranges that were announced to the operator before they were moved aside.
+    /// The WAL ranges that were announced to the operator before they were retained.
     announced: Vec<(Lsn, Option<Lsn>)>,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn destroyed(
 impl WalFiles {
     fn of(cluster: &dyn ClusterUnderTest, node: NodeId) -> Self {
         let mut files = BTreeMap::new();
-        collect(&cluster.folder(node), &mut files);
+        collect(&cluster.directory(node), &mut files);
         let log = fs::read_to_string(cluster.node_log(node)).unwrap_or_default();
         Self {
             node,
@@ -93,15 +93,15 @@ impl WalFiles {
         }
         Err(format!(
             "{node} acknowledged {row:?} at {lsn} of {timeline}. The row is lost, and its WAL was \
-             moved aside without notice; announced ranges: {:?}",
+             retained without notice; announced ranges: {:?}",
             self.announced
         ))
     }
 }
 
-/// Finds every file in a folder that is named like a WAL segment.
-fn collect(folder: &Path, files: &mut BTreeMap<String, Vec<PathBuf>>) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
+/// Finds every file in a directory that is named like a WAL segment.
+fn collect(directory: &Path, files: &mut BTreeMap<String, Vec<PathBuf>>) {
+    let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -166,8 +166,8 @@ mod tests {
     const ROW: Row = Row { client: 3, number: 7_000 };
 
     /// A WAL segment with one page of this timeline, and this row right before the LSN.
-    fn file(folder: &Path, timeline: u32, at: Lsn, row: Row) -> PathBuf {
-        fs::create_dir_all(folder).unwrap();
+    fn file(directory: &Path, timeline: u32, at: Lsn, row: Row) -> PathBuf {
+        fs::create_dir_all(directory).unwrap();
         let page = at.0 - at.0 % PAGE;
         let mut bytes = vec![0; usize::try_from(page % SEGMENT).unwrap()];
         bytes.extend([0; 4]);
@@ -176,7 +176,7 @@ mod tests {
         bytes.resize(usize::try_from(at.0 % SEGMENT).unwrap() - 16, 0xaa);
         bytes.extend(u64::from(row.client).to_le_bytes());
         bytes.extend(row.number.to_le_bytes());
-        let path = folder.join(segment(Timeline(2), at.0));
+        let path = directory.join(segment(Timeline(2), at.0));
         fs::write(&path, bytes).unwrap();
         path
     }
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn wal_in_use_is_kept_and_wal_moved_aside_must_be_announced() {
+    fn wal_in_use_is_kept_and_wal_retained_must_be_announced() {
         let root = std::env::temp_dir().join(format!("chaos-remains-{}", std::process::id()));
         let at = Lsn(0x0300_9100);
         let _ = fs::remove_dir_all(&root);
@@ -217,10 +217,10 @@ mod tests {
         };
         assert!(check_row(&[]).unwrap_err().contains("0 WAL segments"));
         // A page of another timeline, or another row on the right one, does not count.
-        file(&root.join("aside/first"), 3, at, ROW);
-        file(&root.join("aside/second"), 2, at, Row { number: 7_001, ..ROW });
+        file(&root.join("retained/first"), 3, at, ROW);
+        file(&root.join("retained/second"), 2, at, Row { number: 7_001, ..ROW });
         assert!(check_row(&[]).unwrap_err().contains("2 WAL segments"));
-        file(&root.join("aside/third"), 2, at, ROW);
+        file(&root.join("retained/third"), 2, at, ROW);
         assert!(check_row(&[]).unwrap_err().contains("announced ranges: []"));
         assert!(check_row(&[(Lsn(0x0300_0000), Some(Lsn(0x0300_90ff)))]).is_err());
         assert!(check_row(&[(at, None)]).is_err());

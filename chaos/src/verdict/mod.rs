@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::RaftView;
 use pg_replica_protocol::ids::{Epoch, Lsn, Term};
-use sim::invariants::{GUARD_WAKES_WITHIN, Oracle, OrderAnswer, Promise};
+use sim::invariants::{GUARD_WAKES_WITHIN, Oracle, Promise, RequestAnswer};
 use sim::record::facts::{Acknowledged, Fact, FactSink, Row};
 use sim::record::plan_time::PlanTime;
 use sim::report::{Measured, Violation};
@@ -104,7 +104,7 @@ impl EndedRun<'_> {
         let mut events = Events::default();
         self.add_entries(&mut events, &lease_ends);
         self.add_servers(&mut events, longest);
-        self.add_members_and_orders(&mut events, &newest);
+        self.add_members_and_requests(&mut events, &newest);
         let clock = Arc::new(Mutex::new(Duration::ZERO));
         let (promise, time) = (Promise { commit_fence: true }, clock.clone());
         let oracle = Oracle::new(promise, move || *time.lock());
@@ -174,7 +174,7 @@ impl EndedRun<'_> {
         }
     }
 
-    fn add_members_and_orders(&self, events: &mut Events<'_>, newest: &ControlState) {
+    fn add_members_and_requests(&self, events: &mut Events<'_>, newest: &ControlState) {
         for &LeaderReport { at, node, term, leader } in &self.evidence.leader_reports {
             let (term, leads) = (Term(term), leader == node);
             let view = RaftView { term, leader: Some(leader), leads, ..RaftView::default() };
@@ -183,17 +183,18 @@ impl EndedRun<'_> {
         for &(node, at) in &self.evidence.disks_lost {
             events.add(at, move |oracle| oracle.store_lost(node));
         }
-        for order in &self.evidence.orders {
-            let (id, mut answer) = (order.id, order.answer.clone());
+        for request in &self.evidence.requests {
+            let (id, mut answer) = (request.id, request.answer.clone());
             // The control state and the HTTP API describe an outcome in different words, so a
             // matching outcome is taken from the control state.
-            if let (OrderAnswer::Known(told), Some(recorded)) = (&mut answer, newest.outcome_of(id))
+            if let (RequestAnswer::Known(told), Some(recorded)) =
+                (&mut answer, newest.outcome_of(id))
                 && discriminant(told) == discriminant(recorded)
             {
                 told.clone_from(recorded);
             }
-            events.add(order.sent_at, move |oracle| oracle.order_sent(id));
-            events.add(order.answered_at, move |oracle| oracle.order_answered(id, &answer));
+            events.add(request.sent_at, move |oracle| oracle.request_sent(id));
+            events.add(request.answered_at, move |oracle| oracle.request_answered(id, &answer));
         }
         events.add(self.evidence.faults_over, Oracle::faults_over);
     }

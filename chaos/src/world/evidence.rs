@@ -7,7 +7,7 @@ use std::time::Duration;
 use pg_replica_protocol::ids::{CommandId, Lsn, NodeId, SystemId, Timeline};
 use pg_replica_protocol::postgres::SyncStandbys;
 use serde_json::{Value, json};
-use sim::invariants::OrderAnswer;
+use sim::invariants::RequestAnswer;
 use sim::record::facts::{Row, UnacknowledgedRow};
 use sim::report::Violation;
 use sim::workload::{Ended, History, Operation};
@@ -87,13 +87,13 @@ pub(crate) struct FinalRows {
     pub(crate) events: Vec<Row>,
 }
 
-/// An operator's order, and its answer.
+/// An operator's request, and its answer.
 #[derive(Clone, Debug)]
-pub(crate) struct SentOrder {
+pub(crate) struct SentClusterRequest {
     pub(crate) id: CommandId,
     pub(crate) sent_at: Duration,
     pub(crate) answered_at: Duration,
-    pub(crate) answer: OrderAnswer,
+    pub(crate) answer: RequestAnswer,
 }
 
 /// All evidence of a run.
@@ -123,10 +123,10 @@ pub(crate) struct Evidence {
     pub(crate) server_ends: Vec<(NodeId, Duration)>,
     /// The members whose disks were lost, and when.
     pub(crate) disks_lost: Vec<(NodeId, Duration)>,
-    /// The members on which the operator may have deleted what was moved aside, or whose disks
+    /// The members on which the operator may have deleted what was retained, or whose disks
     /// went back.
     pub(crate) purged: BTreeSet<NodeId>,
-    pub(crate) orders: Vec<SentOrder>,
+    pub(crate) requests: Vec<SentClusterRequest>,
     /// Which clients could not reach a majority of the members, from each time on.
     pub(crate) cut_off: BTreeMap<Duration, BTreeSet<u32>>,
     /// What the nemesis did, and notes about the run.

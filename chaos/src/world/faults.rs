@@ -10,9 +10,9 @@ use harness::lab::{DiskSpeed, Disks};
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
 use sim::env::fabric::{LinkFault, Port};
-use sim::nemesis::operator::{give_order, replace_member};
+use sim::nemesis::operator::{replace_member, submit_request};
 use sim::nemesis::{DiskFlaws, FaultInjector};
-use sim::scenario::{Answer, Order, PostgresFlaw, Process, Roles, SocketFlaw};
+use sim::scenario::{Answer, ClusterRequest, PostgresFlaw, Process, Roles, SocketFlaw};
 use tokio::time::{Instant, sleep_until};
 
 use super::World;
@@ -88,7 +88,7 @@ impl World {
         }
     }
 
-    /// Creates and starts the host of a new member, before the order to add it is sent.
+    /// Creates and starts the host of a new member, before the request to add it is sent.
     fn add_joining_host(&self, node: NodeId) {
         if !self.hosts.lock().contains_key(&node) {
             self.check(&format!("create the host {node}"), self.create_host(node, true));
@@ -218,7 +218,7 @@ impl FaultInjector for World {
         self.crash(node, Process::Host);
         self.heal_disks(node);
         self.evidence.lock().disks_lost.push((node, self.now()));
-        let emptied = self.disk_folders(node).iter().try_for_each(|folder| empty(folder));
+        let emptied = self.disk_directories(node).iter().try_for_each(|directory| empty(directory));
         self.check(&format!("delete the files of {node}"), emptied);
         self.with_host(node, |host| host.destroyed = true);
         true
@@ -285,11 +285,11 @@ impl FaultInjector for World {
         false
     }
 
-    fn order(&self, order: Order, answer: Answer, times: u32, name: Option<u32>) {
-        if let Order::Add { node, .. } = order {
+    fn request(&self, request: ClusterRequest, answer: Answer, times: u32, name: Option<u32>) {
+        if let ClusterRequest::Add { node, .. } = request {
             self.add_joining_host(node);
         }
-        give_order(&self.shared(), &order, answer, times, name);
+        submit_request(&self.shared(), &request, answer, times, name);
     }
 
     fn note(&self, line: String) {
@@ -329,9 +329,9 @@ impl FaultInjector for World {
     }
 }
 
-/// Deletes everything in a folder, which may be the root of a disk.
-fn empty(folder: &Path) -> io::Result<()> {
-    fs::read_dir(folder)?.try_for_each(|entry| {
+/// Deletes everything in a directory, which may be the root of a disk.
+fn empty(directory: &Path) -> io::Result<()> {
+    fs::read_dir(directory)?.try_for_each(|entry| {
         let path = entry?.path();
         if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
     })

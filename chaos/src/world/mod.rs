@@ -24,7 +24,7 @@ use harness::lab::{Disks, Lab};
 use parking_lot::Mutex;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::{NodeId, UnixTime};
-use sim::nemesis::operator::Orders;
+use sim::nemesis::operator::Requests;
 use sim::record::plan_time::PlanTime;
 use sim::report::Violation;
 use sim::scenario::{self, Plan};
@@ -32,7 +32,7 @@ use sim::streams::{Streams, lock};
 use sim::workload::Workload;
 use tokio::time::sleep;
 
-use crate::cluster_under_test::{self, ClusterKind, ClusterUnderTest, create_server_folder};
+use crate::cluster_under_test::{self, ClusterKind, ClusterUnderTest, create_server_directory};
 use crate::topology::link_kind;
 
 use evidence::Evidence;
@@ -53,9 +53,9 @@ const SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Options of a world that are not part of its plan.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WorldOptions {
-    /// Keep the folder of the lab.
+    /// Keep the directory of the lab.
     pub(crate) keep: bool,
-    /// That folder is in memory, and then it cannot be kept.
+    /// That directory is in memory, and then it cannot be kept.
     pub(crate) in_memory: bool,
     /// Each host has disks of its own, which can be broken.
     pub(crate) has_disks: bool,
@@ -72,13 +72,13 @@ pub(crate) struct World {
     /// The plan's clients, once they are started.
     pub(crate) workload: Workload,
     pub(crate) evidence: Mutex<Evidence>,
-    pub(crate) orders: std::sync::Mutex<Orders>,
+    pub(crate) requests: std::sync::Mutex<Requests>,
     options: WorldOptions,
     started: Instant,
     streams: Streams,
     monitor: Mutex<MonitorState>,
-    /// When the clients began, by the wall clock. It is computed once, so that a repeated order has
-    /// the same time.
+    /// When the clients began, by the wall clock. It is computed once, so that a repeated request
+    /// has the same time.
     wall_began: OnceLock<UnixTime>,
     weak_self: Weak<World>,
 }
@@ -107,13 +107,13 @@ pub(crate) fn run<T>(
     }
     let streams = Streams::new(plan.seed);
     let OwnedWorld(world) = &OwnedWorld(Arc::new_cyclic(|weak_self| World {
-        cluster: cluster_under_test::build(lab.folder(), kind, plan.clone()),
+        cluster: cluster_under_test::build(lab.directory(), kind, plan.clone()),
         plan,
         lab,
         hosts: Mutex::default(),
         workload: Workload::new(streams.clone()),
         evidence: Mutex::default(),
-        orders: std::sync::Mutex::default(),
+        requests: std::sync::Mutex::default(),
         options,
         started: Instant::now(),
         streams,
@@ -183,8 +183,8 @@ impl World {
                 tables_exist = self.create_tables(primary).await.map_err(|it| why = it).is_ok();
             }
             if tables_exist {
-                let Some(obstacle) = self.recovery_obstacle(&mut target) else { return Ok(()) };
-                why = obstacle;
+                let Some(blocker) = self.recovery_blocker(&mut target) else { return Ok(()) };
+                why = blocker;
             }
         }
         Err(why)
@@ -202,19 +202,19 @@ impl World {
         let until = self.now() + limit;
         let mut target = ReplayTarget::default();
         loop {
-            let mut obstacle = self.recovery_obstacle(&mut target);
-            if obstacle.is_none() {
-                obstacle = self.parameter_mismatch().await;
+            let mut blocker = self.recovery_blocker(&mut target);
+            if blocker.is_none() {
+                blocker = self.parameter_mismatch().await;
             }
-            if obstacle.is_none() || self.now() >= until {
-                return obstacle;
+            if blocker.is_none() || self.now() >= until {
+                return blocker;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    pub(crate) async fn wait_for_orders(&self) {
-        self.wait_until(Duration::MAX, || lock(&self.orders).pending == 0).await;
+    pub(crate) async fn wait_for_requests(&self) {
+        self.wait_until(Duration::MAX, || lock(&self.requests).pending == 0).await;
     }
 
     /// Waits until something is true, but not beyond the time `limit`. Returns whether it is true.
@@ -259,7 +259,7 @@ impl World {
             [
                 (format!("{node}.log"), self.cluster.node_log(node)),
                 (format!("{node}-postgres.log"), server_log),
-                (format!("{node}.toml"), self.cluster.folder(node).join("pg_replica.toml")),
+                (format!("{node}.toml"), self.cluster.directory(node).join("pg_replica.toml")),
             ]
         });
         files.filter_map(|(name, path)| Some((name, end_of_log(&path).ok()?))).collect()
@@ -271,14 +271,14 @@ impl World {
 
     /// Creates a host on which nothing runs yet, and begins to monitor it.
     fn create_host(&self, node: NodeId, joining: bool) -> io::Result<()> {
-        fs::DirBuilder::new().mode(0o711).create(self.cluster.folder(node))?;
+        fs::DirBuilder::new().mode(0o711).create(self.cluster.directory(node))?;
         self.cluster.programs(node).install()?;
         self.cluster.prepare_host(node, joining)?;
-        let [store, server] = self.disk_folders(node);
+        let [store, server] = self.disk_directories(node);
         let disks = self.options.has_disks.then(|| Disks::make(&store, &server)).transpose()?;
         if disks.is_some() {
-            create_server_folder(&store)?;
-            create_server_folder(&server)?;
+            create_server_directory(&store)?;
+            create_server_directory(&server)?;
         }
         let host = Host::new(node, self.lab.host_namespace(node)?, disks, self.cluster.clone());
         if self.plan.cluster.no_vote.contains(&node) {
@@ -293,8 +293,9 @@ impl World {
         Ok(())
     }
 
-    /// The folders with everything that a host stores: that of its node, and that of its server.
-    fn disk_folders(&self, node: NodeId) -> [PathBuf; 2] {
+    /// The directories with everything that a host stores: that of its node, and that of its
+    /// server.
+    fn disk_directories(&self, node: NodeId) -> [PathBuf; 2] {
         let mut server = self.cluster.data_dir(node);
         server.pop();
         [self.cluster.state_dir(node), server]

@@ -198,7 +198,7 @@ impl World {
     /// Why the cluster has not recovered yet. It has once one server acknowledges writes, all
     /// others stream from it and have replayed the WAL that existed when this was first asked, and
     /// the Raft leader is another member.
-    pub(crate) fn recovery_obstacle(&self, target: &mut ReplayTarget) -> Option<String> {
+    pub(crate) fn recovery_blocker(&self, target: &mut ReplayTarget) -> Option<String> {
         let now = self.now();
         let Some(primary) = self.primary() else {
             return Some("no server acknowledges writes".into());

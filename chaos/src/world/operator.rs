@@ -1,30 +1,30 @@
-//! How the operator's orders reach real nodes: through any member that answers.
+//! How the operator's requests reach real nodes: through any member that answers.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
 use pg_replica_host::{OsClock, OsEntropy};
 use pg_replica_node::env::{Clock, Entropy};
-use pg_replica_protocol::control::OrderOutcome;
-use pg_replica_protocol::ha::MemberOrder;
+use pg_replica_protocol::control::RequestOutcome;
+use pg_replica_protocol::ha::MemberRequest;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
-use sim::invariants::OrderAnswer;
+use sim::invariants::RequestAnswer;
 use sim::nemesis::FaultInjector;
-use sim::nemesis::operator::{ASK_INTERVAL, OrderChannel, Orders};
-use sim::scenario::{Order, Target, wall_time};
+use sim::nemesis::operator::{ASK_INTERVAL, RequestChannel, Requests};
+use sim::scenario::{ClusterRequest, Target, wall_time};
 use tokio::time::sleep;
 
 use super::World;
-use super::evidence::SentOrder;
+use super::evidence::SentClusterRequest;
 use crate::cluster_under_test::node::raft_history::keep_copy;
 
-impl OrderChannel for World {
-    const ORDER_LIMIT: Duration = Duration::from_secs(60);
+impl RequestChannel for World {
+    const REQUEST_LIMIT: Duration = Duration::from_secs(60);
     // The member that is asked may not reach the Raft leader.
     const REPEATS_ADD: bool = true;
 
-    fn orders(&self) -> &Mutex<Orders> {
-        &self.orders
+    fn requests(&self) -> &Mutex<Requests> {
+        &self.requests
     }
 
     fn true_time(&self) -> Duration {
@@ -47,20 +47,26 @@ impl OrderChannel for World {
         self.members().contains_key(&node)
     }
 
-    async fn deliver(&self, id: CommandId, order: &Order, is_checked: bool) -> OrderAnswer {
-        if matches!(order, Order::Recover { .. }) {
+    async fn deliver(
+        &self,
+        id: CommandId,
+        request: &ClusterRequest,
+        is_checked: bool,
+    ) -> RequestAnswer {
+        if matches!(request, ClusterRequest::ForceQuorum { .. }) {
             // It replaces the Raft logs. A host without one fails the verdict anyway.
             self.hosts().into_iter().for_each(|node| drop(keep_copy(&*self.cluster, node)));
         }
         let sent_at = self.now();
-        let end = self.ask_until_known(id, order).await;
+        let end = self.ask_until_known(id, request).await;
         let mut evidence = self.evidence.lock();
         if is_checked {
             let (answered_at, answer) = (self.now(), end.clone());
-            evidence.orders.push(SentOrder { id, sent_at, answered_at, answer });
+            evidence.requests.push(SentClusterRequest { id, sent_at, answered_at, answer });
         }
-        if let Order::Request { target: Target::Node(node), request: MemberOrder::Purge } = order
-            && !matches!(end, OrderAnswer::Known(OrderOutcome::Refused(_)))
+        if let ClusterRequest::Member { target: Target::Node(node), request: MemberRequest::Purge } =
+            request
+            && !matches!(end, RequestAnswer::Known(RequestOutcome::Refused(_)))
         {
             evidence.purged.insert(*node);
         }
@@ -69,25 +75,27 @@ impl OrderChannel for World {
 }
 
 impl World {
-    /// I10: the order is sent again and again under the same ID, which carries it out once. A
+    /// I10: the request is sent again and again under the same ID, which carries it out once. A
     /// request to one member is not repeated if it may have arrived.
-    async fn ask_until_known(&self, id: CommandId, order: &Order) -> OrderAnswer {
-        let limit = self.now() + Self::ORDER_LIMIT;
+    async fn ask_until_known(&self, id: CommandId, request: &ClusterRequest) -> RequestAnswer {
+        let limit = self.now() + Self::REQUEST_LIMIT;
         let began = *self.wall_began.get_or_init(|| {
             wall_time(UnixTime(0), self.wall_at_start() + self.evidence.lock().clients_began)
         });
-        let may_repeat = !matches!(order, Order::Request { .. });
-        let mut last = OrderAnswer::Unknown;
+        let may_repeat = !matches!(request, ClusterRequest::Member { .. });
+        let mut last = RequestAnswer::Unknown;
         for attempt in (0..).take_while(|_| self.now() < limit) {
             let mut hosts = self.hosts();
-            hosts.retain(|it| !matches!(order, Order::Recover { lost } if lost.contains(it)));
+            hosts.retain(
+                |it| !matches!(request, ClusterRequest::ForceQuorum { lost } if lost.contains(it)),
+            );
             let Some(to) = hosts.get(attempt % hosts.len().max(1)) else { break };
-            match self.cluster.send_order(*to, id, order.clone(), began).await {
-                None | Some(OrderOutcome::Pending) => {}
-                Some(unknown @ OrderOutcome::Unknown(_)) if may_repeat => {
-                    last = OrderAnswer::Known(unknown)
+            match self.cluster.send_request(*to, id, request.clone(), began).await {
+                None | Some(RequestOutcome::Pending) => {}
+                Some(unknown @ RequestOutcome::Unknown(_)) if may_repeat => {
+                    last = RequestAnswer::Known(unknown)
                 }
-                Some(end) => return OrderAnswer::Known(end),
+                Some(end) => return RequestAnswer::Known(end),
             }
             sleep(ASK_INTERVAL).await;
         }

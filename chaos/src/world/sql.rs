@@ -99,13 +99,13 @@ impl PostgresSession {
         Self::open(connecting.await, who, &who.role).await
     }
 
-    /// Connects through the private socket in this folder, which no network fault cuts.
+    /// Connects through the private socket in this directory, which no network fault cuts.
     pub(crate) async fn at(
-        folder: &Path,
+        directory: &Path,
         who: &Credentials,
         database: &str,
     ) -> Result<Self, String> {
-        let stream = UnixStream::connect(folder.join(format!(".s.PGSQL.{POSTGRES}"))).await;
+        let stream = UnixStream::connect(directory.join(format!(".s.PGSQL.{POSTGRES}"))).await;
         Self::open(stream, who, database).await
     }
 

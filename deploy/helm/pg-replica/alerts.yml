@@ -147,4 +147,4 @@ groups:
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
           summary: "{{ $labels.scope }} elected a new primary."
-          description: "`pg_replica history` says why. If nobody ordered it, look at the host of the former primary."
+          description: "`pg_replica history` says why. If nobody requested it, look at the host of the former primary."

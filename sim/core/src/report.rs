@@ -74,8 +74,8 @@ pub struct RunReport {
     pub primaries: Vec<(PlanTime, u64)>,
     /// The primary at the end.
     pub primary: Option<u64>,
-    /// The operator's orders and how each ended.
-    pub orders: Vec<String>,
+    /// The operator's requests and how each ended.
+    pub requests: Vec<String>,
     /// The trace in the detail that the options ask for.
     pub trace: Vec<String>,
     /// The important events, if the options ask for a trace in any detail.
@@ -94,7 +94,7 @@ pub struct RunReport {
 pub struct ImportantEvent {
     /// When it happened.
     pub at: PlanTime,
-    /// The member that reported it. `None`: it was done to the cluster, as a fault or an order.
+    /// The member that reported it. `None`: it was done to the cluster, as a fault or a request.
     pub member: Option<NodeId>,
     /// What happened.
     pub what: String,
@@ -206,7 +206,7 @@ pub struct Measured {
     pub base_backups: u64,
     /// How often a running server read its configuration again, for a parameter or an operator.
     pub reloads: u64,
-    /// Orders that ended differently than the plan expects, one sentence each.
+    /// Requests that ended differently than the plan expects, one sentence each.
     pub wrong_answers: Vec<String>,
     /// The rare states that the run reached.
     pub sometimes: BTreeSet<RareState>,
@@ -436,8 +436,8 @@ impl fmt::Display for RunReport {
         for line in &self.trace {
             writeln!(f, "{line}")?;
         }
-        for order in &self.orders {
-            writeln!(f, "order      {order}")?;
+        for request in &self.requests {
+            writeln!(f, "request      {request}")?;
         }
         let longest = self.outages.iter().max().copied().unwrap_or_default();
         writeln!(

@@ -5,7 +5,7 @@ use std::{fmt, thread};
 
 use crate::record::plan_time::PlanTime;
 use crate::report::{RunOptions, RunReport, Runner, Violation, WorldKind, panic_message};
-use crate::scenario::{Fault, LinkFlaw, Links, Order, Plan, PlanEvent, Process};
+use crate::scenario::{ClusterRequest, Fault, LinkFlaw, Links, Plan, PlanEvent, Process};
 use crate::sockets::MEMBERS_MAX;
 
 /// Stack size of a run's thread. The futures of a run are deeply nested.
@@ -127,9 +127,9 @@ pub fn world_of(plan: &Plan) -> WorldKind {
     }
 }
 
-/// Why a fault or an order is impossible in the sockets world. `None`: it is possible.
+/// Why a fault or a request is impossible in the sockets world. `None`: it is possible.
 fn unsupported_over_http(fault: &Fault) -> Option<String> {
-    if let Fault::Order { order: Order::Failover { to: None, .. }, .. } = fault {
+    if let Fault::Request { request: ClusterRequest::Failover { to: None, .. }, .. } = fault {
         return Some("the HTTP interface needs a target for a failover".into());
     }
     if fault.joining().is_some_and(|(node, _)| node.0 > MEMBERS_MAX) {
@@ -163,7 +163,7 @@ fn unsupported_by_turmoil(fault: &Fault) -> Option<&'static str> {
         | Fault::Install { .. }
         | Fault::Disk { .. }
         | Fault::Postgres { .. }
-        | Fault::Order { .. } => None,
+        | Fault::Request { .. } => None,
     }
 }
 

@@ -67,7 +67,7 @@ pub(super) fn fault_spans(plan: &Plan, recording: &Recording) -> Vec<FaultSpan> 
 /// Whether a fault has no duration.
 pub(super) fn is_instant(fault: &Fault) -> bool {
     match fault {
-        Fault::Order { .. } | Fault::ClockJump { .. } | Fault::Install { .. } => true,
+        Fault::Request { .. } | Fault::ClockJump { .. } | Fault::Install { .. } => true,
         Fault::Postgres { flaw, .. } => flaw.happens_once(),
         Fault::Sockets { flaw, .. } => *flaw == SocketFlaw::HalfOpen,
         Fault::Older { whole_host, .. } => !whole_host,

@@ -77,7 +77,7 @@ pub fn page(plan: &Plan, report: &RunReport, recording: &Recording) -> String {
     put(&mut out, &format!("<figcaption>{READING}</figcaption>\n</figure>\n{}", legend()));
     put(&mut out, &numbers(report));
     put(&mut out, &faults_table(plan, recording));
-    put(&mut out, &orders(report));
+    put(&mut out, &requests(report));
     put(&mut out, &violations(report));
     put(&mut out, &events(report, first));
     put(
@@ -219,13 +219,13 @@ fn faults_table(plan: &Plan, recording: &Recording) -> String {
         return String::new();
     }
     format!(
-        "<h2>Faults and orders</h2>\n<div class=\"wide\"><table>\n<tr><th>from</th><th>to</th>\
+        "<h2>Faults and requests</h2>\n<div class=\"wide\"><table>\n<tr><th>from</th><th>to</th>\
          <th>event</th><th>affected</th></tr>\n{rows}</table></div>\n"
     )
 }
 
-fn orders(report: &RunReport) -> String {
-    list("Orders and their results", report.orders.iter().map(String::as_str))
+fn requests(report: &RunReport) -> String {
+    list("Requests and their results", report.requests.iter().map(String::as_str))
 }
 
 fn violations(report: &RunReport) -> String {

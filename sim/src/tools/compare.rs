@@ -29,7 +29,7 @@ use super::{
 
 #[derive(Args)]
 pub(super) struct CompareArgs {
-    /// Scenarios, plans or profiles: TOML files, or folders with such files.
+    /// Scenarios, plans or profiles: TOML files, or directories with such files.
     #[arg(required = true)]
     files: Vec<String>,
     /// The seeds: `1..20` includes both ends. Default: the seed in each file.
@@ -169,7 +169,7 @@ impl Class {
             ("failovers", some(report.failovers)),
             ("primary at the end", some(u64::from(report.primary.is_some()))),
             ("two writable servers", some(u64::from(!report.overlap.is_zero()))),
-            ("orders", ends_of_orders(report)),
+            ("requests", ends_of_requests(report)),
         ]))
     }
 }
@@ -214,11 +214,11 @@ impl ObservedClasses {
     }
 }
 
-/// How many orders were carried out, refused, or neither.
-fn ends_of_orders(report: &RunReport) -> String {
-    let ended = |word: &str| report.orders.iter().filter(|line| line.contains(word)).count();
+/// How many requests were carried out, refused, or neither.
+fn ends_of_requests(report: &RunReport) -> String {
+    let ended = |word: &str| report.requests.iter().filter(|line| line.contains(word)).count();
     let (done, refused) = (ended(" -> done"), ended(" -> refused"));
-    let open = report.orders.len() - done - refused;
+    let open = report.requests.len() - done - refused;
     format!("{done} done, {refused} refused, {open} open")
 }
 

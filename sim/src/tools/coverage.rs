@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_states_of_a_block_do_not_depend_on_the_order_of_its_runs() {
+    fn the_states_of_a_block_do_not_depend_on_the_request_of_its_runs() {
         let profile = profile();
         let (mut forwards, mut backwards) = (ReachedStates::default(), ReachedStates::default());
         for first in [1, 11] {

@@ -11,7 +11,7 @@ use crate::scenario::{Plan, fnv1a, mutant_name};
 use super::shrink::{DEFAULT_TIME_LIMIT, SearchLimits, Shrunk, find_smaller, first_violation};
 use super::{run_in_thread, shrink, timeline};
 
-/// The folder for the files of failed runs.
+/// The directory for the files of failed runs.
 pub(super) const FAILURES: &str = "target/sim-failures";
 /// File name ending of a shrunk plan.
 pub(super) const SHRUNK: &str = "shrunk.toml";

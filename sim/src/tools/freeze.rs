@@ -18,21 +18,21 @@ use crate::scenario::{BadInput, Document};
 
 #[derive(Args)]
 pub(super) struct FreezeArgs {
-    /// Scenarios, or folders with scenarios.
+    /// Scenarios, or directories with scenarios.
     #[arg(required = true)]
     paths: Vec<String>,
 }
 
 pub(super) fn run(runner: Runner, args: &FreezeArgs) -> Result<Outcome, BadInput> {
-    let folder = format!("tests/formats/{}", Release::THIS.version);
-    freeze(runner, &read_all(&args.paths)?, &folder)
-        .map_err(|why| tool_error(format!("cannot create the samples in {folder}: {why}")))?;
+    let directory = format!("tests/formats/{}", Release::THIS.version);
+    freeze(runner, &read_all(&args.paths)?, &directory)
+        .map_err(|why| tool_error(format!("cannot create the samples in {directory}: {why}")))?;
     Ok(Outcome::Clean)
 }
 
-fn freeze(runner: Runner, documents: &[Document], folder: &str) -> io::Result<()> {
-    fs::create_dir_all(format!("{folder}/logs"))?;
-    let mut messages = File::create_new(format!("{folder}/messages.jsonl"))?;
+fn freeze(runner: Runner, documents: &[Document], directory: &str) -> io::Result<()> {
+    fs::create_dir_all(format!("{directory}/logs"))?;
+    let mut messages = File::create_new(format!("{directory}/messages.jsonl"))?;
     let mut seen = BTreeSet::new();
     let mut is_new = |value: &Value| {
         let before = seen.len();
@@ -41,7 +41,7 @@ fn freeze(runner: Runner, documents: &[Document], folder: &str) -> io::Result<()
     };
     let options = RunOptions { messages: true, ..RunOptions::default() };
     for plan in documents.iter().map(|document| document.plan(1)) {
-        if world_of(&plan) != WorldKind::Messages || plan.finishes_update() {
+        if world_of(&plan) != WorldKind::Messages || plan.finalizes_release() {
             continue;
         }
         let mut log: BTreeMap<_, LogEntry> = BTreeMap::new();
@@ -69,7 +69,7 @@ fn freeze(runner: Runner, documents: &[Document], folder: &str) -> io::Result<()
             }
         }
         if needed > 0 {
-            fs::write(format!("{folder}/logs/{}.jsonl", plan.name), &text[..needed])?;
+            fs::write(format!("{directory}/logs/{}.jsonl", plan.name), &text[..needed])?;
         }
     }
     Ok(())

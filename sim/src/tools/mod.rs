@@ -26,7 +26,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use serde_json::json;
 
-use crate::certificates::certificate_folder_once;
+use crate::certificates::certificate_directory_once;
 use crate::report::{Runner, WorldKind};
 use crate::runs::{is_run_thread, unsupported_reason};
 use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
@@ -145,7 +145,7 @@ fn print_skipped(plan: &Plan, why: &str, as_json: bool) {
     }
 }
 
-/// Reads the scenarios and profiles that these files and folders have.
+/// Reads the scenarios and profiles that these files and directories have.
 fn read_all(paths: &[impl AsRef<str>]) -> Result<Vec<Document>, BadInput> {
     files_of(paths)?.iter().map(|file| read_file(file)).collect()
 }
@@ -167,7 +167,7 @@ fn prepare_certificates(world: WorldKind) -> Result<(), BadInput> {
     match world {
         WorldKind::Messages => Ok(()),
         WorldKind::Sockets | WorldKind::Turmoil => {
-            certificate_folder_once().as_ref().map(|_| ()).map_err(tool_error)
+            certificate_directory_once().as_ref().map(|_| ()).map_err(tool_error)
         }
     }
 }

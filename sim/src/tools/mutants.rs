@@ -20,7 +20,7 @@ use super::shrink::{SearchLimits, first_violation};
 use super::shrunk_failure::{EVENTS_MAX, ShrunkFailure, shrink_failure, table};
 use super::{EVERYTHING, Outcome, prepare_certificates, run_parallel, tool_error, world_of};
 
-/// The folder with scenarios written for one mutant each, named after it.
+/// The directory with scenarios written for one mutant each, named after it.
 const DIRECTED: &str = "scenarios/mutants";
 
 #[derive(Args)]

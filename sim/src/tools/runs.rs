@@ -17,7 +17,7 @@ use super::{
 
 #[derive(Args)]
 pub(super) struct RunArgs {
-    /// Scenarios, plans or profiles: TOML files, or folders with such files.
+    /// Scenarios, plans or profiles: TOML files, or directories with such files.
     #[arg(required = true)]
     files: Vec<String>,
     /// Seed of all random choices. Default: the seed in the file, or 0 if the file has none.
@@ -63,9 +63,9 @@ pub(super) struct ReplayArgs {
 
 #[derive(Args)]
 pub(super) struct ListArgs {
-    /// The folder with the scenarios.
+    /// The directory with the scenarios.
     #[arg(default_value = "scenarios")]
-    folder: String,
+    directory: String,
 }
 
 pub(super) fn run(runner: Runner, args: &RunArgs) -> Result<Outcome, BadInput> {
@@ -131,9 +131,10 @@ pub(super) fn replay(runner: Runner, args: &ReplayArgs) -> Result<Outcome, BadIn
 }
 
 pub(super) fn list(args: &ListArgs) -> Result<Outcome, BadInput> {
-    fs::read_dir(&args.folder)
-        .map_err(|error| tool_error(format!("cannot read the folder {}: {error}", args.folder)))?;
-    let documents = read_all(&[&args.folder])?;
+    fs::read_dir(&args.directory).map_err(|error| {
+        tool_error(format!("cannot read the directory {}: {error}", args.directory))
+    })?;
+    let documents = read_all(&[&args.directory])?;
     for document in &documents {
         println!("{}\n    {}", document.base().name, document.base().claim);
     }

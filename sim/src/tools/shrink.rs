@@ -144,8 +144,8 @@ pub(super) fn write(
     shrunk: &Shrunk,
     world: WorldKind,
 ) -> std::io::Result<()> {
-    if let Some(folder) = file.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(directory) = file.parent() {
+        fs::create_dir_all(directory)?;
     }
     let what = shrunk.violation.to_string().replace('\n', " ");
     let head = format!(

@@ -49,8 +49,8 @@ pub(super) fn draw(
     let report = run_in_thread(runner, &without_expected_violation(plan), &options);
     // A run that panicked before the cluster existed has no recording; the page shows the panic.
     let recording = report.recording.as_deref().cloned().unwrap_or_default();
-    if let Some(folder) = file.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(directory) = file.parent() {
+        fs::create_dir_all(directory)?;
     }
     let is_picture = file.extension().is_some_and(|extension| extension == "svg");
     let text = if is_picture {

@@ -18,7 +18,7 @@ fn sim(arguments: &[&str]) -> Output {
 /// Writes a file with this name and text, and returns its path.
 fn file(name: &str, text: &str) -> String {
     let path = format!("{}/{name}", env!("CARGO_TARGET_TMPDIR"));
-    fs::write(&path, text).expect("the folder for tests can be written to");
+    fs::write(&path, text).expect("the directory for tests can be written to");
     path
 }
 
@@ -107,7 +107,7 @@ fn a_target_that_can_never_exist_is_refused() {
 
 #[test]
 fn an_event_without_effect_fails_a_scenario_but_not_a_generated_plan() {
-    let event = "[[event]]\nat = \"1s\"\nfault = \"order\"\norder = \"switchover\"\n\
+    let event = "[[event]]\nat = \"1s\"\nfault = \"request\"\nrequest = \"switchover\"\n\
                  to = \"old-primary\"\nanswer = \"done\"\n";
     let head = "claim = \"c\"\nduration = \"3s\"\n";
     let written = file("misses.toml", &format!("{head}{event}"));
@@ -118,7 +118,7 @@ fn an_event_without_effect_fails_a_scenario_but_not_a_generated_plan() {
     };
     let (failed, said) = code(&written);
     assert_eq!(failed, Some(1), "{said}");
-    assert!(said.contains("expect at") && said.contains("had no effect: order"), "{said}");
+    assert!(said.contains("expect at") && said.contains("had no effect: request"), "{said}");
     assert_eq!(code(&drawn).0, Some(0));
 }
 
@@ -183,7 +183,7 @@ fn a_missing_file_is_refused_by_every_command() {
     ] {
         assert_refused(arguments, "missing.toml: cannot read this file: ", "No such file");
     }
-    assert_refused(&["list", "missing"], "sim: cannot read the folder missing: ", "");
+    assert_refused(&["list", "missing"], "sim: cannot read the directory missing: ", "");
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn a_clean_plan_is_not_shrunk() {
 fn an_output_file_that_cannot_be_written_is_refused_before_the_search() {
     let text = "claim = \"c\"\nduration = \"5s\"\n[expect]\nfailovers = \"3\"\n";
     let path = &file("fails.toml", text);
-    // A file is no folder.
+    // A file is no directory.
     let place = format!("{path}/out");
     let told = format!("sim: cannot write {place}: ");
     assert_refused(&["shrink", path, "--within", "9m", "-o", &place], &told, "");
@@ -243,7 +243,7 @@ fn missing_or_invalid_options_are_refused() {
 
 #[test]
 fn a_sweep_without_a_runnable_seed_is_refused_with_the_reason() {
-    let event = "[[event]]\nat = \"1s\"\nfault = \"order\"\norder = \"failover\"\n\
+    let event = "[[event]]\nat = \"1s\"\nfault = \"request\"\nrequest = \"failover\"\n\
                  answer = \"any\"\n";
     let path = &file("no-candidate.toml", &format!("{HEAD}{event}"));
     let arguments = ["sweep", path, "--world", "sockets", "--seeds", "1..3", "--json"];

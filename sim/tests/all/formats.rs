@@ -14,8 +14,8 @@ use sim::tools::effects_of;
 
 use super::house::root;
 
-fn paths_in(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
+fn paths_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path())
 }
 
 fn of_every_release(name: &str) -> impl Iterator<Item = PathBuf> {
@@ -23,7 +23,7 @@ fn of_every_release(name: &str) -> impl Iterator<Item = PathBuf> {
 }
 
 fn logs() -> impl Iterator<Item = PathBuf> {
-    of_every_release("logs").flat_map(|folder| paths_in(&folder))
+    of_every_release("logs").flat_map(|directory| paths_in(&directory))
 }
 
 fn lines(file: &Path) -> Vec<Value> {
@@ -62,14 +62,15 @@ fn every_kind_of_message_and_command_has_a_sample() {
     let read = |file| fs::read_to_string(file).unwrap();
     let logs: String = logs().map(read).collect();
     let all = of_every_release("messages.jsonl").map(read).collect::<String>() + &logs;
-    let mut applied = [variants::<control::Command>(), variants::<control::Order>()].concat();
+    let mut applied =
+        [variants::<control::Command>(), variants::<control::ClusterRequest>()].concat();
     let mut sent = [
         variants::<Request>(),
         variants::<Response>(),
         variants::<RaftCall>(),
         variants::<RaftResponse>(),
         variants::<control::EndReason>(),
-        variants::<control::MemberOrder>(),
+        variants::<control::MemberRequest>(),
         variants::<control::Refusal>(),
         variants::<ha::Ask>(),
         variants::<postgres::Check>(),

@@ -12,10 +12,10 @@ use sim::tools::run_in_thread;
 pub(super) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("the simulator is a folder of the repository")
+        .expect("the simulator is a directory of the repository")
 }
 
-/// The program `sim` with these arguments, to be started in that folder.
+/// The program `sim` with these arguments, to be started in that directory.
 pub(super) fn sim(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sim"));
     command.args(arguments).current_dir(root());

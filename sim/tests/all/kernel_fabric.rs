@@ -54,7 +54,7 @@ fn a_datagram_arrives_after_a_short_while() {
 
 #[test]
 fn the_same_seed_delivers_in_the_same_order_and_another_does_not() {
-    let order = |seed| {
+    let request = |seed| {
         simulate(seed, async |fabric| {
             let arrivals = Arrivals::default();
             let fault = LinkFault { loss: 0.2, jitter: ms(5), duplicate: 0.2, extra: ms(1) };
@@ -67,9 +67,9 @@ fn the_same_seed_delivers_in_the_same_order_and_another_does_not() {
             numbers(&arrivals)
         })
     };
-    let first = order(5);
-    assert_eq!(first, order(5));
-    assert_ne!(first, order(6));
+    let first = request(5);
+    assert_eq!(first, request(5));
+    assert_ne!(first, request(6));
     let mut sorted = first.clone();
     sorted.sort_unstable();
     assert_ne!(first, sorted, "jitter reorders");
@@ -111,7 +111,7 @@ fn a_link_opens_when_the_last_of_overlapping_blocks_ends() {
 }
 
 #[test]
-fn a_channel_keeps_its_order_across_a_block_and_continues_with_a_retransmission() {
+fn a_channel_keeps_its_request_across_a_block_and_continues_with_a_retransmission() {
     simulate(1, async |fabric| {
         let arrivals = Arrivals::default();
         let channel = fabric.channel(ONE, TWO, Port::Postgres);

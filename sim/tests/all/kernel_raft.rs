@@ -10,7 +10,7 @@ use pg_replica_node::env::Network;
 use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode};
 use pg_replica_node::runtime::wire::Request;
 use pg_replica_node::runtime::{NoObserver, NodeConfig};
-use pg_replica_protocol::control::{Command, Order};
+use pg_replica_protocol::control::{ClusterRequest, Command};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use sim::env::clock::{sleep, true_now};
@@ -98,8 +98,9 @@ impl Cluster {
 
     async fn propose(&self, number: u64) -> bool {
         let Some((node, raft)) = self.leader() else { return false };
-        let order = if number.is_multiple_of(2) { Order::Pause } else { Order::Resume };
-        let command = Command::Operate { id: CommandId(number), order, by: None };
+        let request =
+            if number.is_multiple_of(2) { ClusterRequest::Pause } else { ClusterRequest::Resume };
+        let command = Command::Operate { id: CommandId(number), request, by: None };
         let proposing = async move { raft.propose(command).await };
         let proposal = self.hosts[&node].spawn_on(ProcessKind::Node, proposing);
         // The leader may be frozen, and this test continues it only after this call.

@@ -19,7 +19,7 @@ fn object(arguments: &[&str]) -> serde_json::Value {
 
 #[test]
 fn run_replay_and_determinism_print_one_json_object() {
-    let file = "scenarios/orders/switchover.toml";
+    let file = "scenarios/requests/switchover.toml";
     for operation in ["run", "replay"] {
         let object = object(&[operation, file, "--json"]);
         assert_eq!(object["clean"], true);
@@ -131,9 +131,16 @@ fn a_timeline_in_svg_format_is_a_self_contained_picture() {
 fn a_closed_pipe_ends_the_program_without_an_error() {
     for arguments in [
         &["list"][..],
-        &["run", "scenarios/orders/switchover.toml", "--trace"],
-        &["run", "scenarios/orders/switchover.toml", "scenarios/orders/switchover.toml"],
-        &["determinism", "--profile", "scenarios/orders/switchover.toml", "--seeds", "1", "--json"],
+        &["run", "scenarios/requests/switchover.toml", "--trace"],
+        &["run", "scenarios/requests/switchover.toml", "scenarios/requests/switchover.toml"],
+        &[
+            "determinism",
+            "--profile",
+            "scenarios/requests/switchover.toml",
+            "--seeds",
+            "1",
+            "--json",
+        ],
     ] {
         let child = sim(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.expect("the program was built with this test");

@@ -7,14 +7,14 @@ use sim::scenario::{Document, files_of, read_file};
 
 use super::house::root;
 
-fn files(folder: &str) -> Vec<PathBuf> {
-    let files = files_of(&[root().join(folder).to_string_lossy()]);
-    files.expect("the folder is in the repository").into_iter().map(PathBuf::from).collect()
+fn files(directory: &str) -> Vec<PathBuf> {
+    let files = files_of(&[root().join(directory).to_string_lossy()]);
+    files.expect("the directory is in the repository").into_iter().map(PathBuf::from).collect()
 }
 
-fn documents(folder: &str) -> Vec<Document> {
+fn documents(directory: &str) -> Vec<Document> {
     let read = |path: &PathBuf| read_file(&path.to_string_lossy());
-    let results: Vec<_> = files(folder).iter().map(read).collect();
+    let results: Vec<_> = files(directory).iter().map(read).collect();
     let wrong: Vec<String> = results
         .iter()
         .filter_map(|result| result.as_ref().err())
@@ -31,7 +31,7 @@ fn every_scenario_is_valid_and_has_a_unique_claim() {
     let claims: BTreeSet<&str> =
         documents.iter().map(|document| document.base().claim.as_str()).collect();
     assert_eq!(claims.len(), documents.len(), "two scenarios have the same claim");
-    // The files of a failed run are named after the scenario, without its folder.
+    // The files of a failed run are named after the scenario, without its directory.
     let names: BTreeSet<&str> = documents.iter().map(|it| it.base().name.as_str()).collect();
     assert_eq!(names.len(), documents.len(), "two scenarios have the same name");
     for document in &documents {

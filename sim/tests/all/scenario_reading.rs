@@ -84,7 +84,7 @@ fn errors_are_one_sentence_with_line_and_column() {
 
 #[test]
 fn an_error_is_found_at_any_depth_and_names_its_key() {
-    let event = "[[event]]\nat = \"1s\"\nfault = \"order\"\norder = \"pause\"\n";
+    let event = "[[event]]\nat = \"1s\"\nfault = \"request\"\nrequest = \"pause\"\n";
     let budget = "[[swarm.fault]]\nfault = [\"loss\", \"reorder\"]\n";
     for (text, expected) in [
         ("[cluster]\nlease = \"1h\"", "4:9: `lease`: invalid duration"),

@@ -9,10 +9,10 @@ use super::house::{assert_repeatable, report, root, said_by_sim};
 /// `tests/quickstart/simulation.rs` runs all other scenarios.
 #[test]
 fn the_scenarios_that_need_sockets_are_clean() {
-    let folders = ["scenarios", "chaos/corpus"].map(|it| root().join(it).display().to_string());
+    let directories = ["scenarios", "chaos/corpus"].map(|it| root().join(it).display().to_string());
     let options = RunOptions { world: WorldKind::Sockets, ..RunOptions::default() };
     let mut count = 0;
-    for file in files_of(&folders).unwrap() {
+    for file in files_of(&directories).unwrap() {
         let document = read_file(&file).unwrap();
         let seed = document.base().seed;
         if world_of(&document.plan(seed)) == WorldKind::Sockets {

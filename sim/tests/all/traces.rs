@@ -140,7 +140,8 @@ fn raft_leader_crash() {
 
 #[test]
 fn switchover() {
-    let fault = "fault = \"order\"\norder = \"switchover\"\nto = \"node:3\"\nanswer = \"done\"\n";
+    let fault =
+        "fault = \"request\"\nrequest = \"switchover\"\nto = \"node:3\"\nanswer = \"done\"\n";
     insta::assert_snapshot!(events_after("An operator makes n3 the primary.", fault));
 }
 
@@ -155,8 +156,8 @@ fn failed_rewind() {
 
 #[test]
 fn member_added_and_removed() {
-    let fault = "fault = \"order\"\norder = \"add\"\nnode = 4\nanswer = \"done\"\n\
-                 [[event]]\nat = \"8s\"\nfault = \"order\"\norder = \"remove\"\n\
+    let fault = "fault = \"request\"\nrequest = \"add\"\nnode = 4\nanswer = \"done\"\n\
+                 [[event]]\nat = \"8s\"\nfault = \"request\"\nrequest = \"remove\"\n\
                  target = \"node:2\"\nanswer = \"done\"\n";
     insta::assert_snapshot!(events_after("An operator replaces n2 by n4.", fault));
 }
@@ -170,8 +171,8 @@ fn host_replaced() {
 
 #[test]
 fn mode_change() {
-    let fault = "fault = \"order\"\norder = \"set-mode\"\nmode = \"async\"\nanswer = \"done\"\n\
-                 [[event]]\nat = \"6s\"\nfault = \"order\"\norder = \"set-mode\"\n\
+    let fault = "fault = \"request\"\nrequest = \"set-mode\"\nmode = \"async\"\nanswer = \"done\"\n\
+                 [[event]]\nat = \"6s\"\nfault = \"request\"\nrequest = \"set-mode\"\n\
                  mode = \"quorum-sync\"\nanswer = \"done\"\n[expect]\n";
     let claim = "Commits stop waiting for standbys, and later wait for them again.";
     insta::assert_snapshot!(events_after(claim, fault));

@@ -22,7 +22,7 @@ fn failovers_are_the_same_on_turmoils_network() {
             assert_eq!(report.failovers, 1, "{name}, seed {seed}");
         }
     }
-    let switchover = report("scenarios/orders/switchover.toml", 2);
+    let switchover = report("scenarios/requests/switchover.toml", 2);
     assert_eq!((switchover.violations, switchover.lost), (vec![], 0));
 }
 

@@ -99,7 +99,7 @@ impl Session for Seat {
 
 /// n1 is the primary for ten seconds, then stops answering. n2 takes over, and n1 returns as a
 /// standby.
-fn takeover(seed: u64) -> (Workload, Pair) {
+fn failover(seed: u64) -> (Workload, Pair) {
     super::house::simulate(seed, async move {
         let (pair, workload) = (Pair::default(), Workload::new(Streams::new(seed)));
         let hosts = [NodeId(1), NodeId(2)];
@@ -127,7 +127,7 @@ fn takeover(seed: u64) -> (Workload, Pair) {
 
 #[test]
 fn clients_find_the_next_primary_and_measure_the_outage() {
-    let (workload, _) = takeover(7);
+    let (workload, _) = failover(7);
     workload.history(|history| {
         let (from, until) = (Duration::from_secs(1), Duration::from_secs(20));
         let told = history.operations().iter().filter(|o| o.ended == Ended::Acknowledged);
@@ -143,7 +143,7 @@ fn clients_find_the_next_primary_and_measure_the_outage() {
 
 #[test]
 fn a_stale_client_keeps_its_connection_to_the_former_primary() {
-    let (workload, _) = takeover(7);
+    let (workload, _) = failover(7);
     workload.history(|history| {
         assert!(history.stale_attempts() > 0);
         let mut last = history.operations().iter().filter(|o| o.row.client == 2);
@@ -154,7 +154,7 @@ fn a_stale_client_keeps_its_connection_to_the_former_primary() {
 
 #[test]
 fn every_acknowledged_row_exists_exactly_once() {
-    let (workload, pair) = takeover(8);
+    let (workload, pair) = failover(8);
     let rows = pair.0.lock().expect("one thread").rows.clone();
     let unique: BTreeSet<Row> = rows.iter().copied().collect();
     assert_eq!(unique.len(), rows.len());
@@ -167,7 +167,7 @@ fn every_acknowledged_row_exists_exactly_once() {
 
 #[test]
 fn the_history_of_the_clients_depends_on_the_seed() {
-    let operations = |seed| takeover(seed).0.history(|history| history.operations().to_vec());
+    let operations = |seed| failover(seed).0.history(|history| history.operations().to_vec());
     assert_eq!(operations(3), operations(3));
     assert_ne!(operations(3), operations(4));
 }

@@ -115,9 +115,9 @@ pub(super) fn prepare(
              --accept-data-loss.\n",
         );
     }
-    if adopted.is_standby && !loaded.config.wait_for_first_copy {
+    if adopted.is_standby && !loaded.config.wait_for_first_standby {
         print(
-            "For quorum-sync from the first write, set `wait_for_first_copy = true` everywhere.\n",
+            "For quorum-sync from the first write, set `wait_for_first_standby = true` everywhere.\n",
         );
     }
     let what = if loaded.config.adopt == Some(adopted.system_id) {

@@ -33,7 +33,7 @@ pub(super) struct CertsArgs {
     #[arg(long, value_delimiter = ',', value_name = "[N=]HOST,...")]
     hosts: Vec<String>,
     /// People or tools that need a certificate of their own, such as alice. It has no rights until
-    /// `pg_replica rights grant` gives it some.
+    /// `pg_replica access grant` gives it some.
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     users: Vec<String>,
     /// Derive the CA from the secret in this file, as members with `tls.secret_file` do. For a
@@ -53,7 +53,7 @@ impl CertsArgs {
             cluster: self.cluster,
             nodes: self.nodes.into_iter().map(NodeId).collect(),
             hosts,
-            folder: self.dir,
+            directory: self.dir,
             users: self.users,
         };
         let secret =
@@ -66,7 +66,7 @@ impl CertsArgs {
         print(
             "The private key of a certificate is in the .key file next to it.\n\
              Copy to each member: ca.crt and its own files (n1.*).\n\
-             People need ca.crt and their own files. operator.crt has the role admin.\n\
+             People need ca.crt and their own files. admin.crt has the role admin.\n\
              Keep ca.key in a safe place, and not on a member.\n",
         );
         Ok(())

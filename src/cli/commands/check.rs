@@ -44,8 +44,8 @@ fn summary(loaded: &LoadedConfig) -> String {
     if let (Some(data_dir), Some(address)) = (&postgres.data_dir, &config.me().postgres) {
         line("PostgreSQL", format!("{} at {address}", data_dir.display()));
         line("", installation(loaded));
-        if let Some(folder) = &postgres.wal_dir {
-            line("", format!("WAL in {}", folder.display()));
+        if let Some(directory) = &postgres.wal_dir {
+            line("", format!("WAL in {}", directory.display()));
         }
         for (name, value) in &postgres.parameters {
             line("", format!("{name} = {value}"));

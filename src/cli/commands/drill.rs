@@ -80,7 +80,7 @@ async fn healthy(client: &ApiClient) -> Result<Status, CliError> {
         .iter()
         .find(|it| status.health.blocker_of(&it.node).is_some() || !runs(it.state));
     let unwell = unwell.map(|it| format!("See `pg_replica explain {}`", it.node));
-    let forecast = status.failover.as_ref().filter(|it| !it.writes_go_on);
+    let forecast = status.failover.as_ref().filter(|it| !it.writes_continue);
     let why = unwell.or(forecast.map(|it| format!("{}; `pg_replica status` says why", it.summary)));
     why.map_or(Ok(status), |why| Err(refuse(why)))
 }
@@ -94,14 +94,14 @@ async fn drill(
     let (mut term, mut int) = (on(SignalKind::terminate())?, on(SignalKind::interrupt())?);
     let (mut local, mut routed) = (Config::new(), Config::new());
     local
-        .host_path(instance.socket_folder())
+        .host_path(instance.socket_directory())
         .port(instance.port)
         .user(NODE_ROLE)
         .dbname("postgres");
     // The socket of PostgreSQL has another number. A second drill finds this one in use.
-    routed.host_path(instance.socket_folder()).port(1).user(DRILL_ROLE).dbname("postgres");
+    routed.host_path(instance.socket_directory()).port(1).user(DRILL_ROLE).dbname("postgres");
     routed.options("-c search_path=replica_drill");
-    let socket = instance.socket_folder().join(".s.PGSQL.1");
+    let socket = instance.socket_directory().join(".s.PGSQL.1");
     let [ca, own, _] = ServerTls::files(&instance.home);
     let api = status.members.iter().filter(|it| !it.postgres.is_empty());
     let options = Options {
@@ -136,8 +136,8 @@ async fn drill(
 }
 
 async fn switch_over(client: &ApiClient, candidate: Option<String>) -> Result<(), String> {
-    let order = Switchover { candidate, ..Switchover::default() };
-    client.send_order(order).await.map(drop).map_err(|why| why.to_string())
+    let request = Switchover { candidate, ..Switchover::default() };
+    client.send_request(request).await.map(drop).map_err(|why| why.to_string())
 }
 
 /// Makes this host's member the `primary` again, and drops the drill's role and table.

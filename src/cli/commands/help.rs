@@ -9,8 +9,8 @@ use super::Cli;
 /// The commands by task. Every command that is not hidden has to be in one group.
 pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("See what the cluster does", &["status", "explain", "history"]),
-    ("Change the primary", &["switchover", "failover", "recover", "pause", "resume", "drill"]),
-    ("Change the cluster", &["config", "members", "rights", "renew", "update", "upgrade"]),
+    ("Change the primary", &["switchover", "failover", "force-quorum", "pause", "resume", "drill"]),
+    ("Change the cluster", &["config", "members", "access", "renew", "release", "upgrade"]),
     ("Maintain one member", &["can-stop", "restart", "reload", "reinit", "purge"]),
     ("Back up and restore", &["backup", "restore", "pgbackrest"]),
     ("Set up a member", &["init", "certs", "check", "adopt", "run", "container"]),
@@ -39,9 +39,9 @@ pub(super) fn command_line() -> Command {
     );
     // The man page lists the commands in the same order.
     let names = GROUPS.iter().flat_map(|(_, names)| *names);
-    let order = |name: &str| names.clone().position(|other| *other == name).unwrap_or(usize::MAX);
+    let request = |name: &str| names.clone().position(|other| *other == name).unwrap_or(usize::MAX);
     Cli::command().help_template(template).mut_subcommands(|command| {
-        let place = order(command.get_name());
+        let place = request(command.get_name());
         command.display_order(place)
     })
 }

@@ -65,8 +65,12 @@ fn present(text: &str) -> Result<(u64, String), &'static str> {
 
 impl InitArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
-        if let Some(folder) = &self.dir {
-            return if self.join { self.add_member(folder) } else { self.create_cluster(folder) };
+        if let Some(directory) = &self.dir {
+            return if self.join {
+                self.add_member(directory)
+            } else {
+                self.create_cluster(directory)
+            };
         }
         self.check_hosts()?;
         let text = template(&self.outline(self.node));
@@ -107,18 +111,18 @@ impl InitArgs {
         TemplateInput { cluster, node, hosts, present, clients, mode: *mode }
     }
 
-    /// Writes a folder for each member, with the files for `/etc/pg_replica`, and the folder `tls`
-    /// with everything that the certificate authority has.
-    fn create_cluster(&self, folder: &Path) -> Result<(), CliError> {
-        let shown = folder.display();
-        if folder.exists() {
+    /// Writes a directory for each member, with the files for `/etc/pg_replica`, and the directory
+    /// `tls` with everything that the certificate authority has.
+    fn create_cluster(&self, directory: &Path) -> Result<(), CliError> {
+        let shown = directory.display();
+        if directory.exists() {
             return Err(CliError::usage(format!(
                 "{shown} exists already and was not changed; choose another directory with --dir"
             )));
         }
         let nodes = 1..=self.hosts.len() as u64;
         let texts: Vec<String> = nodes.map(|node| template(&self.outline(node))).collect();
-        let copies = write_members(folder, &texts)?;
+        let copies = write_members(directory, &texts)?;
         print(&format!(
             "{shown} was written. Next steps:\n\
              1. Copy the configuration and the certificates to the hosts:\n{copies}\
@@ -128,9 +132,10 @@ impl InitArgs {
         Ok(())
     }
 
-    /// Writes the folder of a member that joins, with a number for which no certificate was made.
-    fn add_member(&self, folder: &Path) -> Result<(), CliError> {
-        let shown = folder.display();
+    /// Writes the directory of a member that joins, with a number for which no certificate was
+    /// made.
+    fn add_member(&self, directory: &Path) -> Result<(), CliError> {
+        let shown = directory.display();
         if self.hosts.len() != 1 {
             return Err(CliError::usage("with --join, --hosts names only the new host"));
         }
@@ -138,18 +143,19 @@ impl InitArgs {
             let text = fs::read_to_string(entry.path().join("pg_replica.toml")).ok()?;
             Some((read("pg_replica.toml", &text, &Overrides::default()).ok()?, text))
         };
-        let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+        let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
         let written =
-            entries(folder).filter_map(config_of).sorted_by_key(|(it, _)| it.node).collect_vec();
-        let Some((last, model)) = written.last().filter(|_| folder.join("tls/ca.key").exists())
+            entries(directory).filter_map(config_of).sorted_by_key(|(it, _)| it.node).collect_vec();
+        let Some((last, model)) = written.last().filter(|_| directory.join("tls/ca.key").exists())
         else {
             return Err(CliError::usage(format!(
-                "{shown} lacks tls/ca.key or the folders of the members; name the directory that \
+                "{shown} lacks tls/ca.key or the directories of the members; name the directory that \
                  `pg_replica init --dir` has written for this cluster"
             )));
         };
         let number = |it: fs::DirEntry| it.path().file_stem()?.to_str()?.parse::<NodeId>().ok();
-        let highest = entries(&folder.join("tls")).filter_map(number).fold(last.node, NodeId::max);
+        let highest =
+            entries(&directory.join("tls")).filter_map(number).fold(last.node, NodeId::max);
         let mut outline = self.outline(highest.0 + 1);
         // A later member with the same name or host has replaced the earlier one.
         let mut taken: Vec<&str> = self.hosts[0].split('=').collect();
@@ -164,7 +170,7 @@ impl InitArgs {
             outline.present.insert(last.node.0, last.me().peers.host().to_owned());
         }
         let text = for_new_member(model, &outline);
-        let copy = write_members(folder, &[text])?;
+        let copy = write_members(directory, &[text])?;
         print(&format!(
             "Next steps:\n\
              1. Copy the configuration and the certificates to the host:\n{copy}\
@@ -188,34 +194,34 @@ impl InitArgs {
     }
 }
 
-/// Writes a folder with its name for the member of each configuration, and the certificates.
-/// Returns the commands that copy the folders to the hosts.
-fn write_members(folder: &Path, texts: &[String]) -> Result<String, CliError> {
+/// Writes a directory with its name for the member of each configuration, and the certificates.
+/// Returns the commands that copy the directories to the hosts.
+fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError> {
     let configs = texts.iter().map(|text| read("pg_replica.toml", text, &Overrides::default()));
     let configs = configs.collect::<Result<Vec<_>, _>>();
     let configs =
         configs.map_err(|bad| CliError::usage(format!("nothing was written: {}", bad.what)))?;
     if configs.iter().any(|config| config.me().name.as_deref() == Some("tls")) {
         return Err(CliError::usage(
-            "`tls` is the folder of the certificates; choose another name",
+            "`tls` is the directory of the certificates; choose another name",
         ));
     }
     let local = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned()));
     let own = configs.iter().map(|it| (Some(it.node), it.me().peers.host().to_owned()));
-    let tls = folder.join("tls");
+    let tls = directory.join("tls");
     let certificates = CertificatePlan {
         cluster: configs.first().map(|config| config.cluster.clone()).unwrap_or_default(),
         nodes: configs.iter().map(|config| config.node).collect(),
         hosts: local.chain(own).collect(),
-        folder: tls.clone(),
+        directory: tls.clone(),
         users: Vec::new(),
     };
     provide(&certificates).map_err(|why| CliError::failed(why.to_string()))?;
     let mut copies = String::new();
     for (config, text) in configs.iter().zip(texts) {
-        let member = folder.join(config.names().of(config.node));
+        let member = directory.join(config.names().of(config.node));
         let (shown, host) = (member.display(), config.me().peers.host());
-        // The folder of the member that is being replaced.
+        // The directory of the member that is being replaced.
         let old = sibling(&member, &format!("before-{}", config.node.0));
         let moved = if member.exists() { fs::rename(&member, old) } else { Ok(()) };
         let written = moved.and_then(|()| write_member(&member, &tls, config.node.0, text));
@@ -241,13 +247,13 @@ fn write_new(file: &Path, text: &str) -> io::Result<()> {
 }
 
 /// The files of one member.
-fn write_member(folder: &Path, tls: &Path, node: u64, text: &str) -> io::Result<()> {
-    let own = folder.join("tls");
+fn write_member(directory: &Path, tls: &Path, node: u64, text: &str) -> io::Result<()> {
+    let own = directory.join("tls");
     fs::create_dir_all(&own)?;
-    let file = folder.join("pg_replica.toml");
+    let file = directory.join("pg_replica.toml");
     write_new(&file, text)?;
     // `tls` has the same mode as on the host, in case it is copied by a tool that preserves modes.
-    for (path, mode) in [(folder, 0o700), (&own, 0o2755), (&file, 0o644)] {
+    for (path, mode) in [(directory, 0o700), (&own, 0o2755), (&file, 0o644)] {
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     }
     for file in [format!("n{node}.crt"), format!("n{node}.key"), "ca.crt".to_owned()] {

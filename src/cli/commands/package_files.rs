@@ -15,17 +15,18 @@ use crate::error::CliError;
 #[derive(Args)]
 pub(super) struct PackageFilesArgs {
     /// Directory to write the files to.
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl PackageFilesArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
-        let folder = self.folder.display().to_string();
-        self.write().map_err(|why| CliError::failed(format!("cannot write to {folder}: {why}")))
+        let directory = self.directory.display().to_string();
+        self.write().map_err(|why| CliError::failed(format!("cannot write to {directory}: {why}")))
     }
 
     fn write(self) -> io::Result<()> {
-        let (manual, completions) = (self.folder.join("man1"), self.folder.join("completions"));
+        let (manual, completions) =
+            (self.directory.join("man1"), self.directory.join("completions"));
         create_dir_all(&manual)?;
         create_dir_all(&completions)?;
         clap_mangen::generate_to(command_line(), manual)?;

@@ -106,7 +106,7 @@ impl RenewArgs {
     fn write(&self, cluster: &str, renewals: &[Renewal]) -> Result<(), CliError> {
         let mut plan = CertificatePlan {
             cluster: cluster.to_owned(),
-            folder: self.dir.clone(),
+            directory: self.dir.clone(),
             users: self.users.clone(),
             ..CertificatePlan::default()
         };

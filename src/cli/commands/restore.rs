@@ -130,7 +130,7 @@ impl RestoreArgs {
         if matches!(plan.access, AccessSource::Unknown { .. }) {
             print_line(
                 "WARNING: No access rules were restored. Grant access with `pg_replica config set \
-                 hba=RULE` and `pg_replica rights grant`.",
+                 hba=RULE` and `pg_replica access grant`.",
             );
         }
         Ok(())

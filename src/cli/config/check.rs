@@ -405,9 +405,9 @@ impl Config {
         if self.me().kind == MemberKind::Witness && has_postgres {
             warnings.push("this member is a witness, so [postgres] is ignored".into());
         }
-        if self.postgres.lock_programs && !self.settings.hba.is_empty() {
+        if self.postgres.restrict_commands && !self.settings.hba.is_empty() {
             warnings.push(
-                "this host ignores settings.hba because of postgres.lock_programs; move the rules \
+                "this host ignores settings.hba because of postgres.restrict_commands; move the rules \
                  to postgres.hba"
                     .into(),
             );

@@ -39,7 +39,7 @@ impl Config {
             addresses: addresses.collect(),
             settings: self.initial_settings(),
             adopts: self.adopt,
-            waits_for_first_copy: self.wait_for_first_copy,
+            waits_for_first_standby: self.wait_for_first_standby,
             raft_heartbeat_ms: self.raft.heartbeat_ms,
             raft_election_ms: (self.raft.election_min_ms, self.raft.election_max_ms),
             ..NodeConfig::joining(self.node, &self.cluster)
@@ -82,7 +82,7 @@ impl Config {
         self.state_dir.join("raft")
     }
 
-    /// The directory for PostgreSQL's sockets and server log, and for WAL that was moved aside.
+    /// The directory for PostgreSQL's sockets and server log, and for WAL that was retained.
     #[must_use]
     pub fn home_dir(&self) -> PathBuf {
         self.state_dir.join("home")

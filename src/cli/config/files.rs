@@ -76,8 +76,8 @@ impl LoadedConfig {
             let why = format!("the user {user} has no name, which PostgreSQL needs; create it");
             config.error("postgres.user", why)
         })?;
-        let keep_moved_aside = postgres.keep_moved_aside_days;
-        let keep_moved_aside = keep_moved_aside.map(|days| Duration::from_hours(24 * days));
+        let keep_retained = postgres.keep_retained_days;
+        let keep_retained = keep_retained.map(|days| Duration::from_hours(24 * days));
         Ok(Some(PostgresInstance {
             node: config.node,
             cluster: config.cluster.clone(),
@@ -88,15 +88,15 @@ impl LoadedConfig {
             home: config.home_dir(),
             listen: postgres.listen.clone().unwrap_or_else(|| default_listen(address)),
             port: address.port(),
-            public_socket_folder: postgres.socket_dir.clone(),
+            public_socket_directory: postgres.socket_dir.clone(),
             user: account.name,
             tls: self.credentials.tls.clone(),
             superuser: postgres.superuser.clone(),
-            keep_moved_aside,
+            keep_retained,
             initdb_options: postgres.initdb_options.clone(),
             hba: postgres.hba.clone(),
             parameters: postgres.parameters.clone(),
-            locks_programs: postgres.lock_programs,
+            locks_programs: postgres.restrict_commands,
         }))
     }
 }
@@ -104,14 +104,14 @@ impl LoadedConfig {
 /// Only systemd names the state directory without the configuration. Root must not read the copy,
 /// because the node's account can change it.
 pub(super) fn last_good_file() -> Option<PathBuf> {
-    let folder = std::env::var_os("STATE_DIRECTORY").filter(|_| !geteuid().is_root())?;
-    Some(Path::new(&folder).join("last-good.toml"))
+    let directory = std::env::var_os("STATE_DIRECTORY").filter(|_| !geteuid().is_root())?;
+    Some(Path::new(&directory).join("last-good.toml"))
 }
 
 /// Containers and plugin mode keep the file beside the data directory.
 pub(crate) fn file_beside_data() -> Option<PathBuf> {
-    let folder = sibling(Path::new(&std::env::var_os("PGDATA")?), "pg_replica");
-    Some(folder.join("pg_replica.toml")).filter(|file| file.exists())
+    let directory = sibling(Path::new(&std::env::var_os("PGDATA")?), "pg_replica");
+    Some(directory.join("pg_replica.toml")).filter(|file| file.exists())
 }
 
 /// Reads a file with settings of the cluster, in TOML or JSON. An error quotes no line, because
@@ -139,8 +139,8 @@ impl Config {
     /// Links are followed as far as their targets exist.
     pub(crate) fn disks(&self) -> Disks {
         let of_postgres = self.postgres.wal_dir.iter().chain(&self.postgres.data_dir);
-        let folders = of_postgres.chain([&self.state_dir]).map(|folder| resolved(folder));
-        Disks { folders: folders.collect(), record: self.state_dir.join(mounts::RECORD) }
+        let directories = of_postgres.chain([&self.state_dir]).map(|directory| resolved(directory));
+        Disks { directories: directories.collect(), record: self.state_dir.join(mounts::RECORD) }
     }
 }
 
@@ -267,16 +267,17 @@ mod tests {
 
     const SECRET: &str = "q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp\n";
 
-    struct ConfigFolder(PathBuf);
+    struct ConfigDirectory(PathBuf);
 
-    impl ConfigFolder {
+    impl ConfigDirectory {
         fn new(name: &str) -> Self {
-            let folder = std::env::temp_dir().join(format!("config-{name}-{}", std::process::id()));
-            let _ = fs::remove_dir_all(&folder);
-            fs::create_dir_all(folder.join("data")).unwrap();
-            let folder = Self(folder);
-            folder.write("secret", SECRET, 0o600);
-            folder
+            let directory =
+                std::env::temp_dir().join(format!("config-{name}-{}", std::process::id()));
+            let _ = fs::remove_dir_all(&directory);
+            fs::create_dir_all(directory.join("data")).unwrap();
+            let directory = Self(directory);
+            directory.write("secret", SECRET, 0o600);
+            directory
         }
 
         fn path(&self, name: &str) -> PathBuf {
@@ -288,7 +289,8 @@ mod tests {
             fs::set_permissions(self.path(name), fs::Permissions::from_mode(mode)).unwrap();
         }
 
-        /// Loads a configuration of member 1 that ends with these lines. `@` stands for the folder.
+        /// Loads a configuration of member 1 that ends with these lines. `@` stands for the
+        /// directory.
         fn load(&self, lines: &str) -> Result<LoadedConfig, ConfigError> {
             let secret =
                 if lines.starts_with("tls") { "" } else { "tls.secret_file = \"@/secret\"" };
@@ -312,7 +314,7 @@ mod tests {
         }
     }
 
-    impl Drop for ConfigFolder {
+    impl Drop for ConfigDirectory {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
@@ -320,12 +322,12 @@ mod tests {
 
     const TLS: &str = "tls = { ca = \"@/t/ca.crt\", cert = \"@/t/n1.crt\", key = \"@/t/n1.key\" }";
 
-    fn certificates_for(folder: &ConfigFolder, cluster: &str) {
+    fn certificates_for(directory: &ConfigDirectory, cluster: &str) {
         let wanted = CertificatePlan {
             cluster: cluster.into(),
             nodes: vec![NodeId(1), NodeId(2)],
             hosts: Vec::new(),
-            folder: folder.path("t"),
+            directory: directory.path("t"),
             users: Vec::new(),
         };
         provide(&wanted).unwrap();
@@ -333,69 +335,73 @@ mod tests {
 
     #[test]
     fn a_missing_or_unreadable_configuration_file_is_refused() {
-        let folder = ConfigFolder::new("absent");
+        let directory = ConfigDirectory::new("absent");
         let error = |name: &str| {
-            let loaded = load(Some(&folder.path(name)), &Overrides::default());
+            let loaded = load(Some(&directory.path(name)), &Overrides::default());
             loaded.err().expect("the file is accepted").to_string()
         };
         assert!(error("none.toml").contains("cannot be opened"), "{}", error("none.toml"));
         assert!(error("none.toml").contains("`pg_replica init`"));
         assert!(error("data").contains("cannot be read"), "{}", error("data"));
-        folder.write("latin.toml", b"a = 1\nb = \"\xfc\"\n", 0o644);
+        directory.write("latin.toml", b"a = 1\nb = \"\xfc\"\n", 0o644);
         assert!(error("latin.toml").contains("line 2 is not UTF-8"));
-        folder.write("long.toml", vec![b'#'; 2 << 20], 0o644);
+        directory.write("long.toml", vec![b'#'; 2 << 20], 0o644);
         assert!(error("long.toml").contains("longer than 1048576 bytes"));
     }
 
     #[test]
     fn the_certificate_of_another_member_is_refused() {
-        let folder = ConfigFolder::new("tls");
-        folder.assert_refused(TLS, 7, &["ca.crt", "`pg_replica certs --cluster main --nodes 1`"]);
-        certificates_for(&folder, "main");
-        assert!(folder.load(TLS).is_ok());
+        let directory = ConfigDirectory::new("tls");
+        directory.assert_refused(
+            TLS,
+            7,
+            &["ca.crt", "`pg_replica certs --cluster main --nodes 1`"],
+        );
+        certificates_for(&directory, "main");
+        assert!(directory.load(TLS).is_ok());
         let other = TLS.replace("n1", "n2");
-        folder.assert_refused(&other, 7, &["n2.crt", "n1.main.pg-replica"]);
-        folder.assert_refused(&TLS.replace("n1.key", "n2.key"), 7, &["`pg_replica certs"]);
-        folder.assert_refused(&TLS.replace("ca.crt", "ca.key"), 7, &["ca.key"]);
+        directory.assert_refused(&other, 7, &["n2.crt", "n1.main.pg-replica"]);
+        directory.assert_refused(&TLS.replace("n1.key", "n2.key"), 7, &["`pg_replica certs"]);
+        directory.assert_refused(&TLS.replace("ca.crt", "ca.key"), 7, &["ca.key"]);
     }
 
     #[test]
     fn a_certificate_of_another_authority_is_refused() {
-        let folder = ConfigFolder::new("foreign");
-        certificates_for(&folder, "main");
-        fs::rename(folder.path("t"), folder.path("old")).unwrap();
-        certificates_for(&folder, "main");
-        fs::copy(folder.path("old/ca.crt"), folder.path("t/ca.crt")).unwrap();
-        folder.assert_refused(TLS, 7, &["n1.crt"]);
+        let directory = ConfigDirectory::new("foreign");
+        certificates_for(&directory, "main");
+        fs::rename(directory.path("t"), directory.path("old")).unwrap();
+        certificates_for(&directory, "main");
+        fs::copy(directory.path("old/ca.crt"), directory.path("t/ca.crt")).unwrap();
+        directory.assert_refused(TLS, 7, &["n1.crt"]);
     }
 
     #[test]
     fn a_secret_file_that_every_user_can_read_is_refused() {
-        let folder = ConfigFolder::new("secrets");
-        certificates_for(&folder, "main");
-        let key = folder.path("t/n1.key");
+        let directory = ConfigDirectory::new("secrets");
+        certificates_for(&directory, "main");
+        let key = directory.path("t/n1.key");
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-        folder.assert_refused(TLS, 7, &["every user of this host", "chmod o="]);
+        directory.assert_refused(TLS, 7, &["every user of this host", "chmod o="]);
         let line = "api.token_file = \"@/token\"";
-        folder.assert_refused(line, 7, &["token", "cannot be opened", "openssl rand"]);
-        folder.write("token", "0123456789abcdef\n", 0o644);
-        folder.assert_refused(line, 7, &["every user of this host"]);
-        folder.write("token", "short\n", 0o600);
-        folder.assert_refused(line, 7, &["does not contain a valid token"]);
-        folder.write("token", "0123456789abcdef\n", 0o640);
-        assert_eq!(folder.load(line).unwrap().token_hash, Some(token_hash("0123456789abcdef")));
+        directory.assert_refused(line, 7, &["token", "cannot be opened", "openssl rand"]);
+        directory.write("token", "0123456789abcdef\n", 0o644);
+        directory.assert_refused(line, 7, &["every user of this host"]);
+        directory.write("token", "short\n", 0o600);
+        directory.assert_refused(line, 7, &["does not contain a valid token"]);
+        directory.write("token", "0123456789abcdef\n", 0o640);
+        assert_eq!(directory.load(line).unwrap().token_hash, Some(token_hash("0123456789abcdef")));
     }
 
     #[test]
     fn the_plan_for_postgresql_has_the_values_of_the_file() {
-        let folder = ConfigFolder::new("plan");
-        let loaded = folder.load("postgres.parameters.work_mem = \"8MB\"").unwrap();
+        let directory = ConfigDirectory::new("plan");
+        let loaded = directory.load("postgres.parameters.work_mem = \"8MB\"").unwrap();
         // The test also runs on hosts without PostgreSQL.
         match loaded.postgres_instance() {
             Ok(plan) => {
                 let plan = plan.unwrap();
                 assert_eq!((plan.port, plan.listen.as_str()), (2, "127.0.0.1"));
-                assert_eq!(plan.home, folder.path("state/home"));
+                assert_eq!(plan.home, directory.path("state/home"));
                 assert_eq!(plan.parameters["work_mem"], "8MB");
             }
             Err(bad) => {
@@ -410,37 +416,37 @@ mod tests {
 
     #[test]
     fn a_missing_weak_or_unprotected_secret_is_refused() {
-        let folder = ConfigFolder::new("password");
-        folder.write("secret", SECRET, 0o604);
-        folder.assert_refused("", 6, &["every user of this host"]);
-        folder.write("secret", "a".repeat(32), 0o600);
-        folder.assert_refused("", 6, &["too weak", "openssl rand"]);
-        fs::remove_file(folder.path("secret")).unwrap();
-        folder.assert_refused("", 6, &["No such file"]);
+        let directory = ConfigDirectory::new("password");
+        directory.write("secret", SECRET, 0o604);
+        directory.assert_refused("", 6, &["every user of this host"]);
+        directory.write("secret", "a".repeat(32), 0o600);
+        directory.assert_refused("", 6, &["too weak", "openssl rand"]);
+        fs::remove_file(directory.path("secret")).unwrap();
+        directory.assert_refused("", 6, &["No such file"]);
     }
 
     #[test]
     fn the_certificate_changes_only_if_the_secret_does() {
-        let folder = ConfigFolder::new("renewed");
-        let LoadedConfig { config, mut credentials, .. } = folder.load("").unwrap();
+        let directory = ConfigDirectory::new("renewed");
+        let LoadedConfig { config, mut credentials, .. } = directory.load("").unwrap();
         let mut renew = || {
             let new = Credentials::read(&config, Some(&credentials)).unwrap();
             credentials.replace(new)
         };
         assert!(!renew());
-        folder.write("secret", format!("{SECRET}Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf"), 0o600);
+        directory.write("secret", format!("{SECRET}Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf"), 0o600);
         assert_eq!([renew(), renew()], [true, false]);
     }
 
     #[test]
     fn missing_programs_and_watchdog_devices_are_reported() {
-        let folder = ConfigFolder::new("missing");
-        folder.assert_refused(
+        let directory = ConfigDirectory::new("missing");
+        directory.assert_refused(
             "postgres.bin_dir = \"@/bin\"",
             7,
             &["remove the line to let the node search"],
         );
-        folder.assert_refused(
+        directory.assert_refused(
             "guard.watchdog = \"@/dog\"",
             7,
             &["does not exist", "modprobe softdog"],
@@ -450,19 +456,19 @@ mod tests {
     #[test]
     fn a_data_directory_that_is_a_mount_point_is_refused() {
         assert!(is_mount_point(Path::new("/proc")));
-        let folder = ConfigFolder::new("mounted");
-        assert!(!is_mount_point(&folder.path("data")) && !is_mount_point(Path::new("/nowhere")));
-        fs::remove_dir(folder.path("data")).unwrap();
-        symlink("/proc", folder.path("data")).unwrap();
-        folder.assert_refused("", 5, &["is a mount point"]);
+        let directory = ConfigDirectory::new("mounted");
+        assert!(!is_mount_point(&directory.path("data")) && !is_mount_point(Path::new("/nowhere")));
+        fs::remove_dir(directory.path("data")).unwrap();
+        symlink("/proc", directory.path("data")).unwrap();
+        directory.assert_refused("", 5, &["is a mount point"]);
     }
 
     #[test]
     fn a_symbolic_link_to_the_data_directory_is_followed() {
-        let folder = ConfigFolder::new("links");
-        symlink(folder.path("data"), folder.path("state")).unwrap();
-        folder.assert_refused("", 3, &["is inside the data directory"]);
-        fs::remove_file(folder.path("state")).unwrap();
-        assert!(folder.load("").is_ok());
+        let directory = ConfigDirectory::new("links");
+        symlink(directory.path("data"), directory.path("state")).unwrap();
+        directory.assert_refused("", 3, &["is inside the data directory"]);
+        fs::remove_file(directory.path("state")).unwrap();
+        assert!(directory.load("").is_ok());
     }
 }

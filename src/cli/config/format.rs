@@ -30,7 +30,7 @@ pub struct ConfigFile {
     pub join: bool,
     #[serde(with = "system_id")]
     pub adopt: Option<SystemId>,
-    pub wait_for_first_copy: bool,
+    pub wait_for_first_standby: bool,
     pub stop_wait_ms: Option<u64>,
     pub members: BTreeMap<NodeId, MemberConfig>,
     pub peers: PeersConfig,
@@ -102,8 +102,8 @@ pub struct PostgresConfig {
     pub tls_cert: Option<PathBuf>,
     pub tls_key: Option<PathBuf>,
     pub tls_ca: Option<PathBuf>,
-    pub lock_programs: bool,
-    pub keep_moved_aside_days: Option<u64>,
+    pub restrict_commands: bool,
+    pub keep_retained_days: Option<u64>,
     pub parameters: BTreeMap<String, String>,
 }
 
@@ -183,8 +183,8 @@ impl Default for PostgresConfig {
             tls_cert: None,
             tls_key: None,
             tls_ca: None,
-            lock_programs: false,
-            keep_moved_aside_days: None,
+            restrict_commands: false,
+            keep_retained_days: None,
             parameters: BTreeMap::new(),
         }
     }

@@ -49,7 +49,7 @@ impl ValueKind {
             ("level", _) => Self::Choice(&["error", "warn", "info", "debug", "trace"]),
             ("node", _) => Self::Integer(1, 999_999),
             ("priority", _) => Self::Integer(0, 1_000_000),
-            ("keep_moved_aside_days", _) => Self::Integer(1, 36_500),
+            ("keep_retained_days", _) => Self::Integer(1, 36_500),
             ("clock_rate_ppm", _) => Self::Integer(0, 200_000),
             (name, _) if name.ends_with("_ms") => Self::Integer(1, 3_600_000),
             (_, "true" | "false") => Self::Flag,

@@ -179,7 +179,7 @@ impl BecomeMemberArgs {
         config.state_dir = state.join("state");
         config.join = self.joins_as().is_some();
         config.adopt = adopt;
-        config.wait_for_first_copy = adopt.is_some() && self.in_container.is_some();
+        config.wait_for_first_standby = adopt.is_some() && self.in_container.is_some();
         let (hosts, mode) = match self.in_container {
             Some(_) => ("CLUSTER_MEMBERS", "CLUSTER_MODE"),
             None => ("pg_replica.peers", "--mode"),
@@ -341,7 +341,7 @@ mod tests {
             postgres.wal_dir = "/wal"
             postgres.parameters = { work_mem = "8MB", auto_explain.log_format = "a'\"=b" }
         "#;
-        let initial = format!("{own}{INITIAL_MEMBER}wait_for_first_copy = true");
+        let initial = format!("{own}{INITIAL_MEMBER}wait_for_first_standby = true");
         assert_eq!(written(container(None), Some(SystemId(u64::MAX))), meaning(SHARED, &initial));
         let joining = format!(
             "{own}node = 5\njoin = true\n\

@@ -21,7 +21,7 @@ use crate::service::restored::BackupChoice;
 use super::database::{self, DatabaseOptions, TemporaryServer};
 use super::environment::Environment;
 use super::first_start::{self, FirstStart, Hosts, Volume};
-use super::{CliError, LocalServer, SOCKET_FOLDER, failed, replacement, say};
+use super::{CliError, LocalServer, SOCKET_DIRECTORY, failed, replacement, say};
 
 pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError> {
     let (members, node) = wait_until_listed(environment)?;
@@ -198,7 +198,7 @@ pub(super) fn own_keys(options: &[OsString], wal: Option<&Path>) -> Result<Confi
     let mut config = ConfigFile::default();
     config.peers.listen = format!("0.0.0.0:{PEERS_PORT}").parse().ok();
     config.api.listen = format!("0.0.0.0:{API_PORT}").parse().ok();
-    config.postgres.socket_dir = Some(SOCKET_FOLDER.into());
+    config.postgres.socket_dir = Some(SOCKET_DIRECTORY.into());
     config.postgres.wal_dir = wal.map(Path::to_owned);
     let mut words = options.iter().map(|word| word.to_string_lossy().into_owned());
     while let Some(word) = words.next() {

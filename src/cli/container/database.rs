@@ -1,7 +1,7 @@
-//! The first start of a container creates its database, with the variables and the folder
+//! The first start of a container creates its database, with the variables and the directory
 //! `/docker-entrypoint-initdb.d` of the official `postgres` image.
 //!
-//! All of it happens in the folder `new` of the data directory, while clients do not reach the
+//! All of it happens in the directory `new` of the data directory, while clients do not reach the
 //! server. Then everything moves up, `PG_VERSION` last. If it is interrupted, the next start
 //! begins again, or completes the move.
 
@@ -22,13 +22,13 @@ use rustix::io::Errno;
 use crate::config::{POSTGRES_PORT, resolved};
 
 use super::environment::Environment;
-use super::{CliError, DATA, LocalServer, SOCKET_FOLDER, failed, say};
+use super::{CliError, DATA, LocalServer, SOCKET_DIRECTORY, failed, say};
 
-/// This file in the folder `new` says that everything there is complete.
+/// This file in the directory `new` says that everything there is complete.
 const COMPLETE: &str = "complete";
 
 /// The files that set up a new database.
-const INIT_FOLDER: &str = "/docker-entrypoint-initdb.d";
+const INIT_DIRECTORY: &str = "/docker-entrypoint-initdb.d";
 
 /// What the variables of the official image say about a new database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,27 +66,28 @@ impl DatabaseOptions {
     }
 }
 
-/// Creates the folders that the server needs, and gives them to its account. The folder above the
-/// data directory changes its owner only if it is the volume, or new: it may be `/var/lib`.
-pub(super) fn give_folders_to(
+/// Creates the directories that the server needs, and gives them to its account. The directory
+/// above the data directory changes its owner only if it is the volume, or new: it may be
+/// `/var/lib`.
+pub(super) fn give_directories_to(
     account: &Account,
     data: &Path,
     wal: Option<&Path>,
 ) -> io::Result<()> {
     let parent = data.parent().unwrap_or(data);
-    let mut folders = vec![data, Path::new(SOCKET_FOLDER)];
-    folders.extend(wal);
+    let mut directories = vec![data, Path::new(SOCKET_DIRECTORY)];
+    directories.extend(wal);
     if !parent.exists() || is_mount_point(parent) {
-        folders.insert(0, parent);
+        directories.insert(0, parent);
     }
-    folders.into_iter().try_for_each(|folder| give_folder_to(account, folder))
+    directories.into_iter().try_for_each(|directory| give_directory_to(account, directory))
 }
 
-/// The account may have replaced any part of the path by a link to a folder of root. So this
+/// The account may have replaced any part of the path by a link to a directory of root. So this
 /// follows only links of root, and changes nothing behind another link.
-fn give_folder_to(account: &Account, folder: &Path) -> io::Result<()> {
+fn give_directory_to(account: &Account, directory: &Path) -> io::Result<()> {
     let mut reached = openat(CWD, ".", OFlags::PATH, Mode::empty())?;
-    for part in folder {
+    for part in directory {
         let open = |flags| openat(&reached, part, OFlags::PATH | flags, Mode::empty());
         let mut next = open(OFlags::NOFOLLOW);
         if matches!(next, Err(Errno::NOENT)) {
@@ -110,7 +111,7 @@ fn give_folder_to(account: &Account, folder: &Path) -> io::Result<()> {
 /// official `postgres` image that PGDATA does not name.
 pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
     let (other, data) = (Path::new("/var/lib/postgresql/data"), server.data.display());
-    let is_kept = |folder: &Path| mount_points_of(&resolved(folder)).next().is_some();
+    let is_kept = |directory: &Path| mount_points_of(&resolved(directory)).next().is_some();
     let (shown, parent) = (other.display(), server.data.parent().unwrap_or(other).display());
     // A member whose volume for the WAL was replaced takes a base backup.
     let can_heal = |wal: &Path| is_member(&server.data) && wal.parent().is_some_and(is_kept);
@@ -118,7 +119,7 @@ pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
         format!(
             "there is a database in {shown}, but PGDATA is {data}: set PGDATA={shown} to use it"
         )
-    } else if let Some(wal) = missing_wal_folder(&server.data).filter(|wal| !can_heal(wal)) {
+    } else if let Some(wal) = missing_wal_directory(&server.data).filter(|wal| !can_heal(wal)) {
         format!("the WAL of the database belongs in {}: mount its volume there", wal.display())
     } else if !is_missing(server) {
         return Ok(());
@@ -126,7 +127,7 @@ pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
         let found = found.display();
         format!(
             "there is a database in {found}, but PGDATA is {data}: set PGDATA={found} to use it, \
-             or set PGDATA to another folder for a new database"
+             or set PGDATA to another directory for a new database"
         )
     } else if !server.data.starts_with(other) && is_mount_point(other) {
         format!(
@@ -156,7 +157,7 @@ fn is_member(data: &Path) -> bool {
 }
 
 /// Where `pg_wal` links to, if nothing is there.
-fn missing_wal_folder(data: &Path) -> Option<PathBuf> {
+fn missing_wal_directory(data: &Path) -> Option<PathBuf> {
     let link = data.join("pg_wal");
     fs::read_link(&link).ok().filter(|_| !link.exists())
 }
@@ -166,13 +167,13 @@ fn missing_wal_folder(data: &Path) -> Option<PathBuf> {
 fn overlooked_database(data: &Path) -> Option<PathBuf> {
     let is_first_start = data == Path::new(DATA) && !is_member(data);
     let volume = data.parent().filter(|_| is_first_start)?;
-    let inside = |folder: &PathBuf| {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let inside = |directory: &PathBuf| {
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| !path.starts_with(data))
     };
     let near: Vec<PathBuf> = inside(&volume.to_owned()).collect();
     let mut all = near.iter().cloned().chain(near.iter().flat_map(inside)).chain([volume.into()]);
-    all.find(|folder| folder.join("global/pg_control").exists())
+    all.find(|directory| directory.join("global/pg_control").exists())
 }
 
 /// PostgreSQL refuses a data directory that others can enter. Kubernetes gives the group of a
@@ -190,7 +191,7 @@ pub(super) fn protect(data: &Path) -> io::Result<()> {
 /// Removes the lock files of a server that was killed. Its process ID may belong to another process
 /// of the new container, and then PostgreSQL would not start.
 pub(super) fn remove_stale_locks(data: &Path) -> io::Result<()> {
-    let socket_lock = Path::new(SOCKET_FOLDER).join(format!(".s.PGSQL.{POSTGRES_PORT}.lock"));
+    let socket_lock = Path::new(SOCKET_DIRECTORY).join(format!(".s.PGSQL.{POSTGRES_PORT}.lock"));
     remove_file(&data.join("postmaster.pid")).and_then(|()| remove_file(&socket_lock))
 }
 
@@ -219,9 +220,9 @@ pub(super) fn refuse_member_of_cluster(server: &LocalServer) -> Result<(), CliEr
     )))
 }
 
-/// Creates the database and runs the files of [`INIT_FOLDER`].
+/// Creates the database and runs the files of [`INIT_DIRECTORY`].
 pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
-    let new = empty_new_folder(server)?;
+    let new = empty_new_directory(server)?;
     server.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal).map_err(CliError::usage)?;
     say(&format!("creating a database in {}", server.data.display()));
     initdb(server, &new, options)?;
@@ -236,8 +237,8 @@ pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<
     move_up(server)
 }
 
-/// An empty folder for a new database, in the data directory.
-pub(super) fn empty_new_folder(server: &LocalServer) -> Result<PathBuf, CliError> {
+/// An empty directory for a new database, in the data directory.
+pub(super) fn empty_new_directory(server: &LocalServer) -> Result<PathBuf, CliError> {
     let cannot = |why: io::Error| {
         CliError::failed(format!("cannot create a database in {}: {why}", server.data.display()))
     };
@@ -246,8 +247,8 @@ pub(super) fn empty_new_folder(server: &LocalServer) -> Result<PathBuf, CliError
     // An interrupted attempt has left these behind.
     let wal = fs::read_link(new.join("pg_wal")).ok();
     let wal = wal.filter(|wal| wal.parent() == server.wal_parent.as_deref());
-    for folder in wal.iter().chain([&new]).filter(|folder| folder.exists()) {
-        fs::remove_dir_all(folder).map_err(cannot)?;
+    for directory in wal.iter().chain([&new]).filter(|directory| directory.exists()) {
+        fs::remove_dir_all(directory).map_err(cannot)?;
     }
     for entry in fs::read_dir(&server.data).map_err(cannot)? {
         let name = entry.map_err(cannot)?.file_name();
@@ -264,7 +265,7 @@ pub(super) fn empty_new_folder(server: &LocalServer) -> Result<PathBuf, CliError
     Ok(new)
 }
 
-/// Makes the database in the folder `new` the one of the data directory.
+/// Makes the database in the directory `new` the one of the data directory.
 pub(super) fn move_up(server: &LocalServer) -> Result<(), CliError> {
     let marker = server.data.join("new").join(COMPLETE);
     replace_file(&marker, b"").map_err(failed(&format!("cannot write {}", marker.display())))?;
@@ -342,8 +343,8 @@ pub(super) struct TemporaryServer<'a>(Option<&'a LocalServer>);
 
 impl<'a> TemporaryServer<'a> {
     pub(super) fn start(server: &'a LocalServer, settings: &[&str]) -> Result<Self, CliError> {
-        let folder = server.data.display();
-        let mut options = format!("-c listen_addresses= -c unix_socket_directories={folder}");
+        let directory = server.data.display();
+        let mut options = format!("-c listen_addresses= -c unix_socket_directories={directory}");
         for setting in settings {
             options.push_str(&format!(" -c {setting}"));
         }
@@ -397,7 +398,7 @@ impl Psql {
 
 /// Runs the files in the order of their names, each in a process of its own.
 fn run_init_files(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
-    let Ok(entries) = fs::read_dir(INIT_FOLDER) else { return Ok(()) };
+    let Ok(entries) = fs::read_dir(INIT_DIRECTORY) else { return Ok(()) };
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     files.sort();
     for file in files {
@@ -444,7 +445,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_gives_away_no_folder_behind_a_link_of_the_account() {
+    fn root_gives_away_no_directory_behind_a_link_of_the_account() {
         if !rustix::process::geteuid().is_root() {
             return;
         }
@@ -457,10 +458,10 @@ mod tests {
             std::os::unix::fs::lchown(path(link), Some(owner), None).unwrap();
         }
         for data in ["planted", "planted/", "planted/main", "wanted/18/main"] {
-            give_folder_to(&account, &path(data)).unwrap();
+            give_directory_to(&account, &path(data)).unwrap();
         }
-        let folders = ["of_root", "of_root/main", "of_root/18/main"];
-        let owners = folders.map(|it| fs::metadata(path(it)).unwrap().uid());
+        let directories = ["of_root", "of_root/main", "of_root/18/main"];
+        let owners = directories.map(|it| fs::metadata(path(it)).unwrap().uid());
         fs::remove_dir_all(&root).unwrap();
         assert_eq!(owners, [0, 0, account.user]);
     }

@@ -19,7 +19,7 @@ use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::http::{self, HttpRequest};
 use pg_replica_node::net::Certificates;
 use pg_replica_node::sockets::Tcp;
-use pg_replica_protocol::certificate_names::{member_name, operator_name};
+use pg_replica_protocol::certificate_names::{admin_name, member_name};
 use pg_replica_protocol::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -153,7 +153,7 @@ pub(super) fn find_out(
 
 /// The certificate with which a container that is no member yet talks to the cluster.
 pub(super) fn as_operator(secret: &SharedSecret) -> Result<Certificates, CliError> {
-    issue(secret, &operator_name(CLUSTER))
+    issue(secret, &admin_name(CLUSTER))
 }
 
 fn issue(secret: &SharedSecret, name: &str) -> Result<Certificates, CliError> {

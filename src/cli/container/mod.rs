@@ -42,7 +42,7 @@ use environment::Environment;
 /// The user that runs PostgreSQL.
 const USER: &str = "postgres";
 /// Where clients in the container look for the server.
-const SOCKET_FOLDER: &str = "/var/run/postgresql";
+const SOCKET_DIRECTORY: &str = "/var/run/postgresql";
 /// The data directory if `PGDATA` is not set.
 const DATA: &str = "/var/lib/postgresql/main";
 
@@ -109,7 +109,7 @@ impl LocalServer {
     /// A program of PostgreSQL, which finds the server of this container.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.program(program));
-        command.env("PGHOST", SOCKET_FOLDER).env("PGDATA", &self.data).env_remove("PGPASSWORD");
+        command.env("PGHOST", SOCKET_DIRECTORY).env("PGDATA", &self.data).env_remove("PGPASSWORD");
         // After a crash, a start may take hours.
         command.env("PGCTLTIMEOUT", PGCTLTIMEOUT);
         for secret in SECRET_VARIABLES {
@@ -180,7 +180,7 @@ fn second_process(data: &Path, wal_parent: Option<&Path>) -> Result<Command, Cli
     if geteuid().is_root() {
         let account = Account::named(USER)
             .ok_or_else(|| CliError::usage(format!("there is no user {USER}")))?;
-        let given = database::give_folders_to(&account, data, wal_parent);
+        let given = database::give_directories_to(&account, data, wal_parent);
         given.map_err(failed(&format!("cannot give {} to {USER}", data.display())))?;
         // Only root may be able to read the files with passwords.
         for (name, value) in Environment::of_process().secrets_in_files()? {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use pg_replica_host::postgres::{new_wal_option, remove_file};
 
 use super::database::{
-    self, DatabaseOptions, TemporaryServer, empty_new_folder, move_up, psql, run,
+    self, DatabaseOptions, TemporaryServer, empty_new_directory, move_up, psql, run,
 };
 use super::environment::Environment;
 use super::{CliError, LocalServer, failed, say};
@@ -155,7 +155,7 @@ fn copy_primary(
             sleep(Duration::from_secs(1));
         }
     }
-    let new = empty_new_folder(server)?;
+    let new = empty_new_directory(server)?;
     say(&format!("copying the database of {host}"));
     let mut command = server.command("pg_basebackup");
     command

@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The file with the number of the new member, beside the configuration file.
 const FILE: &str = "joins_as";
 
-/// Remembers what [`finish`] has to do. `state` is the folder of the configuration file.
+/// Remembers what [`finish`] has to do. `state` is the directory of the configuration file.
 pub(super) fn begin(number: u64, state: &Path) -> Result<(), CliError> {
     say("the cluster runs, and this volume has no Raft state: joining it as a new member");
     let number = NodeId(number).to_string();
@@ -62,8 +62,8 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
             let status = hosts.status_of_leader(&tls).await;
             let failure = match status.map(|status| next_step(&status, &address, new)) {
                 None => Some("the Raft leader does not answer".to_owned()),
-                Some(ReplacementStep::Send(order)) => {
-                    client.send_order(order).await.err().map(|why| why.to_string())
+                Some(ReplacementStep::Send(request)) => {
+                    client.send_request(request).await.err().map(|why| why.to_string())
                 }
                 Some(ReplacementStep::Wait) => None,
                 Some(ReplacementStep::Done) => break,

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_postgres::{Client, Config, Error, NoTls};
 
 /// Creates them on a primary, if they do not exist. The connection uses the server's Unix socket in
-/// the folder `socket`. `superuser` is a role that needs no password there, and the account that
+/// the directory `socket`. `superuser` is a role that needs no password there, and the account that
 /// has to connect for it, unless that is this one.
 pub async fn create_demo_database(
     socket: &Path,

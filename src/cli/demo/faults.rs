@@ -60,7 +60,7 @@ impl DemoFault {
             Self::Freeze => format!("You froze all processes of the primary {node}."),
             Self::CutOff => format!("You cut the primary {node} off from the network."),
             Self::FillDisk => format!("You filled the disk of the primary {node}."),
-            Self::SwitchOver => format!("You ordered a switchover from {node}."),
+            Self::SwitchOver => format!("You requested a switchover from {node}."),
         }
     }
 
@@ -71,13 +71,13 @@ impl DemoFault {
 
     /// Causes the fault. Without `is_on`, it undoes a fault that lasts.
     async fn set(self, cluster: &DemoCluster, member: usize, is_on: bool) -> Result<(), String> {
-        let folder = cluster.folder_of(member);
-        let data = folder.join(DATA);
+        let directory = cluster.directory_of(member);
+        let data = directory.join(DATA);
         match self {
             Self::KillPostgres => drop(kill_postgres(&data)),
-            Self::KillMachine => signal_member(&folder, &data, Signal::KILL),
-            Self::Freeze if is_on => signal_member(&folder, &data, Signal::STOP),
-            Self::Freeze => signal_member(&folder, &data, Signal::CONT),
+            Self::KillMachine => signal_member(&directory, &data, Signal::KILL),
+            Self::Freeze if is_on => signal_member(&directory, &data, Signal::STOP),
+            Self::Freeze => signal_member(&directory, &data, Signal::CONT),
             Self::CutOff => cluster.lab()?.set_link(member, !is_on)?,
             Self::FillDisk => cluster.lab()?.set_disk_full(member, is_on)?,
             Self::SwitchOver => cluster.switch_over().await?,

@@ -30,8 +30,8 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    /// Builds it for members with these folders. An error says why this host cannot have it.
-    pub(super) fn build(folders: &[PathBuf]) -> Result<Self, String> {
+    /// Builds it for members with these directories. An error says why this host cannot have it.
+    pub(super) fn build(directories: &[PathBuf]) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err(format!(
                 "this needs root. Start the demo with: sudo {} demo",
@@ -43,11 +43,11 @@ impl Lab {
         // Another demo may run at the same time.
         let subnet = format!("10.{}.{}", 200 + process / 256 % 50, process % 256);
         let mut lab = Self { name: format!("{PREFIX}{process}"), subnet, disks: Vec::new() };
-        let built = lab.create(folders);
+        let built = lab.create(directories);
         built.map(|()| lab).map_err(|why| format!("this host does not allow it: {why}"))
     }
 
-    fn create(&mut self, folders: &[PathBuf]) -> Result<(), String> {
+    fn create(&mut self, directories: &[PathBuf]) -> Result<(), String> {
         let (name, switch, subnet) = (&self.name, self.switch(), &self.subnet);
         ip(&format!("netns add {switch}"))?;
         ip(&format!("-n {switch} link add hub type bridge"))?;
@@ -56,7 +56,7 @@ impl Lab {
         ip(&format!("address add {subnet}.254/24 dev {name}"))?;
         ip(&format!("link set {name} up"))?;
         ip(&format!("-n {switch} link set host master hub up"))?;
-        for (member, folder) in (1..).zip(folders) {
+        for (member, directory) in (1..).zip(directories) {
             let namespace = self.namespace(member);
             ip(&format!("netns add {namespace}"))?;
             ip(&format!(
@@ -68,8 +68,8 @@ impl Lab {
             ip(&format!("-n {namespace} link set eth0 up"))?;
             let options = format!("size={DISK_SIZE},mode=0711");
             let mount = ["-t", "tmpfs", "-o", &options, "pg_replica-demo"];
-            run(Command::new("mount").args(mount).arg(folder))?;
-            self.disks.push(folder.clone());
+            run(Command::new("mount").args(mount).arg(directory))?;
+            self.disks.push(directory.clone());
         }
         Ok(())
     }

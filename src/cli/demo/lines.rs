@@ -39,9 +39,9 @@ impl Lines {
         let had_writers =
             self.last_printed.as_ref().is_some_and(|(_, _, outages, _)| outages.is_some());
         self.last_printed = state;
-        let folder = cluster.folder().display();
+        let directory = cluster.directory().display();
         let mut text = format!(
-            "Demo of pg_replica: three nodes with {} in {folder}\n\n{}",
+            "Demo of pg_replica: three nodes with {} in {directory}\n\n{}",
             cluster.installation(),
             status_text(status, Palette::Plain)
         );
@@ -110,8 +110,8 @@ pub(super) fn own_program() -> String {
 fn hints(cluster: &DemoCluster, status: &Status) -> String {
     let url = connection_string(cluster);
     let primary = status.primary.clone().unwrap_or_else(|| "n1".into());
-    let folder = cluster.folder().join(&primary);
-    let folder = folder.display();
+    let directory = cluster.directory().join(&primary);
+    let directory = directory.display();
     let program = own_program();
     let api = cluster.api_addresses().join(",");
     let token = cluster.token_file();
@@ -121,9 +121,9 @@ fn hints(cluster: &DemoCluster, status: &Status) -> String {
          # Connect through the router; the session survives the commands below\n\
          psql '{url}'\n\
          # Kill PostgreSQL on the primary {primary}\n\
-         kill -9 $(head -1 {folder}/state/data/postmaster.pid)\n\
+         kill -9 $(head -1 {directory}/state/data/postmaster.pid)\n\
          # Kill node, guard and PostgreSQL of {primary}; the demo restarts them after 5 s\n\
-         pkill -9 -f {folder}/\n\
+         pkill -9 -f {directory}/\n\
          # Make another member the primary\n\
          {program} switchover --yes --api {api} --token-file {token}\n\
          # Can n2 take over?\n\

@@ -27,10 +27,10 @@ use super::lab::{Lab, unmount};
 use super::processes::kill_member;
 
 const MEMBERS: usize = 3;
-/// The data directory, in a member's folder.
+/// The data directory, in a member's directory.
 pub(super) const DATA: &str = "state/data";
 /// The name of the demo's directory, before the process ID.
-const FOLDER_PREFIX: &str = "pg_replica-demo-";
+const DIRECTORY_PREFIX: &str = "pg_replica-demo-";
 /// How long a killed node stays down, so that its failover can be watched.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How long the nodes may take to shut down.
@@ -45,7 +45,7 @@ pub(super) struct DemoUser {
 
 /// The cluster of the demo.
 pub(super) struct DemoCluster {
-    folder: PathBuf,
+    directory: PathBuf,
     installation: Installation,
     mode: Mode,
     /// The account that the nodes become; `None` if the demo does not run as root.
@@ -65,7 +65,7 @@ struct DemoNode {
     api: String,
     /// The address of its PostgreSQL.
     postgres: (String, u16),
-    folder: PathBuf,
+    directory: PathBuf,
     process: Supervised,
 }
 
@@ -82,25 +82,27 @@ impl DemoCluster {
     pub(super) fn start(mode: Mode, with_lab: bool) -> Result<Self, String> {
         let installation = Installation::find_any().map_err(|_| missing_postgres())?;
         installation.require_extension().map_err(|why| why.to_string())?;
-        remove_folders_of_killed_demos();
-        let folder = std::env::temp_dir().join(format!("{FOLDER_PREFIX}{}", std::process::id()));
-        let failed = |error: io::Error| format!("cannot create {}: {error}", folder.display());
+        remove_directories_of_killed_demos();
+        let directory =
+            std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", std::process::id()));
+        let failed = |error: io::Error| format!("cannot create {}: {error}", directory.display());
         // The nodes may run under another account, which must be able to reach their directories.
-        DirBuilder::new().mode(0o711).create(&folder).map_err(failed)?;
+        DirBuilder::new().mode(0o711).create(&directory).map_err(failed)?;
         let ports = ports::free(MEMBERS * 3 + 1).map_err(failed)?;
         let user = DemoUser { role: "demo".into(), password: password() };
-        let folders: Vec<PathBuf> =
-            (1..=MEMBERS).map(|number| folder.join(format!("n{number}"))).collect();
-        for folder in &folders {
-            DirBuilder::new().mode(0o711).create(folder).map_err(failed)?;
+        let directories: Vec<PathBuf> =
+            (1..=MEMBERS).map(|number| directory.join(format!("n{number}"))).collect();
+        for directory in &directories {
+            DirBuilder::new().mode(0o711).create(directory).map_err(failed)?;
         }
-        let lab = if with_lab { Lab::build(&folders) } else { Err("it needs a terminal".into()) };
+        let lab =
+            if with_lab { Lab::build(&directories) } else { Err("it needs a terminal".into()) };
         let (token, nodes) = (password(), Vec::new());
         let name = std::env::var("PG_REPLICA_POSTGRES_USER").unwrap_or_else(|_| "postgres".into());
         let account = Account::named(&name).filter(|_| geteuid().is_root());
         let router_port = ports[MEMBERS * 3];
         let mut cluster =
-            Self { folder, installation, account, mode, nodes, token, user, router_port, lab };
+            Self { directory, installation, account, mode, nodes, token, user, router_port, lab };
         let failed = |error: io::Error| format!("cannot start the nodes: {error}");
         cluster.start_nodes(&ports).map_err(failed)?;
         Ok(cluster)
@@ -114,22 +116,22 @@ impl DemoCluster {
         };
         let secret = password();
         for (file, text) in
-            [(self.folder.join("secret"), &secret), (self.token_file(), &self.token)]
+            [(self.directory.join("secret"), &secret), (self.token_file(), &self.token)]
         {
             write_secret(&file, text)?;
             give_to_nodes(&file)?;
         }
         for number in 1..=MEMBERS {
-            let folder = self.folder.join(format!("n{number}"));
-            fs::create_dir(folder.join("state"))?;
-            give_to_nodes(&folder.join("state"))?;
+            let directory = self.directory.join(format!("n{number}"));
+            fs::create_dir(directory.join("state"))?;
+            give_to_nodes(&directory.join("state"))?;
             let text = self.configuration(number, ports).map_err(io::Error::other)?;
-            fs::write(folder.join("pg_replica.toml"), text)?;
+            fs::write(directory.join("pg_replica.toml"), text)?;
             let host = self.host(number);
             let api = format!("{host}:{}", ports[MEMBERS + number - 1]);
             let postgres = (host, ports[2 * MEMBERS + number - 1]);
             let process = self.spawn(number)?;
-            self.nodes.push(DemoNode { number, api, postgres, folder, process });
+            self.nodes.push(DemoNode { number, api, postgres, directory, process });
         }
         Ok(())
     }
@@ -144,11 +146,11 @@ impl DemoCluster {
     }
 
     pub(super) fn token_file(&self) -> PathBuf {
-        self.folder.join("token")
+        self.directory.join("token")
     }
 
     fn configuration(&self, number: usize, ports: &[u16]) -> Result<String, String> {
-        let (node, state_dir) = (NodeId(number as u64), self.folder_of(number).join("state"));
+        let (node, state_dir) = (NodeId(number as u64), self.directory_of(number).join("state"));
         let mut config =
             ConfigFile { cluster: "demo".into(), node, state_dir, ..Default::default() };
         for member in 1..=MEMBERS {
@@ -159,7 +161,7 @@ impl DemoCluster {
         config.api.listen = Some(config.members[&node].peers.at_port(ports[MEMBERS + number - 1]));
         config.api.token_file = Some(self.token_file());
         config.tls.allow_cleartext = true;
-        config.tls.secret_file = Some(self.folder.join("secret"));
+        config.tls.secret_file = Some(self.directory.join("secret"));
         config.postgres.data_dir = Some(config.state_dir.join("data"));
         config.settings.hba = vec![format!("host {0} {0} samenet scram-sha-256", self.user.role)];
         for (name, value) in [("shared_buffers", "32MB"), ("dynamic_shared_memory_type", "mmap")] {
@@ -169,8 +171,8 @@ impl DemoCluster {
         config.to_toml()
     }
 
-    pub(super) fn folder(&self) -> &Path {
-        &self.folder
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     pub(super) fn installation(&self) -> &Installation {
@@ -192,7 +194,7 @@ impl DemoCluster {
 
     /// Starts the router as a task of this process. The first node must have written its files.
     pub(super) async fn start_router(&self) -> Result<(), String> {
-        let [ca, ..] = ServerTls::files(&self.folder_of(1).join("state/home"));
+        let [ca, ..] = ServerTls::files(&self.directory_of(1).join("state/home"));
         let listen = format!("127.0.0.1:{}", self.router_port).parse::<Address>();
         let options = Options {
             members: self.api_addresses(),
@@ -208,8 +210,8 @@ impl DemoCluster {
         Ok(())
     }
 
-    pub(super) fn folder_of(&self, member: usize) -> PathBuf {
-        self.folder.join(format!("n{member}"))
+    pub(super) fn directory_of(&self, member: usize) -> PathBuf {
+        self.directory.join(format!("n{member}"))
     }
 
     /// The members' own networks and disks. An error says why there are none.
@@ -217,7 +219,7 @@ impl DemoCluster {
         self.lab.as_ref().map_err(Clone::clone)
     }
 
-    /// Orders a switchover, and does not wait for its end.
+    /// Requests a switchover, and does not wait for its end.
     pub(super) async fn switch_over(&self) -> Result<(), String> {
         let token_file = Some(self.token_file());
         let client = ApiClient::new(&ApiArgs {
@@ -226,7 +228,7 @@ impl DemoCluster {
             ..ApiArgs::default()
         });
         let sent =
-            client.send_order(Switchover { wait: Some(false), ..Switchover::default() }).await;
+            client.send_request(Switchover { wait: Some(false), ..Switchover::default() }).await;
         sent.map(drop).map_err(|why| why.to_string())
     }
 
@@ -238,7 +240,7 @@ impl DemoCluster {
     /// The directory of the private socket of a member's PostgreSQL, and its port.
     pub(super) fn socket_of(&self, name: &str) -> Option<(PathBuf, u16)> {
         let node = self.nodes.iter().find(|node| format!("n{}", node.number) == name)?;
-        Some((node.folder.join("state/home/socket"), node.postgres.1))
+        Some((node.directory.join("state/home/socket"), node.postgres.1))
     }
 
     /// Restarts killed nodes after a while, like a service manager.
@@ -263,8 +265,8 @@ impl DemoCluster {
     }
 
     fn spawn(&self, number: usize) -> io::Result<Supervised> {
-        let folder = self.folder_of(number);
-        let log = OpenOptions::new().create(true).append(true).open(folder.join("log"))?;
+        let directory = self.directory_of(number);
+        let log = OpenOptions::new().create(true).append(true).open(directory.join("log"))?;
         let program = std::env::current_exe()?;
         let mut command = match &self.lab {
             Ok(lab) => lab.command(number, &program),
@@ -278,7 +280,7 @@ impl DemoCluster {
         }
         let mut child = command
             .args(["run", "--with-parent", "--config"])
-            .arg(folder.join("pg_replica.toml"))
+            .arg(directory.join("pg_replica.toml"))
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)
@@ -291,7 +293,7 @@ impl DemoCluster {
 
     pub(super) fn last_log_lines(&self) -> String {
         let last = |node: &DemoNode| {
-            let log = fs::read_to_string(node.folder.join("log")).unwrap_or_default();
+            let log = fs::read_to_string(node.directory.join("log")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let end = lines[lines.len().saturating_sub(4)..].join("\n  ");
             format!("n{}:\n  {end}", node.number)
@@ -320,10 +322,10 @@ impl DemoCluster {
                 let _ = child.kill();
                 let _ = child.wait();
             }
-            kill_member(&node.folder, &node.folder.join(DATA));
+            kill_member(&node.directory, &node.directory.join(DATA));
         }
         self.lab = Err("the demo has ended".into());
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -352,15 +354,16 @@ fn write_secret(path: &Path, secret: &str) -> io::Result<()> {
 }
 
 /// A demo that was killed cannot delete its directory.
-fn remove_folders_of_killed_demos() {
+fn remove_directories_of_killed_demos() {
     let Ok(entries) = fs::read_dir(std::env::temp_dir()) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name();
-        let Some(number) = name.to_str().and_then(|name| name.strip_prefix(FOLDER_PREFIX)) else {
+        let Some(number) = name.to_str().and_then(|name| name.strip_prefix(DIRECTORY_PREFIX))
+        else {
             continue;
         };
         let alive = Path::new("/proc").join(number).exists();
-        // Everybody can create such a folder.
+        // Everybody can create such a directory.
         let is_own = entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw());
         if number.parse::<u32>().is_err() || alive || !is_own {
             continue;

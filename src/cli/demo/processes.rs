@@ -7,10 +7,10 @@ use std::path::Path;
 use pg_replica_host::guard::{command_line, kill_postgres, server_processes};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The processes whose command line names something in `folder`, each with that line.
+/// The processes whose command line names something in `directory`, each with that line.
 #[must_use]
-pub fn processes_in(folder: &Path) -> Vec<(Pid, String)> {
-    let path = format!("{}/", folder.display());
+pub fn processes_in(directory: &Path) -> Vec<(Pid, String)> {
+    let path = format!("{}/", directory.display());
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let all = entries.filter_map(|entry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
@@ -20,9 +20,9 @@ pub fn processes_in(folder: &Path) -> Vec<(Pid, String)> {
 }
 
 /// Sends a signal to the node, the guard and PostgreSQL of the member that has all its files in
-/// `folder`. `data` is its data directory.
-pub fn signal_member(folder: &Path, data: &Path, signal: Signal) {
-    let named: Vec<Pid> = processes_in(folder).into_iter().map(|(pid, _)| pid).collect();
+/// `directory`. `data` is its data directory.
+pub fn signal_member(directory: &Path, data: &Path, signal: Signal) {
+    let named: Vec<Pid> = processes_in(directory).into_iter().map(|(pid, _)| pid).collect();
     let server = server_processes(data).unwrap_or_default();
     // The postmaster's children come first. Otherwise they would tell their clients of its death.
     for pid in server.iter().filter(|pid| !named.contains(pid)).chain(&named) {
@@ -32,7 +32,7 @@ pub fn signal_member(folder: &Path, data: &Path, signal: Signal) {
 }
 
 /// Kills the same processes, also if they are frozen, and waits until PostgreSQL is gone.
-pub fn kill_member(folder: &Path, data: &Path) {
-    signal_member(folder, data, Signal::KILL);
+pub fn kill_member(directory: &Path, data: &Path) {
+    signal_member(directory, data, Signal::KILL);
     kill_postgres(data);
 }

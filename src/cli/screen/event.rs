@@ -11,11 +11,11 @@ pub(crate) fn event_line(event: &Value) -> String {
 /// What happened. A request comes before its author, because the end of a line may be cut off.
 pub(crate) fn event_summary(event: &Value) -> String {
     let data = &event["data"];
-    if event["type"] != "order_given" {
+    if event["type"] != "request_submitted" {
         return cell(&event["event"]);
     }
     let verb = if data["outcome"] == "refused" { "refused" } else { "requested" };
-    format!("{verb}: {}, by {}", cell(&data["order"]), cell(&data["by"]))
+    format!("{verb}: {}, by {}", cell(&data["request"]), cell(&data["by"]))
 }
 
 pub(crate) fn cell(value: &Value) -> String {

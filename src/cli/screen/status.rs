@@ -94,7 +94,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     lines.extend(status.failover.iter().map(|forecast| forecast.summary.clone()));
     lines.extend(status.zones.iter().map(|zone| zone.summary.clone()));
     lines.extend(backup_summary(status));
-    lines.extend(status.handover.iter().map(|handover| format!("in progress: {handover}")));
+    lines.extend(status.switchover.iter().map(|switchover| format!("in progress: {switchover}")));
     if let Some(scheduled) = &status.scheduled_switchover {
         lines.push(format!(
             "scheduled: a switchover {scheduled}; `pg_replica switchover --cancel` cancels it"

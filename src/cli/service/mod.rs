@@ -72,12 +72,12 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let instance = instance_to_run(&loaded).await?;
     let postgres = match &instance {
         Some(instance) => {
-            Some(OsPostgres::new(instance.clone()).map_err(folder(config.home_dir()))?)
+            Some(OsPostgres::new(instance.clone()).map_err(directory(config.home_dir()))?)
         }
         None => None,
     };
-    let disk = OsDisk::new(&config.store_dir()).map_err(folder(config.store_dir()))?;
-    let program = std::env::current_exe().map_err(folder(PathBuf::from("/proc/self/exe")))?;
+    let disk = OsDisk::new(&config.store_dir()).map_err(directory(config.store_dir()))?;
+    let program = std::env::current_exe().map_err(directory(PathBuf::from("/proc/self/exe")))?;
     let plan = config.guard_plan().map(|plan| GuardPlan { with_node: with_parent, ..plan });
     let guard = plan.map(|plan| OsGuard::new(&program, plan));
     let (peers_listen, api_listen) = (config.peers_listen(), config.api_listen());
@@ -190,7 +190,8 @@ fn serve_sql_functions(
     board: Arc<StatusBoard>,
     backend: Arc<dyn Backend>,
 ) -> Result<(), ServiceError> {
-    let listener = instance.listen_for_sql_functions().map_err(folder(instance.socket_folder()))?;
+    let listener =
+        instance.listen_for_sql_functions().map_err(directory(instance.socket_directory()))?;
     let router = api::router(board, backend, Access::ForDatabase);
     drop(tokio::spawn(http::serve::<Local>(listener, router, None)));
     Ok(())
@@ -251,11 +252,11 @@ fn hooks(config: &Config) -> Vec<Hook> {
     config.hooks.on_role_change.iter().map(|line| Hook::shell(line, limit)).collect()
 }
 
-fn folder(folder: PathBuf) -> impl FnOnce(io::Error) -> ServiceError {
+fn directory(directory: PathBuf) -> impl FnOnce(io::Error) -> ServiceError {
     move |cause| {
         ServiceError::Host(format!(
             "cannot use {}: {cause}; the user that runs the node must be able to write there",
-            folder.display()
+            directory.display()
         ))
     }
 }

@@ -13,7 +13,7 @@ use pg_replica_host::postgres::{
 };
 use pg_replica_node::api::read_settings;
 use pg_replica_node::runtime::{Addresses, NodeConfig};
-use pg_replica_protocol::certificate_names::operator_name;
+use pg_replica_protocol::certificate_names::admin_name;
 use pg_replica_protocol::control::{
     AccessRole, Grant, Member, MemberKind, Mode, Settings, check_bootstrap, check_parameter,
 };
@@ -242,7 +242,7 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
 /// follows from the containers' secret, so this gives nobody access that they would not have.
 pub(crate) fn grant_operator(config: &Config, cluster: &mut SavedCluster) {
     let admin = Grant { role: AccessRole::Admin, token_hash: None };
-    cluster.grants.entry(operator_name(&config.cluster)).or_insert(admin);
+    cluster.grants.entry(admin_name(&config.cluster)).or_insert(admin);
 }
 
 /// Fails if the restore would overwrite a database, or this host lacks something.
@@ -298,7 +298,7 @@ pub(super) fn node_config(config: &Config) -> Result<NodeConfig, String> {
         settings: saved.settings,
         grants: Some(saved.grants),
         removed_members: saved.removed_members,
-        waits_for_first_copy: true,
+        waits_for_first_standby: true,
         is_restored: true,
         ..node
     })

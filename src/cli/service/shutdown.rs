@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use pg_replica_host::OsClock;
 use pg_replica_host::postgres::OsPostgres;
-use pg_replica_node::api::{Backend, OrderEnd, StatusBoard, WaitUntil};
+use pg_replica_node::api::{Backend, RequestEnd, StatusBoard, WaitUntil};
 use pg_replica_node::env::{Clock, Postgres};
-use pg_replica_protocol::control::{Credential, Order, Writes};
+use pg_replica_protocol::control::{ClusterRequest, Credential, Writes};
 use pg_replica_protocol::ha::{Forecaster, Report, Role};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::{Process, Progress, StopMode};
@@ -103,12 +103,12 @@ pub(super) async fn prepare(
         // If the preferred standby is refused, the election may choose any.
         for to in preferred.map(Some).into_iter().chain([None]) {
             match switch_over(board, backend, to).await {
-                OrderEnd::Done(_) => return,
-                OrderEnd::Refused(_) if board.snapshot().role == Role::Primary => {}
-                OrderEnd::Refused(_)
-                | OrderEnd::NotAccepted(_)
-                | OrderEnd::InProgress
-                | OrderEnd::Unknown(_) => break,
+                RequestEnd::Done(_) => return,
+                RequestEnd::Refused(_) if board.snapshot().role == Role::Primary => {}
+                RequestEnd::Refused(_)
+                | RequestEnd::NotAccepted(_)
+                | RequestEnd::InProgress
+                | RequestEnd::Unknown(_) => break,
             }
         }
     }
@@ -191,18 +191,18 @@ pub(super) async fn reload_on_hangup(postgres: OsPostgres) {
     }
 }
 
-async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<NodeId>) -> OrderEnd {
+async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<NodeId>) -> RequestEnd {
     let node = board.snapshot().node;
     tracing::info!(%node, "shutting down: {node} is the primary and switches over first");
     let by = Some(Credential::Node(format!("{node}, which is shutting down")).into());
-    let id = backend.new_order_id();
-    let order = backend.send_order(id, Order::Switchover { to }, by, WaitUntil::Ended);
+    let id = backend.new_request_id();
+    let request = backend.send_request(id, ClusterRequest::Switchover { to }, by, WaitUntil::Ended);
     let end = tokio::select! {
-        end = order => end,
+        end = request => end,
         () = no_progress(board) => {
             let seconds = STALLED_AFTER.as_secs();
             let why = format!("it has made no progress for {seconds} s");
-            OrderEnd::Unknown(why)
+            RequestEnd::Unknown(why)
         }
     };
     tracing::info!(%node, "switchover before the shutdown: {end}");

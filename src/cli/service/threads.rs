@@ -33,7 +33,7 @@ pub(crate) fn run_until_stopped(loaded: LoadedConfig, with_parent: bool) -> Resu
         // The main loop is a task, so that it shares these threads with the tasks that it talks to.
         let node = runtime.spawn(super::run(loaded.clone(), with_parent));
         let ended = runtime.block_on(node).map_err(|why| CliError::failed(why.to_string()))?;
-        if !matches!(ended, Err(ServiceError::Node(RunError::Recovered))) {
+        if !matches!(ended, Err(ServiceError::Node(RunError::QuorumForced))) {
             // Do not wait for tasks that are blocked by a disk that hangs.
             runtime.shutdown_background();
             return ended.map_err(|why| CliError::failed(why.to_string()));

@@ -118,23 +118,23 @@ pub(super) fn kill_known_postgres(data: &Path, known: Option<&KnownServer>) -> u
     kill_all(data, SERVER_PROGRAMS, ended)
 }
 
-/// Kills every `pg_basebackup`, `pg_rewind` and `initdb` that works in `folder`, in the same way.
-/// Such a tool can survive the node that started it. It would continue to write to its paths,
+/// Kills every `pg_basebackup`, `pg_rewind` and `initdb` that works in `directory`, in the same
+/// way. Such a tool can survive the node that started it. It would continue to write to its paths,
 /// whatever directory is there by then.
-pub fn kill_copy_tools(folder: &Path) -> usize {
-    kill_all(folder, COPY_PROGRAMS, BTreeSet::new())
+pub fn kill_copy_tools(directory: &Path) -> usize {
+    kill_all(directory, COPY_PROGRAMS, BTreeSet::new())
 }
 
-/// The same for `pg_upgrade` and the programs that it runs. Its servers work in other folders.
-pub(crate) fn kill_upgrade_tools(folder: &Path) -> usize {
+/// The same for `pg_upgrade` and the programs that it runs. Its servers work in other directories.
+pub(crate) fn kill_upgrade_tools(directory: &Path) -> usize {
     let of_postgres = ["initdb", "pg_upgrade", "pg_ctl", "pg_resetwal", "postgres"];
-    kill_all(folder, &[&of_postgres[..], &["sh", "cp"]].concat(), BTreeSet::new())
+    kill_all(directory, &[&of_postgres[..], &["sh", "cp"]].concat(), BTreeSet::new())
 }
 
-fn kill_all(folder: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize {
+fn kill_all(directory: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize {
     let mut scans_since_kill = 0;
     loop {
-        let Ok(found) = find_processes(folder, names) else {
+        let Ok(found) = find_processes(directory, names) else {
             thread::sleep(SCAN_INTERVAL);
             continue;
         };
@@ -172,10 +172,10 @@ pub fn server_processes(data: &Path) -> io::Result<Vec<Pid>> {
     Ok(find_processes(data, SERVER_PROGRAMS)?.into_iter().map(|process| process.pid).collect())
 }
 
-/// Returns the processes with these names in `folder`; none if the folder does not exist.
-fn find_processes(folder: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> {
-    match fs::canonicalize(folder) {
-        Ok(folder) => scan_proc(&folder, names),
+/// Returns the processes with these names in `directory`; none if the directory does not exist.
+fn find_processes(directory: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> {
+    match fs::canonicalize(directory) {
+        Ok(directory) => scan_proc(&directory, names),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
     }
@@ -197,19 +197,20 @@ pub fn command_line(process: Pid) -> Vec<u8> {
 #[must_use]
 pub fn is_server_process(pid: Pid, data: &Path) -> bool {
     let process = Path::new("/proc").join(pid.as_raw_nonzero().to_string());
-    let is_in = |folder: &Path| runs_in(&process, folder, SERVER_PROGRAMS).unwrap_or_default();
+    let is_in =
+        |directory: &Path| runs_in(&process, directory, SERVER_PROGRAMS).unwrap_or_default();
     is_in(data) || fs::canonicalize(data).is_ok_and(|data| is_in(&data))
 }
 
-/// Searches all processes. `folder` must not contain symbolic links.
-fn scan_proc(folder: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> {
+/// Searches all processes. `directory` must not contain symbolic links.
+fn scan_proc(directory: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
         let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
         let Some(pid) = number.and_then(Pid::from_raw) else { continue };
         let process = entry.path();
-        if runs_in(&process, folder, names)?
+        if runs_in(&process, directory, names)?
             && let Some(parent) = parent_of(&process)?
         {
             found.push(FoundProcess { pid, parent });
@@ -218,24 +219,24 @@ fn scan_proc(folder: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> {
     Ok(found)
 }
 
-/// Whether a process has one of these names and works in `folder`. The name alone is not enough,
+/// Whether a process has one of these names and works in `directory`. The name alone is not enough,
 /// and neither is the directory, which may be that of an operator's shell.
 ///
 /// Other users choose the names of their processes, and in a namespace also their paths. So their
 /// processes never count, and nothing about them can make this fail.
-fn runs_in(process: &Path, folder: &Path, names: &[&str]) -> io::Result<bool> {
+fn runs_in(process: &Path, directory: &Path, names: &[&str]) -> io::Result<bool> {
     let Some(name) = read_about(process, "comm")? else { return Ok(false) };
     if !names.contains(&name.trim_end()) {
         return Ok(false);
     }
     let (user, owner) =
-        (user_of(process)?, ignore_exited(fs::metadata(folder))?.map(|it| it.uid()));
+        (user_of(process)?, ignore_exited(fs::metadata(directory))?.map(|it| it.uid()));
     if user != owner && user != Some(geteuid().as_raw()) {
         return Ok(false);
     }
     match fs::read_link(process.join("cwd")) {
         Err(error) if error.raw_os_error() == Some(Errno::NAMETOOLONG.raw_os_error()) => Ok(false),
-        works_in => Ok(ignore_exited(works_in)?.is_some_and(|cwd| cwd == folder)),
+        works_in => Ok(ignore_exited(works_in)?.is_some_and(|cwd| cwd == directory)),
     }
 }
 
@@ -282,13 +283,13 @@ mod tests {
 
     use super::*;
 
-    /// Starts a process that sleeps, with the name `name` and the working directory `folder`.
-    fn sleeper(folder: &Path, name: &str) -> Child {
-        let program = folder.join(name);
+    /// Starts a process that sleeps, with the name `name` and the working directory `directory`.
+    fn sleeper(directory: &Path, name: &str) -> Child {
+        let program = directory.join(name);
         if !program.exists() {
             std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
         }
-        Command::new(&program).arg0(name).arg("600").current_dir(folder).spawn().unwrap()
+        Command::new(&program).arg0(name).arg("600").current_dir(directory).spawn().unwrap()
     }
 
     #[test]
@@ -300,21 +301,24 @@ mod tests {
         for hidden in [Errno::NOMEM, Errno::MFILE, Errno::NFILE] {
             assert!(read(hidden).is_err());
         }
-        // No process can work in a folder that does not exist, but one may in an unreadable folder.
-        assert!(find_processes(Path::new("/no/such/folder"), SERVER_PROGRAMS).unwrap().is_empty());
+        // No process can work in a directory that does not exist, but one may in an unreadable
+        // directory.
+        assert!(
+            find_processes(Path::new("/no/such/directory"), SERVER_PROGRAMS).unwrap().is_empty()
+        );
         assert!(find_processes(Path::new("/proc/version/data"), SERVER_PROGRAMS).is_err());
     }
 
-    /// Runs `case` in a new folder, and ends the processes that it returns.
-    fn in_folder(name: &str, case: impl FnOnce(&Path) -> (Vec<Child>, bool)) -> bool {
-        let folder = std::env::temp_dir().join(format!("guard-{name}-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        let (started, holds) = case(&folder);
+    /// Runs `case` in a new directory, and ends the processes that it returns.
+    fn in_directory(name: &str, case: impl FnOnce(&Path) -> (Vec<Child>, bool)) -> bool {
+        let directory = std::env::temp_dir().join(format!("guard-{name}-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        let (started, holds) = case(&directory);
         for mut process in started {
             process.kill().unwrap();
             process.wait().unwrap();
         }
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(&directory).unwrap();
         holds
     }
 
@@ -326,20 +330,21 @@ mod tests {
     }
 
     /// Runs `program` under another name.
-    fn linked(folder: &Path, name: &str, program: &str) -> Command {
-        std::os::unix::fs::symlink(program, folder.join(name)).unwrap();
-        let mut command = Command::new(folder.join(name));
-        command.current_dir(folder);
+    fn linked(directory: &Path, name: &str, program: &str) -> Command {
+        std::os::unix::fs::symlink(program, directory.join(name)).unwrap();
+        let mut command = Command::new(directory.join(name));
+        command.current_dir(directory);
         command
     }
 
     /// The kernel keeps 15 bytes of a name, which is the middle of a letter here.
     #[test]
     fn a_process_whose_name_is_not_utf_8_does_not_stop_the_search() {
-        assert!(in_folder("name", |folder| {
-            let other = linked(folder, "резервная-копия", "/bin/sleep").arg("600").spawn().unwrap();
+        assert!(in_directory("name", |directory| {
+            let other =
+                linked(directory, "резервная-копия", "/bin/sleep").arg("600").spawn().unwrap();
             wait_for_name(&other, "резерв".as_bytes());
-            (vec![other], server_processes(folder).is_ok_and(|found| found.is_empty()))
+            (vec![other], server_processes(directory).is_ok_and(|found| found.is_empty()))
         }));
     }
 
@@ -348,18 +353,18 @@ mod tests {
         if !geteuid().is_root() {
             return;
         }
-        assert!(in_folder("user", |folder| {
-            let mut imitation = linked(folder, "postgres", "/bin/sleep");
+        assert!(in_directory("user", |directory| {
+            let mut imitation = linked(directory, "postgres", "/bin/sleep");
             let imitation = imitation.arg("600").uid(65_534).spawn().unwrap();
             wait_for_name(&imitation, b"postgres");
-            (vec![imitation], server_processes(folder).unwrap().is_empty())
+            (vec![imitation], server_processes(directory).unwrap().is_empty())
         }));
     }
 
     #[test]
     fn a_known_server_is_killed_although_the_search_cannot_find_it() {
-        assert!(in_folder("known", |folder| {
-            let data = folder.join("data");
+        assert!(in_directory("known", |directory| {
+            let data = directory.join("data");
             fs::create_dir(&data).unwrap();
             let mut server = linked(&data, "postgres", "/bin/sh");
             let mut server = server.args(["-c", "sleep 60 & wait"]).spawn().unwrap();
@@ -370,7 +375,7 @@ mod tests {
             let known = KnownServer::of(&data);
             let has_left = || known.as_ref().unwrap().has_left(&data);
             let before = has_left();
-            fs::rename(&data, folder.join("renamed")).unwrap();
+            fs::rename(&data, directory.join("renamed")).unwrap();
             let is_noticed = !before && has_left();
             let killed = kill_known_postgres(&data, known.as_ref());
             (Vec::new(), is_noticed && killed == 2 && !server.wait().unwrap().success())
@@ -379,21 +384,21 @@ mod tests {
 
     #[test]
     fn only_the_servers_processes_in_the_directory_are_killed() {
-        let folder = std::env::temp_dir().join(format!("guard-strike-{}", std::process::id()));
-        let other = folder.join("other");
+        let directory = std::env::temp_dir().join(format!("guard-strike-{}", std::process::id()));
+        let other = directory.join("other");
         fs::create_dir_all(&other).unwrap();
-        let mut doomed = [sleeper(&folder, "postgres"), sleeper(&folder, "postgres")];
-        let mut copying = [sleeper(&folder, "pg_basebackup"), sleeper(&folder, "pg_rewind")];
-        let mut bystanders = [sleeper(&folder, "vim"), sleeper(&other, "postgres")];
+        let mut doomed = [sleeper(&directory, "postgres"), sleeper(&directory, "postgres")];
+        let mut copying = [sleeper(&directory, "pg_basebackup"), sleeper(&directory, "pg_rewind")];
+        let mut bystanders = [sleeper(&directory, "vim"), sleeper(&other, "postgres")];
         // A new process gets its name only when it executes its program.
-        while find_processes(&folder, SERVER_PROGRAMS).unwrap().len() < 2 {
+        while find_processes(&directory, SERVER_PROGRAMS).unwrap().len() < 2 {
             thread::sleep(SCAN_INTERVAL);
         }
         kill_process(Pid::from_child(&doomed[0]), Signal::STOP).unwrap();
         // A killed child stays in `/proc` until its parent waits for it, so a thread has to wait.
         let reaper = thread::scope(|scope| {
             let reaped = scope.spawn(|| doomed.iter_mut().all(|one| one.wait().is_ok()));
-            assert_eq!(kill_postgres(&folder), 2);
+            assert_eq!(kill_postgres(&directory), 2);
             reaped.join().unwrap()
         });
         assert!(reaper);
@@ -402,7 +407,7 @@ mod tests {
         }
         thread::scope(|scope| {
             let reaped = scope.spawn(|| copying.iter_mut().all(|one| one.wait().is_ok()));
-            assert_eq!(kill_copy_tools(&folder), 2);
+            assert_eq!(kill_copy_tools(&directory), 2);
             assert!(reaped.join().unwrap());
         });
         for bystander in &mut bystanders {
@@ -410,6 +415,6 @@ mod tests {
             bystander.kill().unwrap();
             bystander.wait().unwrap();
         }
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(&directory).unwrap();
     }
 }

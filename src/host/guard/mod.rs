@@ -107,7 +107,7 @@ impl GuardConnection {
             return Ok(BufReader::new(stream));
         }
         // This is the node's own program, even if an update has replaced its file, or if the
-        // account may not enter its folder.
+        // account may not enter its directory.
         let mut command = Command::new("/proc/self/exe");
         for secret in SECRET_VARIABLES {
             command.env_remove(secret);

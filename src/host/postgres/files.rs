@@ -36,16 +36,16 @@ fn write_and_rename(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
     fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
-/// Makes the creation, renaming and removal of files in this folder durable.
-pub(super) fn sync_folder(folder: &Path) -> io::Result<()> {
-    beside_other_tasks(|| fs::File::open(folder)?.sync_all())
+/// Makes the creation, renaming and removal of files in this directory durable.
+pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
+    beside_other_tasks(|| fs::File::open(directory)?.sync_all())
 }
 
-/// Syncs the whole file system that contains `folder`. That may take minutes, so it does not block
-/// the threads that renew the lease.
-pub(super) async fn sync_file_system(folder: PathBuf) -> io::Result<()> {
+/// Syncs the whole file system that contains `directory`. That may take minutes, so it does not
+/// block the threads that renew the lease.
+pub(super) async fn sync_file_system(directory: PathBuf) -> io::Result<()> {
     blocking(move || {
-        let file = fs::File::open(folder)?;
+        let file = fs::File::open(directory)?;
         rustix::fs::syncfs(&file).map_err(io::Error::from)
     })
     .await
@@ -76,7 +76,7 @@ pub(super) fn beside_other_tasks<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// `data` and `new` give `data.new`, in the same folder.
+/// `data` and `new` give `data.new`, in the same directory.
 pub fn sibling(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{suffix}"));
@@ -88,9 +88,9 @@ pub fn remove_file(file: &Path) -> io::Result<()> {
     beside_other_tasks(|| if_it_exists(fs::remove_file(file)))
 }
 
-/// Removes a folder with everything in it, if it exists.
-pub(super) fn remove_folder(folder: &Path) -> io::Result<()> {
-    beside_other_tasks(|| if_it_exists(fs::remove_dir_all(folder)))
+/// Removes a directory with everything in it, if it exists.
+pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
+    beside_other_tasks(|| if_it_exists(fs::remove_dir_all(directory)))
 }
 
 fn if_it_exists(removed: io::Result<()>) -> io::Result<()> {
@@ -100,9 +100,9 @@ fn if_it_exists(removed: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Whether the folder is empty or does not exist.
-pub(super) fn is_empty(folder: &Path) -> io::Result<bool> {
-    match fs::read_dir(folder) {
+/// Whether the directory is empty or does not exist.
+pub(super) fn is_empty(directory: &Path) -> io::Result<bool> {
+    match fs::read_dir(directory) {
         Ok(mut entries) => Ok(entries.next().is_none()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) => Err(error),
@@ -133,14 +133,14 @@ mod tests {
 
     #[test]
     fn replacing_a_file_does_not_write_through_a_link_that_was_put_there() {
-        let folder = std::env::temp_dir().join(format!("pg-files-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        let (other, ours) = (folder.join("other"), folder.join("ours"));
+        let directory = std::env::temp_dir().join(format!("pg-files-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        let (other, ours) = (directory.join("other"), directory.join("ours"));
         fs::write(&other, "x").unwrap();
         std::os::unix::fs::symlink(&other, sibling(&ours, "new")).unwrap();
         replace_file(&ours, b"y").unwrap();
         let read = [&other, &ours].map(|file| fs::read_to_string(file).unwrap());
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(&directory).unwrap();
         assert_eq!(read, ["x", "y"]);
     }
 }

@@ -1,6 +1,6 @@
 //! Managing the real PostgreSQL server of this host.
 //!
-//! This file implements the contract [`Postgres`]. The folders, each of which uses only those
+//! This file implements the contract [`Postgres`]. The directories, each of which uses only those
 //! before it:
 //!
 //! - `configuration`: the instance's paths and programs, and the configuration files that the node
@@ -52,7 +52,7 @@ pub use data_directory::adopted_unlogged::UnloggedOutlook;
 pub use data_directory::leave_until_copied;
 pub use data_directory::restore::{Purpose, restore};
 pub use data_directory::roles::statements_for_roles;
-pub use data_directory::wal_folder::{check_no_old_wal, new_wal_option};
+pub use data_directory::wal_directory::{check_no_old_wal, new_wal_option};
 pub use files::{remove_file, replace_file, sibling};
 pub use operations::OsPostgres;
 pub use wal::records::Timestamp;

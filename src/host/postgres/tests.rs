@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use pg_replica_node::event_log::DATABASE;
-use pg_replica_protocol::certificate_names::{member_name, operator_name, wildcard_name};
+use pg_replica_protocol::certificate_names::{admin_name, member_name, wildcard_name};
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, Timeline};
 use pg_replica_protocol::postgres::Unusable;
 use serde_json::{Value, json};
@@ -40,7 +40,7 @@ fn the_names_are_frozen() {
         &names::application_name(NodeId(12), Epoch(345)),
         &member_name(NodeId(12), "main"),
         &wildcard_name("main"),
-        &operator_name("main"),
+        &admin_name("main"),
     ];
     assert_eq!(names.join("\n"), frozen("names.txt").trim());
 }

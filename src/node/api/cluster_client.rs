@@ -1,8 +1,8 @@
-//! Sends orders to the Raft leader, and asks other members for what the pages show.
+//! Sends requests to the Raft leader, and asks other members for what the pages show.
 //!
-//! I10: an order is executed once, refused, or reported as unknown. Every order has an ID, and the
-//! control state executes an ID only once. So if a response is lost, the order is sent again under
-//! the same ID until its outcome is known. Requests go through the same [`Network`] as Raft.
+//! I10: a request is executed once, refused, or reported as unknown. Every request has an ID, and
+//! the control state executes an ID only once. So if a response is lost, the request is sent again
+//! under the same ID until its outcome is known. Requests go through the same [`Network`] as Raft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,12 @@ use std::time::Duration;
 use derive_more::Display;
 use futures_util::future::BoxFuture;
 use pg_replica_protocol::control::{
-    Applied, Author, Command, ControlState, Order, OrderOutcome, Refusal, Settings, SettingsChange,
+    Applied, Author, ClusterRequest, Command, ControlState, Refusal, RequestOutcome, Settings,
+    SettingsChange,
 };
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::ha::MemberOrder;
+use pg_replica_protocol::ha::MemberRequest;
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use pg_replica_protocol::rules::Rules;
 use serde_json::Value;
@@ -22,7 +23,7 @@ use strum::IntoStaticStr;
 
 use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
 use crate::event_log::RecentHistory;
-use crate::runtime::RecoverRequest;
+use crate::runtime::ForceQuorumRequest;
 use crate::runtime::wire::{MemberReport, Request, Response};
 
 use super::HbaRule;
@@ -33,51 +34,53 @@ use super::board::StatusBoard;
 const REQUEST_DEADLINE: Duration = Duration::from_secs(2);
 /// How long the leader may take to return the reports. A person waits for the page.
 const REPORTS_DEADLINE: Duration = Duration::from_millis(400);
-/// How often this member's control state is checked for the outcome of an order.
+/// How often this member's control state is checked for the outcome of a request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long an accepted order may take to appear in this member's control state before the order is
-/// sent again. Sending it costs a Raft log entry, checking the control state costs nothing.
+/// How long an accepted request may take to appear in this member's control state before the
+/// request is sent again. Sending it costs a Raft log entry, checking the control state costs
+/// nothing.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(400);
-/// The same for an order that is known to be in progress.
+/// The same for a request that is known to be in progress.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the outcome of an order that may have been accepted: longer than a forced
+/// How long to wait for the outcome of a request that may have been accepted: longer than a forced
 /// failover may take, plus the election of a Raft leader.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a member may take to ask all others before a recovery, also over slow links.
-const RECOVER_DEADLINE: Duration = Duration::from_secs(30);
-/// How long to look for a Raft leader that accepts the order.
+const FORCE_QUORUM_DEADLINE: Duration = Duration::from_secs(30);
+/// How long to look for a Raft leader that accepts the request.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The beginning of the message if this member reaches no Raft leader.
-const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
+const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the request";
 
-/// How an order ended, for the client that sent it. The name of the variant is a label of a metric.
+/// How a request ended, for the client that sent it. The name of the variant is a label of a
+/// metric.
 #[derive(Clone, Debug, PartialEq, Eq, Display, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum OrderEnd {
-    /// The order was executed.
+pub enum RequestEnd {
+    /// The request was executed.
     #[display("done: {_0}")]
     Done(String),
-    /// The order was not executed and will not be.
+    /// The request was not executed and will not be.
     #[display("refused: {_0}")]
     Refused(Refusal),
-    /// The order was not executed, for a reason that is not about the order itself. Another member
-    /// or a later attempt may succeed.
+    /// The request was not executed, for a reason that is not about the request itself. Another
+    /// member or a later attempt may succeed.
     #[display("refused: {_0}")]
     #[strum(serialize = "refused")]
     NotAccepted(String),
-    /// The outcome is not known. The client may send the same order with the same ID again.
+    /// The outcome is not known. The client may send the same request with the same ID again.
     #[display("outcome unknown: {_0}")]
     Unknown(String),
-    /// The cluster has accepted the order, and the client did not want to wait for its outcome.
+    /// The cluster has accepted the request, and the client did not want to wait for its outcome.
     #[display("in progress")]
     InProgress,
 }
 
-/// For what a client waits after it has sent an order.
+/// For what a client waits after it has sent a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitUntil {
-    /// The cluster has accepted the order.
+    /// The cluster has accepted the request.
     Accepted,
     /// The outcome is known.
     Ended,
@@ -98,22 +101,23 @@ pub trait Backend: Send + Sync + 'static {
     fn now(&self) -> Moment;
     /// The wall clock in milliseconds since 1970, for people and for scheduled switchovers.
     fn wall_ms(&self) -> u64;
-    /// An ID for a new order.
-    fn new_order_id(&self) -> CommandId;
-    /// Sends an order to the Raft leader. `by`: who gives it.
-    fn send_order(
+    /// An ID for a new request.
+    fn new_request_id(&self) -> CommandId;
+    /// Sends a request to the Raft leader. `by`: who gives it.
+    fn send_request(
         &self,
         id: CommandId,
-        order: Order,
+        request: ClusterRequest,
         by: Option<Author>,
         until: WaitUntil,
-    ) -> BoxFuture<'_, OrderEnd>;
+    ) -> BoxFuture<'_, RequestEnd>;
     /// Asks the Raft leader for the members' last reports. An error says why it did not respond.
     fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>>;
     /// Asks a member to restart, reload or reinitialize its PostgreSQL.
-    fn member_order(&self, node: NodeId, request: MemberOrder) -> BoxFuture<'_, OrderOutcome>;
+    fn member_request(&self, node: NodeId, request: MemberRequest)
+    -> BoxFuture<'_, RequestOutcome>;
     /// Asks the remaining members to go on without a lost majority.
-    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderOutcome>;
+    fn force_quorum(&self, request: ForceQuorumRequest) -> BoxFuture<'_, RequestOutcome>;
     /// Whether this host accepts the new settings. An error says why not.
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>>;
     /// The cluster's history from the event log of this host's PostgreSQL: the last `limit` events,
@@ -154,7 +158,7 @@ pub trait DatabaseHost: Send + Sync {
     fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, Diagnostic>>;
 }
 
-/// How far an order is known to have got. Later attempts cannot take that back.
+/// How far a request is known to have got. Later attempts cannot take that back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reached {
     NotSent,
@@ -168,15 +172,15 @@ impl Reached {
     }
 }
 
-/// The result of sending an order to the Raft leader once.
+/// The result of sending a request to the Raft leader once.
 enum Attempt {
-    /// The order has ended.
-    Ended(OrderEnd),
-    /// The leader has applied the order. The control state will show whether it has ended.
+    /// The request has ended.
+    Ended(RequestEnd),
+    /// The leader has applied the request. The control state will show whether it has ended.
     Applied,
-    /// The leader has had the order before, and is still at work on it.
+    /// The leader has had the request before, and is still at work on it.
     Pending,
-    /// The leader has not confirmed the order, for this reason.
+    /// The leader has not confirmed the request, for this reason.
     Failed(Reached, String),
 }
 
@@ -215,17 +219,17 @@ where
         self.clock.sleep_until(self.clock.now() + span).await;
     }
 
-    /// Sends the order until the client knows what it waits for, or the time is up.
+    /// Sends the request until the client knows what it waits for, or the time is up.
     async fn send_until_settled(
         &self,
         id: CommandId,
         command: &Command,
         until: WaitUntil,
-    ) -> OrderEnd {
+    ) -> RequestEnd {
         let (mut reached, mut since) = (Reached::NotSent, self.clock.now());
         let mut last = String::from("there is no Raft leader");
         while self.clock.now().since(since) < reached.timeout() {
-            // The leader no longer answers a member that this order has removed.
+            // The leader no longer answers a member that this request has removed.
             if reached == Reached::Accepted
                 && let Some(end) = self.end_of(id)
             {
@@ -240,30 +244,30 @@ where
                 }
                 Attempt::Applied => APPLY_TIMEOUT,
                 Attempt::Pending => {
-                    // The leader will end the order, however long that takes.
+                    // The leader will end the request, however long that takes.
                     since = self.clock.now();
                     PENDING_TIMEOUT
                 }
             };
             reached = Reached::Accepted;
             if until == WaitUntil::Accepted {
-                return OrderEnd::InProgress;
+                return RequestEnd::InProgress;
             }
             if let Some(end) = self.await_outcome(id, repeat_after).await {
                 return end;
             }
         }
         match reached {
-            Reached::NotSent => OrderEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last}")),
-            Reached::MaybeSent | Reached::Accepted => OrderEnd::Unknown(format!(
-                "the outcome of order {} is unknown ({last}); repeat the order with the same id to \
+            Reached::NotSent => RequestEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last}")),
+            Reached::MaybeSent | Reached::Accepted => RequestEnd::Unknown(format!(
+                "the outcome of request {} is unknown ({last}); repeat the request with the same id to \
                  learn the outcome, it will not be executed twice",
                 id.0
             )),
         }
     }
 
-    /// Sends the order to the Raft leader once. Other members would refuse it.
+    /// Sends the request to the Raft leader once. Other members would refuse it.
     async fn send(&self, command: &Command) -> Attempt {
         let leader = match self.leader() {
             Ok(leader) => leader,
@@ -273,7 +277,9 @@ where
         let maybe_sent = |why| Attempt::Failed(Reached::MaybeSent, why);
         match self.network.call(&leader, request, REQUEST_DEADLINE).await {
             Ok(Response::Proposed(Applied::Done)) => Attempt::Applied,
-            Ok(Response::Proposed(Applied::Refused(why))) => Attempt::Ended(OrderEnd::Refused(why)),
+            Ok(Response::Proposed(Applied::Refused(why))) => {
+                Attempt::Ended(RequestEnd::Refused(why))
+            }
             Ok(Response::Proposed(Applied::Repeated(outcome))) => {
                 settled(outcome).map_or(Attempt::Pending, Attempt::Ended)
             }
@@ -285,21 +291,21 @@ where
     }
 
     /// Sends a request that does not go through Raft.
-    async fn ask_member(&self, peer: &Peer, request: Request, limit: Duration) -> OrderOutcome {
+    async fn ask_member(&self, peer: &Peer, request: Request, limit: Duration) -> RequestOutcome {
         let node = peer.node;
         match self.network.call(peer, request, limit).await {
-            Ok(Response::Accepted(what)) => OrderOutcome::Done(what),
-            Ok(Response::Refused(why)) => OrderOutcome::refused(why),
-            Ok(_) => OrderOutcome::refused(unexpected_response(node)),
-            Err(why) if why.outcome_unknown() => OrderOutcome::Unknown(format!(
+            Ok(Response::Accepted(what)) => RequestOutcome::Done(what),
+            Ok(Response::Refused(why)) => RequestOutcome::refused(why),
+            Ok(_) => RequestOutcome::refused(unexpected_response(node)),
+            Err(why) if why.outcome_unknown() => RequestOutcome::Unknown(format!(
                 "{why}; whether {node} executes the request is unknown"
             )),
-            Err(why) => OrderOutcome::refused(why.to_string()),
+            Err(why) => RequestOutcome::refused(why.to_string()),
         }
     }
 
-    /// Waits until this member's own control state contains the outcome of the order.
-    async fn await_outcome(&self, id: CommandId, timeout: Duration) -> Option<OrderEnd> {
+    /// Waits until this member's own control state contains the outcome of the request.
+    async fn await_outcome(&self, id: CommandId, timeout: Duration) -> Option<RequestEnd> {
         let limit = self.clock.now() + timeout;
         while self.clock.now() < limit {
             if let Some(end) = self.end_of(id) {
@@ -310,8 +316,8 @@ where
         None
     }
 
-    /// How an order ended, as far as this member has applied it.
-    fn end_of(&self, id: CommandId) -> Option<OrderEnd> {
+    /// How a request ended, as far as this member has applied it.
+    fn end_of(&self, id: CommandId) -> Option<RequestEnd> {
         settled(self.board.snapshot().control.outcome_of(id)?.clone())
     }
 }
@@ -320,12 +326,12 @@ fn unexpected_response(node: NodeId) -> String {
     format!("unexpected response from {node}; does it run another version?")
 }
 
-fn settled(outcome: OrderOutcome) -> Option<OrderEnd> {
+fn settled(outcome: RequestOutcome) -> Option<RequestEnd> {
     match outcome {
-        OrderOutcome::Pending => None,
-        OrderOutcome::Done(text) => Some(OrderEnd::Done(text)),
-        OrderOutcome::Refused(why) => Some(OrderEnd::Refused(why)),
-        OrderOutcome::Unknown(why) => Some(OrderEnd::Unknown(why)),
+        RequestOutcome::Pending => None,
+        RequestOutcome::Done(text) => Some(RequestEnd::Done(text)),
+        RequestOutcome::Refused(why) => Some(RequestEnd::Refused(why)),
+        RequestOutcome::Unknown(why) => Some(RequestEnd::Unknown(why)),
     }
 }
 
@@ -343,37 +349,37 @@ where
         self.clock.wall_ms()
     }
 
-    fn new_order_id(&self) -> CommandId {
+    fn new_request_id(&self) -> CommandId {
         // IDs must grow with time, even if the clock of this host is behind that of another one.
         let now = self.board.snapshot().control.latest_time(UnixTime(self.clock.wall_ms()));
         CommandId::fresh(now.0, self.entropy.next_u64())
     }
 
-    fn send_order(
+    fn send_request(
         &self,
         id: CommandId,
-        order: Order,
+        request: ClusterRequest,
         by: Option<Author>,
         until: WaitUntil,
-    ) -> BoxFuture<'_, OrderEnd> {
+    ) -> BoxFuture<'_, RequestEnd> {
         Box::pin(async move {
             let of = by.as_ref().map(|by| format!(" of {by}")).unwrap_or_default();
-            let command = Command::Operate { id, order: order.clone(), by };
+            let command = Command::Operate { id, request: request.clone(), by };
             let control = self.board.snapshot().control.clone();
             let end = if control.cluster.is_empty() {
-                OrderEnd::NotAccepted(format!(
+                RequestEnd::NotAccepted(format!(
                     "{NO_LEADER_ACCEPTED}: {} is not a member of a running cluster yet; send the \
-                     order to a member, or wait for the bootstrap",
+                     request to a member, or wait for the bootstrap",
                     self.board.snapshot().node
                 ))
             } else if let Err(why) = control.check_before_proposal(&command, Rules::ALL_KEPT) {
                 // The Raft leader may run an older release, which would not see what is new.
-                OrderEnd::Refused(why)
+                RequestEnd::Refused(why)
             } else {
                 self.send_until_settled(id, &command, until).await
             };
-            tracing::info!(id = id.0, "order `{order}`{of}: {end}");
-            self.board.count_order((&end).into());
+            tracing::info!(id = id.0, "request `{request}`{of}: {end}");
+            self.board.count_request((&end).into());
             end
         })
     }
@@ -382,7 +388,7 @@ where
         Box::pin(async move {
             let leader = self.leader()?;
             match self.network.call(&leader, Request::Reports, REPORTS_DEADLINE).await {
-                Ok(Response::Reports { heard, obstacle: write_blocker }) => {
+                Ok(Response::Reports { heard, blocker: write_blocker }) => {
                     Ok(LeaderReports { heard, write_blocker })
                 }
                 Ok(Response::Refused(why)) => Err(format!("{}: {why}", leader.node)),
@@ -392,24 +398,28 @@ where
         })
     }
 
-    fn member_order(&self, node: NodeId, request: MemberOrder) -> BoxFuture<'_, OrderOutcome> {
+    fn member_request(
+        &self,
+        node: NodeId,
+        request: MemberRequest,
+    ) -> BoxFuture<'_, RequestOutcome> {
         Box::pin(async move {
             let Some(peer) = self.member(node) else {
-                return OrderOutcome::Refused(Refusal::NotAMember(node));
+                return RequestOutcome::Refused(Refusal::NotAMember(node));
             };
-            self.ask_member(&peer, Request::MemberOrder(request), REQUEST_DEADLINE).await
+            self.ask_member(&peer, Request::MemberRequest(request), REQUEST_DEADLINE).await
         })
     }
 
-    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderOutcome> {
+    fn force_quorum(&self, request: ForceQuorumRequest) -> BoxFuture<'_, RequestOutcome> {
         Box::pin(async move {
             let decider = request.decider(&self.board.snapshot().control);
             let Some(peer) = decider.and_then(|node| self.member(node)) else {
-                return OrderOutcome::refused("no member with data would remain");
+                return RequestOutcome::refused("no member with data would remain");
             };
             // Its store ID has changed if it has just decided the same for somebody else.
             let peer = Peer { store_id: StoreId::default(), ..peer };
-            self.ask_member(&peer, Request::Recover(request), RECOVER_DEADLINE).await
+            self.ask_member(&peer, Request::ForceQuorum(request), FORCE_QUORUM_DEADLINE).await
         })
     }
 

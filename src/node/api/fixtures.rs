@@ -13,12 +13,12 @@ use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use pg_replica_protocol::control::{
-    Applied, Author, Command, ControlState, FencingProof, Member, MemberKind, MemberTags, Mode,
-    Order, OrderOutcome, Release, Settings, SettingsChange,
+    Applied, Author, ClusterRequest, Command, ControlState, FencingProof, Member, MemberKind,
+    MemberTags, Mode, Release, RequestOutcome, Settings, SettingsChange,
 };
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::{
-    Action, Ask, Core, Event, HeartbeatReply, MemberOrder, RaftView, Report, RequestId, Standing,
+    Action, Ask, Core, Event, HeartbeatReply, MemberRequest, RaftView, Report, RequestId, Standing,
 };
 use pg_replica_protocol::ids::{
     CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
@@ -33,13 +33,13 @@ use tokio::net::TcpListener;
 use tower::ServiceExt;
 
 use crate::api::{
-    Access, Backend, Caller, LeaderReports, OrderEnd, StatusBoard, WaitUntil, router,
+    Access, Backend, Caller, LeaderReports, RequestEnd, StatusBoard, WaitUntil, router,
 };
 use crate::certificate_authority::SharedSecret;
 use crate::http::serve;
 use crate::net::Certificates;
 use crate::runtime::wire::MemberReport;
-use crate::runtime::{Observer, RecoverRequest};
+use crate::runtime::{ForceQuorumRequest, Observer};
 use crate::sockets::Tcp;
 
 pub fn at(ms: u64) -> Moment {
@@ -104,7 +104,7 @@ pub fn cluster() -> ControlState {
             members,
             settings,
             adopts: None,
-            waits_for_first_copy: false,
+            waits_for_first_standby: false,
             grants: None,
             removed_members: BTreeSet::new(),
             release: Release::THIS,
@@ -340,13 +340,13 @@ pub struct FakeBackend {
     pub now: Mutex<Moment>,
     /// The wall clock; `None`: a fixed time in 2023.
     pub wall_ms: Mutex<Option<u64>>,
-    pub orders: Mutex<Vec<(CommandId, Order)>>,
-    /// How every order ends; `None`: it is done.
-    pub end: Mutex<Option<OrderEnd>>,
+    pub requests: Mutex<Vec<(CommandId, ClusterRequest)>>,
+    /// How every request ends; `None`: it is done.
+    pub end: Mutex<Option<RequestEnd>>,
     /// What the Raft leader returns; it does not respond if this is empty.
     pub reports: Mutex<Vec<MemberReport>>,
     pub report_requests: Mutex<u32>,
-    pub member_orders: Mutex<u32>,
+    pub member_requests: Mutex<u32>,
     pub lacks_event_log: Mutex<bool>,
 }
 
@@ -365,8 +365,8 @@ impl FakeBackend {
         self.reports.lock().unwrap().push(MemberReport { report, age_ms: 0 });
     }
 
-    pub fn ordered(&self) -> Vec<Order> {
-        self.orders.lock().unwrap().iter().map(|(_, order)| order.clone()).collect()
+    pub fn requested(&self) -> Vec<ClusterRequest> {
+        self.requests.lock().unwrap().iter().map(|(_, request)| request.clone()).collect()
     }
 }
 
@@ -379,23 +379,23 @@ impl Backend for FakeBackend {
         self.wall_ms.lock().unwrap().unwrap_or(1_700_000_000_000)
     }
 
-    fn new_order_id(&self) -> CommandId {
+    fn new_request_id(&self) -> CommandId {
         CommandId(4711)
     }
 
-    fn send_order(
+    fn send_request(
         &self,
         id: CommandId,
-        order: Order,
+        request: ClusterRequest,
         _by: Option<Author>,
         until: WaitUntil,
-    ) -> BoxFuture<'_, OrderEnd> {
-        self.orders.lock().unwrap().push((id, order));
+    ) -> BoxFuture<'_, RequestEnd> {
+        self.requests.lock().unwrap().push((id, request));
         let end = match until {
-            WaitUntil::Accepted => Some(OrderEnd::InProgress),
+            WaitUntil::Accepted => Some(RequestEnd::InProgress),
             WaitUntil::Ended => self.end.lock().unwrap().clone(),
         };
-        async move { end.unwrap_or(OrderEnd::Done("executed".into())) }.boxed()
+        async move { end.unwrap_or(RequestEnd::Done("executed".into())) }.boxed()
     }
 
     fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<super::HbaRule>, String>> {
@@ -425,20 +425,24 @@ impl Backend for FakeBackend {
         async move { response }.boxed()
     }
 
-    fn member_order(&self, node: NodeId, request: MemberOrder) -> BoxFuture<'_, OrderOutcome> {
-        *self.member_orders.lock().unwrap() += 1;
+    fn member_request(
+        &self,
+        node: NodeId,
+        request: MemberRequest,
+    ) -> BoxFuture<'_, RequestOutcome> {
+        *self.member_requests.lock().unwrap() += 1;
         let end = match node {
-            NodeId(9) => OrderOutcome::Refused("n9 is not a member".into()),
-            NodeId(8) => OrderOutcome::Unknown("n8 did not answer".into()),
-            _ => OrderOutcome::Done(format!("{request} of {node}")),
+            NodeId(9) => RequestOutcome::Refused("n9 is not a member".into()),
+            NodeId(8) => RequestOutcome::Unknown("n8 did not answer".into()),
+            _ => RequestOutcome::Done(format!("{request} of {node}")),
         };
         async move { end }.boxed()
     }
 
-    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderOutcome> {
+    fn force_quorum(&self, request: ForceQuorumRequest) -> BoxFuture<'_, RequestOutcome> {
         let lost: Vec<String> = request.lost.iter().map(ToString::to_string).collect();
         let what = if request.is_preview { "would go on" } else { "goes on" };
-        Box::pin(async move { OrderOutcome::Done(format!("{what} without {}", lost.join(", "))) })
+        Box::pin(async move { RequestOutcome::Done(format!("{what} without {}", lost.join(", "))) })
     }
 
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>> {

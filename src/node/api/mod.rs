@@ -1,4 +1,4 @@
-//! The HTTP interface of a node: probes for load balancers, status pages, and the orders of
+//! The HTTP interface of a node: probes for load balancers, status pages, and the requests of
 //! operators.
 //!
 //! It follows Patroni's conventions, so that tools written for Patroni keep working;
@@ -6,24 +6,24 @@
 //!
 //! * The [`StatusBoard`] watches the node's main loop and keeps its latest state.
 //! * The `pages` are pure functions of that state and the current time.
-//! * The `orders` go to the Raft leader through the [`Backend`], as commands like any other.
-//! * Every endpoint has a row in one table, with the role that it needs (`rights`).
-//! * Clients build their orders with [`requests`], and the node decodes the same structs.
+//! * The `requests` go to the Raft leader through the [`Backend`], as commands like any other.
+//! * Every endpoint has a row in one table, with the role that it needs (`authorization`).
+//! * Clients build their requests with [`requests`], and the node decodes the same structs.
 //!
 //! This module opens no socket: `http` serves the [`router`].
 
 mod access;
+mod authorization;
 mod board;
+mod changes;
 mod cluster_client;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 mod monitor;
 mod names;
-mod orders;
 mod pages;
 pub mod requests;
 mod response;
-mod rights;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -39,12 +39,12 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 
 pub use access::{Access, Caller, token_hash};
 pub use board::{BY_SNAPSHOT, Counters, HostFacts, RoleChange, Snapshot, StatusBoard};
+pub use changes::begin_scheduled_switchovers;
+pub use changes::settings::{flatten_settings, read_settings};
 pub use cluster_client::{
-    Backend, ClusterClient, DatabaseHost, LeaderReports, OrderEnd, WaitUntil,
+    Backend, ClusterClient, DatabaseHost, LeaderReports, RequestEnd, WaitUntil,
 };
 pub use monitor::monitor_health;
-pub use orders::begin_scheduled_switchovers;
-pub use orders::settings::{flatten_settings, read_settings};
 pub use pages::hba::{HbaPage, HbaRule};
 pub use pages::route::RoutePage;
 pub use pages::status::{
@@ -52,11 +52,11 @@ pub use pages::status::{
 };
 pub use pg_replica_protocol::units::{bytes_text, duration_text};
 
-use pg_replica_protocol::control::{AccessRole, ControlState, MemberOrder};
+use pg_replica_protocol::control::{AccessRole, ControlState, MemberRequest};
 
 use crate::refusal_log::RefusalLog;
 
-use orders::Received;
+use changes::Received;
 use pages::history::{self, HistoryCache};
 use pages::probes::Probe;
 use pages::reports::{ClusterReports, ReportCache};
@@ -113,7 +113,7 @@ const PROBES: [(&str, Probe); 19] = [
 struct EndpointRow {
     method: Method,
     path: &'static str,
-    /// The lowest role that may send any request there. An order may need a higher one.
+    /// The lowest role that may send any request there. A request may need a higher one.
     needs: AccessRole,
     handler: MethodRouter<Shared>,
 }
@@ -123,7 +123,7 @@ pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access
     let (report_cache, history_cache, refusals) = Default::default();
     let api = Arc::new(ApiState { board, backend, report_cache, history_cache, access, refusals });
     let checked = |router: Router<Shared>, EndpointRow { path, needs, handler, .. }| {
-        let check = from_fn_with_state((api.clone(), needs), rights::check);
+        let check = from_fn_with_state((api.clone(), needs), authorization::check);
         let named = from_fn_with_state(api.clone(), names::put_in);
         router.route(path, handler.route_layer(check).route_layer(named))
     };
@@ -139,40 +139,40 @@ pub fn endpoints() -> Vec<(Method, &'static str)> {
 
 fn routes() -> Vec<EndpointRow> {
     use AccessRole::{Admin, Operator, Viewer};
-    use MemberOrder::{Backup, FullBackup, Purge, Reinitialise, Reload, Restart};
+    use MemberRequest::{Backup, FullBackup, Purge, Reinitialise, Reload, Restart};
     let mut routes = vec![
-        route(Method::GET, "/whoami", AccessRole::None, rights::whoami),
+        route(Method::GET, "/whoami", AccessRole::None, authorization::whoami),
         route(Method::GET, "/route", AccessRole::None, pages::route::page),
         route(Method::GET, "/patroni", Viewer, pages::patroni_page),
         route(Method::GET, "/cluster", Viewer, pages::cluster_page),
         route(Method::GET, "/history", Viewer, pages::history_page),
         route(Method::GET, "/events", Viewer, history::events),
         route(Method::GET, "/audit", Viewer, history::audit),
-        route(Method::GET, "/orders", Viewer, pages::orders_page),
+        route(Method::GET, "/requests", Viewer, pages::requests_page),
         route(Method::GET, "/config", Viewer, pages::config_page),
         route(Method::GET, "/metrics", Viewer, pages::metrics_page),
         route(Method::GET, "/status", Viewer, pages::status_page),
         route(Method::GET, "/activity", Viewer, pages::activity_page),
-        route(Method::PATCH, "/config", Operator, orders::configure),
-        route(Method::PUT, "/config", Admin, orders::apply_settings),
+        route(Method::PATCH, "/config", Operator, changes::configure),
+        route(Method::PUT, "/config", Admin, changes::apply_settings),
         route(Method::GET, "/config/hba", Admin, pages::hba::page),
         route(Method::GET, "/backups", Operator, pages::backups_page),
-        route(Method::POST, "/switchover", Operator, orders::switchover),
-        route(Method::DELETE, "/switchover", Operator, orders::cancel_switchover),
-        route(Method::POST, "/upgrade", Admin, orders::upgrade),
-        route(Method::DELETE, "/upgrade", Operator, orders::cancel_upgrade),
-        route(Method::POST, "/update/finish", Admin, orders::finish_update),
-        route(Method::POST, "/failover", Operator, orders::failover),
-        route(Method::POST, "/recover", Admin, orders::recover),
-        route(Method::POST, "/members", Admin, orders::add_member),
-        route(Method::PATCH, "/members/{node}", Admin, orders::change_member),
-        route(Method::DELETE, "/members/{node}", Admin, orders::remove_member),
-        route(Method::GET, "/rights", Admin, rights::list),
-        route(Method::POST, "/rights", Admin, rights::grant),
-        route(Method::DELETE, "/rights/{name}", Admin, rights::revoke),
+        route(Method::POST, "/switchover", Operator, changes::switchover),
+        route(Method::DELETE, "/switchover", Operator, changes::cancel_switchover),
+        route(Method::POST, "/upgrade", Admin, changes::upgrade),
+        route(Method::DELETE, "/upgrade", Operator, changes::cancel_upgrade),
+        route(Method::POST, "/release/finalize", Admin, changes::finalize_release),
+        route(Method::POST, "/failover", Operator, changes::failover),
+        route(Method::POST, "/force-quorum", Admin, changes::force_quorum),
+        route(Method::POST, "/members", Admin, changes::add_member),
+        route(Method::PATCH, "/members/{node}", Admin, changes::change_member),
+        route(Method::DELETE, "/members/{node}", Admin, changes::remove_member),
+        route(Method::GET, "/access", Admin, authorization::list),
+        route(Method::POST, "/access", Admin, authorization::grant),
+        route(Method::DELETE, "/access/{name}", Admin, authorization::revoke),
     ];
     routes.extend([Restart, Reload, Reinitialise, Purge, Backup, FullBackup].map(|request| {
-        let handler = move |received: Received| orders::member_order(request, received);
+        let handler = move |received: Received| changes::member_request(request, received);
         route(Method::POST, requests::path_of(request), request.needs(), handler)
     }));
     routes.extend(PROBES.into_iter().flat_map(probe_routes));

@@ -9,7 +9,7 @@ use axum::response::Response;
 use super::Shared;
 
 /// These pages have words of users, which have to stay as they are.
-const VERBATIM: [&str; 5] = ["/backups", "/config", "/config/hba", "/rights", "/whoami"];
+const VERBATIM: [&str; 5] = ["/backups", "/config", "/config/hba", "/access", "/whoami"];
 
 /// Runs around every handler.
 pub(super) async fn put_in(State(api): State<Shared>, request: Request, next: Next) -> Response {

@@ -1,16 +1,16 @@
 //! The requests that change a cluster, as clients send them, and what their responses mean.
 //!
 //! The command line, the demo, the simulator and `chaos` send these, and the node decodes them
-//! (`orders`). Members are named by text, such as `n2`, because the node checks the names.
+//! (`changes`). Members are named by text, such as `n2`, because the node checks the names.
 
 use axum::http::{Method, StatusCode};
 use pg_replica_protocol::control::{AccessRole, Member, MemberChange, MemberKind, MemberTags};
-use pg_replica_protocol::ha::MemberOrder;
+use pg_replica_protocol::ha::MemberRequest;
 use pg_replica_protocol::ids::{CommandId, StoreId};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::cluster_client::OrderEnd;
+use super::cluster_client::RequestEnd;
 use super::response::ErrorCode;
 
 /// With this header, an admin gets a response without private text, which is safe to log.
@@ -23,8 +23,8 @@ pub struct ApiRequest {
     pub method: Method,
     /// The path.
     pub path: String,
-    /// Whether it may be sent again if its outcome is unknown. An order may: the cluster executes
-    /// each ID once. A [`MemberRequest`] is executed every time that it arrives.
+    /// Whether it may be sent again if its outcome is unknown. A request may: the cluster executes
+    /// each ID once. A [`DirectRequest`] is executed every time that it arrives.
     pub may_repeat: bool,
     fields: Map<String, Value>,
 }
@@ -44,7 +44,7 @@ pub struct Switchover {
     pub interrupt_backups: bool,
     /// Switch over even if the new primary has no copy of a replication slot.
     pub lose_slots: bool,
-    /// `Some(false)`: the node responds as soon as the cluster has accepted the order.
+    /// `Some(false)`: the node responds as soon as the cluster has accepted the request.
     pub wait: Option<bool>,
 }
 
@@ -79,7 +79,7 @@ pub struct CancelUpgrade;
 
 /// Finishes an update of pg_replica.
 #[derive(Clone, Copy, Debug)]
-pub struct FinishUpdate;
+pub struct FinalizeRelease;
 
 /// Replaces the primary, although it may be alive.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ pub struct Failover {
 /// Lets the remaining members go on without a majority that is lost.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Recover {
+pub struct ForceQuorum {
     /// The members that are gone for good.
     pub lost: Vec<String>,
     /// Change nothing, and say what would be kept.
@@ -174,7 +174,7 @@ pub struct ChangeMember {
 #[derive(Clone, Debug)]
 pub struct RemoveMember(pub String);
 
-/// Gives a role to a certificate's name, to a token, or to `anybody`.
+/// Gives a role to a certificate's name, to a token, or to `anonymous`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GrantRole {
@@ -198,11 +198,11 @@ pub struct RevokeRole(pub String);
 
 /// Asks one member to restart PostgreSQL, for example. This does not go through Raft.
 #[derive(Clone, Debug)]
-pub struct MemberRequest {
+pub struct DirectRequest {
     /// The member's name.
     pub node: String,
     /// What it is to do.
-    pub request: MemberOrder,
+    pub request: MemberRequest,
 }
 
 impl From<Switchover> for ApiRequest {
@@ -229,9 +229,9 @@ impl From<CancelUpgrade> for ApiRequest {
     }
 }
 
-impl From<FinishUpdate> for ApiRequest {
-    fn from(_: FinishUpdate) -> Self {
-        Self::new(Method::POST, "/update/finish", Value::Null)
+impl From<FinalizeRelease> for ApiRequest {
+    fn from(_: FinalizeRelease) -> Self {
+        Self::new(Method::POST, "/release/finalize", Value::Null)
     }
 }
 
@@ -241,9 +241,9 @@ impl From<Failover> for ApiRequest {
     }
 }
 
-impl From<Recover> for ApiRequest {
-    fn from(request: Recover) -> Self {
-        Self::new(Method::POST, "/recover", json!(request))
+impl From<ForceQuorum> for ApiRequest {
+    fn from(request: ForceQuorum) -> Self {
+        Self::new(Method::POST, "/force-quorum", json!(request))
     }
 }
 
@@ -285,18 +285,18 @@ impl From<RemoveMember> for ApiRequest {
 
 impl From<GrantRole> for ApiRequest {
     fn from(request: GrantRole) -> Self {
-        Self::new(Method::POST, "/rights", json!(request))
+        Self::new(Method::POST, "/access", json!(request))
     }
 }
 
 impl From<RevokeRole> for ApiRequest {
     fn from(RevokeRole(name): RevokeRole) -> Self {
-        Self::new(Method::DELETE, &format!("/rights/{name}"), Value::Null)
+        Self::new(Method::DELETE, &format!("/access/{name}"), Value::Null)
     }
 }
 
-impl From<MemberRequest> for ApiRequest {
-    fn from(MemberRequest { node, request }: MemberRequest) -> Self {
+impl From<DirectRequest> for ApiRequest {
+    fn from(DirectRequest { node, request }: DirectRequest) -> Self {
         let fields = json!({ "node": node });
         Self { may_repeat: false, ..Self::new(Method::POST, path_of(request), fields) }
     }
@@ -308,7 +308,7 @@ impl ApiRequest {
         Self { method, path: path.to_owned(), may_repeat: true, fields }
     }
 
-    /// The body. Every repetition of an order must have the same `id`.
+    /// The body. Every repetition of a request must have the same `id`.
     #[must_use]
     pub fn body(&self, id: CommandId) -> Vec<u8> {
         let mut fields = self.fields.clone();
@@ -319,12 +319,12 @@ impl ApiRequest {
 
 /// How a request ended, according to the status and the body of its response.
 #[must_use]
-pub fn order_end(status: u16, body: &[u8]) -> OrderEnd {
+pub fn request_end(status: u16, body: &[u8]) -> RequestEnd {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     if status == StatusCode::OK || status == StatusCode::ACCEPTED {
         return match body["outcome"].as_str() {
-            Some("in progress") => OrderEnd::InProgress,
-            _ => OrderEnd::Done(body["message"].as_str().unwrap_or_default().to_owned()),
+            Some("in progress") => RequestEnd::InProgress,
+            _ => RequestEnd::Done(body["message"].as_str().unwrap_or_default().to_owned()),
         };
     }
     let why = body["error"].as_str().map_or_else(
@@ -332,21 +332,21 @@ pub fn order_end(status: u16, body: &[u8]) -> OrderEnd {
         str::to_owned,
     );
     match serde_json::from_value(body["code"].clone()) {
-        Ok(ErrorCode::NoRaftLeader | ErrorCode::MemberUnreachable) => OrderEnd::NotAccepted(why),
+        Ok(ErrorCode::NoRaftLeader | ErrorCode::MemberUnreachable) => RequestEnd::NotAccepted(why),
         // By the status, because a proxy that gives up waiting sends no code.
-        _ if status == StatusCode::GATEWAY_TIMEOUT => OrderEnd::Unknown(why),
-        _ => OrderEnd::Refused(why.into()),
+        _ if status == StatusCode::GATEWAY_TIMEOUT => RequestEnd::Unknown(why),
+        _ => RequestEnd::Refused(why.into()),
     }
 }
 
-/// The path of a [`MemberRequest`].
-pub(super) fn path_of(request: MemberOrder) -> &'static str {
+/// The path of a [`DirectRequest`].
+pub(super) fn path_of(request: MemberRequest) -> &'static str {
     match request {
-        MemberOrder::Restart => "/restart",
-        MemberOrder::Reload => "/reload",
-        MemberOrder::Reinitialise => "/reinitialize",
-        MemberOrder::Purge => "/purge",
-        MemberOrder::Backup => "/backups",
-        MemberOrder::FullBackup => "/backups/full",
+        MemberRequest::Restart => "/restart",
+        MemberRequest::Reload => "/reload",
+        MemberRequest::Reinitialise => "/reinitialize",
+        MemberRequest::Purge => "/purge",
+        MemberRequest::Backup => "/backups",
+        MemberRequest::FullBackup => "/backups/full",
     }
 }

@@ -60,7 +60,7 @@ impl ErrorCode {
 pub(super) struct ApiError {
     pub(super) code: ErrorCode,
     pub(super) message: String,
-    /// The ID of the order, if one was sent: the caller can repeat the order under it.
+    /// The ID of the request, if one was sent: the caller can repeat the request under it.
     pub(super) id: Option<u64>,
 }
 

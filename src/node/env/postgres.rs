@@ -70,7 +70,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// The last of the `sources` is the primary, the others are standbys. If one of these streams
     /// from the primary, it is copied, which spares the primary.
     ///
-    /// The old directory is moved aside at the very end. It is never deleted (I7).
+    /// The old directory is retained at the very end. It is never deleted (I7).
     ///
     /// - **When it returns**, the new directory is durable.
     /// - **If cancelled or interrupted**, the old directory is unchanged.
@@ -84,7 +84,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// history and that of `source` part, and makes it a standby.
     ///
     /// It first recovers a directory that crashed, and asks the source for a checkpoint. WAL that
-    /// only this directory has is moved aside (I7). If the source writes during the rewind, the
+    /// only this directory has is retained (I7). If the source writes during the rewind, the
     /// directory is not [`complete`](Observation::complete) afterwards.
     ///
     /// Do not call it if the two histories contain a timeline with the same number and different

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-pub use projection::{ClusterHistory, ORDERS, OUTAGES, PRIMARIES};
+pub use projection::{ClusterHistory, OUTAGES, PRIMARIES, REQUESTS};
 
 /// The database of the event log.
 pub const DATABASE: &str = "pg_replica";
@@ -21,7 +21,7 @@ pub const DATABASE: &str = "pg_replica";
 /// The scripts that create the tables of [`ClusterHistory`]. A later version only adds to them.
 pub const SCRIPTS: [&str; 1] = [include_str!("schema.sql")];
 
-/// The actor of an event that no operator ordered.
+/// The actor of an event that no operator requested.
 const ACTOR: &str = "pg_replica";
 
 /// The version of the events that this program writes, and the newest that it reads.
@@ -124,9 +124,7 @@ fn remove_zero_characters(value: &mut Value) {
 
 fn subject(event: &ClusterEvent) -> String {
     match event {
-        ClusterEvent::ClusterCreated { .. } | ClusterEvent::ClusterRecovered { .. } => {
-            "cluster".into()
-        }
+        ClusterEvent::ClusterCreated { .. } | ClusterEvent::QuorumForced { .. } => "cluster".into(),
         ClusterEvent::PrimaryElected { .. }
         | ClusterEvent::PrimaryPromoted { .. }
         | ClusterEvent::EpochEnded { .. }
@@ -138,8 +136,8 @@ fn subject(event: &ClusterEvent) -> String {
         | ClusterEvent::MemberChanged { node }
         | ClusterEvent::MemberRemoved { node } => format!("member/{node}"),
         ClusterEvent::SettingsChanged { .. } => "settings".into(),
-        ClusterEvent::OrderGiven { id, .. } | ClusterEvent::OrderEnded { id, .. } => {
-            format!("order/{id}")
+        ClusterEvent::RequestSubmitted { id, .. } | ClusterEvent::RequestEnded { id, .. } => {
+            format!("request/{id}")
         }
     }
 }
@@ -254,25 +252,28 @@ mod tests {
     }
 
     #[test]
-    fn an_order_ends_later_than_it_was_given() {
+    fn a_request_ends_later_than_it_was_given() {
         let id = 9;
         let text = String::from;
-        let given = ClusterEvent::OrderGiven {
+        let given = ClusterEvent::RequestSubmitted {
             id,
-            order: text("switchover to n2"),
+            request: text("switchover to n2"),
             by: Some(text("alice")),
             outcome: text("in progress"),
             message: String::new(),
         };
-        let ended =
-            ClusterEvent::OrderEnded { id, outcome: text("done"), message: text("n2 is primary") };
+        let ended = ClusterEvent::RequestEnded {
+            id,
+            outcome: text("done"),
+            message: text("n2 is primary"),
+        };
         let tables = tables(&history(vec![(1, given), (2, ended)]));
-        let orders: Vec<&Value> = tables.of(&ORDERS).collect();
+        let requests: Vec<&Value> = tables.of(&REQUESTS).collect();
         assert_eq!(
-            (&orders[0]["ordered_by"], &orders[0]["outcome"]),
+            (&requests[0]["requested_by"], &requests[0]["outcome"]),
             (&json!("alice"), &json!("done"))
         );
-        assert_eq!(orders[0]["given_at"], "1970-01-01T00:00:01Z");
-        assert_eq!(orders[0]["ended_at"], "1970-01-01T00:00:02Z");
+        assert_eq!(requests[0]["requested_at"], "1970-01-01T00:00:01Z");
+        assert_eq!(requests[0]["ended_at"], "1970-01-01T00:00:02Z");
     }
 }

@@ -1,5 +1,5 @@
 //! Tables that follow from the cluster's events: who was primary, the periods without writes, and
-//! the orders of operators.
+//! the requests of operators.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use super::VERSION;
 pub const PRIMARIES: Table = Table { name: "replica.primaries", key: "id" };
 /// When no client could commit, and why.
 pub const OUTAGES: Table = Table { name: "replica.outages", key: "id" };
-/// What operators ordered, and how it ended.
-pub const ORDERS: Table = Table { name: "replica.orders", key: "id" };
+/// What operators requested, and how it ended.
+pub const REQUESTS: Table = Table { name: "replica.requests", key: "id" };
 /// The newest primary and outage of each history. A recovery can lose the event that ends such a
 /// row, so the next primary or outage ends it.
 const NEWEST: Table = Table { name: "replica.newest", key: "id" };
@@ -56,12 +56,12 @@ struct OutageRow {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct OrderRow {
+struct RequestRow {
     id: u64,
-    order: String,
-    ordered_by: Option<String>,
+    request: String,
+    requested_by: Option<String>,
     #[serde(with = "rfc3339")]
-    given_at: OffsetDateTime,
+    requested_at: OffsetDateTime,
     #[serde(with = "rfc3339::option")]
     ended_at: Option<OffsetDateTime>,
     outcome: String,
@@ -78,7 +78,7 @@ struct NewestRow {
 impl Projection for ClusterHistory {
     const NAME: &'static str = "cluster history";
     const VERSION: u32 = 1;
-    const TABLES: &'static [Table] = &[PRIMARIES, OUTAGES, ORDERS, NEWEST];
+    const TABLES: &'static [Table] = &[PRIMARIES, OUTAGES, REQUESTS, NEWEST];
 
     fn apply(event: &StoredEvent, rows: &mut Rows) -> Result<(), Stop> {
         let Some((epoch, what)) = read(event)? else { return Ok(()) };
@@ -121,19 +121,26 @@ impl Projection for ClusterHistory {
                 let id = Uuid::from_u64_pair(epoch.history, outage);
                 shorten_outage(rows, id, at - Duration::from_millis(ago_ms))
             }
-            ClusterEvent::OrderGiven { id, order, by, outcome, message } => {
+            ClusterEvent::RequestSubmitted { id, request, by, outcome, message } => {
                 let ended_at = (outcome != "in progress").then_some(at);
-                let given_at = at;
-                let order =
-                    OrderRow { id, order, ordered_by: by, given_at, ended_at, outcome, message };
-                rows.put(&ORDERS, order)
+                let requested_at = at;
+                let request = RequestRow {
+                    id,
+                    request,
+                    requested_by: by,
+                    requested_at,
+                    ended_at,
+                    outcome,
+                    message,
+                };
+                rows.put(&REQUESTS, request)
             }
-            ClusterEvent::OrderEnded { id, outcome, message } => {
-                let Some(order) = rows.get::<OrderRow>(&ORDERS, id)? else { return Ok(()) };
-                rows.put(&ORDERS, OrderRow { ended_at: Some(at), outcome, message, ..order })
+            ClusterEvent::RequestEnded { id, outcome, message } => {
+                let Some(request) = rows.get::<RequestRow>(&REQUESTS, id)? else { return Ok(()) };
+                rows.put(&REQUESTS, RequestRow { ended_at: Some(at), outcome, message, ..request })
             }
             ClusterEvent::ClusterCreated { .. }
-            | ClusterEvent::ClusterRecovered { .. }
+            | ClusterEvent::QuorumForced { .. }
             | ClusterEvent::MemberAdded { .. }
             | ClusterEvent::MemberCaughtUp { .. }
             | ClusterEvent::MemberChanged { .. }

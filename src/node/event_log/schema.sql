@@ -24,16 +24,16 @@ CREATE TABLE replica.outages (
 );
 COMMENT ON TABLE replica.outages IS 'when no client could commit, and why; ended_at is null while this lasts';
 
-CREATE TABLE replica.orders (
+CREATE TABLE replica.requests (
     id numeric PRIMARY KEY,
-    "order" text,
-    ordered_by text,
-    given_at timestamptz,
+    "request" text,
+    requested_by text,
+    requested_at timestamptz,
     ended_at timestamptz,
     outcome text,
     message text
 );
-COMMENT ON TABLE replica.orders IS 'what operators ordered, and how it ended';
+COMMENT ON TABLE replica.requests IS 'what operators requested, and how it ended';
 
 CREATE TABLE replica.newest (id uuid PRIMARY KEY, primary_id uuid, outage_id uuid);
 COMMENT ON TABLE replica.newest IS 'for the node: the newest rows of primaries and outages';

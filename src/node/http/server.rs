@@ -31,7 +31,7 @@ pub const CONNECTIONS_MAX: usize = 256;
 /// How long a client may take to send the header of its request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the handling of a request may take. Longer than the API waits for the result of an
-/// order.
+/// request.
 const REQUEST_MAX: Duration = Duration::from_secs(60);
 /// How long a connection may last, including a client that reads the response slowly.
 const CONNECTION_MAX: Duration = Duration::from_secs(120);
@@ -93,12 +93,12 @@ async fn serve_http<Rt: AsyncRuntime>(
 ) -> io::Result<()> {
     let service = TowerToHyperService::new(router);
     let service_with_caller = service_fn(move |mut request: axum::http::Request<Incoming>| {
-        // The check of the rights protects the slot of an order against eviction.
+        // The check of the rights protects the slot of a request against eviction.
         request.extensions_mut().insert(slot.clone());
         request.extensions_mut().insert(caller.clone());
         let only_reads = request.method().is_safe();
         // Routers poll all the time. Any other connection ends after one request, because a slot
-        // that has served an order cannot be evicted.
+        // that has served a request cannot be evicted.
         let stays_open = only_reads && request.uri().path() == "/route";
         let answer =
             with_timeout::<Rt, _>(REQUEST_MAX, run::<Rt>(service.call(request), only_reads));

@@ -99,7 +99,7 @@ async fn requests_without_rights_cannot_keep_a_health_check_out() {
 }
 
 #[tokio::test]
-async fn a_client_that_hangs_up_does_not_cancel_its_order() {
+async fn a_client_that_hangs_up_does_not_cancel_its_request() {
     let (done, mut steps) = tokio::sync::mpsc::unbounded_channel();
     let act_and_record = move || async move {
         done.send("acted").unwrap();

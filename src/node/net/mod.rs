@@ -151,10 +151,10 @@ impl ConnectionKind {
             | Request::Hello
             | Request::Addresses
             | Request::Reports
-            | Request::Recover(_)
+            | Request::ForceQuorum(_)
             | Request::Survey { .. }
-            | Request::LastRecovery { .. }
-            | Request::MemberOrder(_) => Self::Other,
+            | Request::LastForcedQuorum { .. }
+            | Request::MemberRequest(_) => Self::Other,
         }
     }
 }

@@ -45,7 +45,7 @@ pub struct NodeConfig {
     /// The existing database that a new cluster takes over; `None` to create one.
     pub adopts: Option<SystemId>,
     /// Whether clients wait for the first copy of that database, in quorum-sync mode.
-    pub waits_for_first_copy: bool,
+    pub waits_for_first_standby: bool,
     /// The first rights of a restored cluster; `None` for those of a new one.
     pub grants: Option<BTreeMap<String, Grant>>,
     /// The members that a restored cluster had removed. Their numbers stay unusable.
@@ -77,7 +77,7 @@ impl NodeConfig {
             addresses: BTreeMap::new(),
             settings: Settings::default(),
             adopts: None,
-            waits_for_first_copy: false,
+            waits_for_first_standby: false,
             grants: None,
             removed_members: BTreeSet::new(),
             is_restored: false,

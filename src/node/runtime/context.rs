@@ -8,18 +8,18 @@ use std::time::Duration;
 use futures_util::future::select;
 use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
-use pg_replica_protocol::ha::{Ask, Event, MemberOrder, Report};
+use pg_replica_protocol::ha::{Ask, Event, MemberRequest, Report};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::env::{NetworkError, Peer, ReplyTo};
 use crate::refusal_log::RefusalLog;
 
+use super::force_quorum::DatabaseCopy;
 use super::postgres::WrittenHistory;
-use super::questions::recoveries::Recoveries;
+use super::questions::forced_quorums::ForcedQuorums;
 use super::questions::standing::AwaitedVoters;
 use super::raft::RaftHandle;
-use super::recover::DatabaseCopy;
 use super::serve::senders::Senders;
 use super::wire::{Request, Response};
 use super::{NodeConfig, NodeEnv, Observer, RunError};
@@ -33,7 +33,7 @@ pub(crate) enum NodeInput {
     /// A request for the latest reports of all members.
     Reports { reply: ReplyTo<Response> },
     /// An operator's request for this member's PostgreSQL.
-    MemberOrder { member_order: MemberOrder, reply: ReplyTo<Response> },
+    MemberRequest { member_request: MemberRequest, reply: ReplyTo<Response> },
     /// A question about this member's database, before a recovery.
     DatabaseCopy { reply: oneshot::Sender<DatabaseCopy> },
     /// An error after which the node has to stop.
@@ -54,7 +54,7 @@ pub(crate) struct NodeContext<E: NodeEnv> {
     pub(super) awaited: Mutex<Option<AwaitedVoters>>,
     /// Whom this node believes until it is a member.
     pub(super) introduced: Mutex<BTreeSet<NodeId>>,
-    pub(super) recoveries: Recoveries,
+    pub(super) forced_quorums: ForcedQuorums,
     /// Is closed when the node ends, which stops all tasks. It never has a permit.
     pub(super) ended: Arc<Semaphore>,
 }

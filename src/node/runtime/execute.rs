@@ -18,13 +18,13 @@ use super::NodeEnv;
 use super::context::NodeContext;
 use super::node::NodeLoop;
 use super::postgres::{GuardCommand, QueuedOperation, observe, run_check};
-use super::questions::{recoveries, standing};
+use super::questions::{forced_quorums, standing};
 use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
 
 /// How long to wait until the leader has applied a command that this member sent to it. Then the
 /// command is sent again. A duplicate is refused, because every command names the state that it
-/// expects, or the order that it carries out.
+/// expects, or the request that it carries out.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(600);
 
 impl<E: NodeEnv> NodeLoop<E> {
@@ -85,8 +85,8 @@ impl<E: NodeEnv> NodeLoop<E> {
         report.awaited_voters = standing::awaited_voters(&self.context);
         report.findings.extend(runtime_findings(&self.context, sent));
         report.wall_clock = Some(UnixTime(self.context.env.clock().wall_ms()));
-        report.untrusted = self.context.recoveries.untrusted(sent);
-        report.unreachable = self.context.recoveries.unreachable();
+        report.untrusted = self.context.forced_quorums.untrusted(sent);
+        report.unreachable = self.context.forced_quorums.unreachable();
         report.release.clone_from(&self.context.config.release);
         report.zone.clone_from(&self.context.config.zone);
         self.context.observer.complete(&mut report, sent);
@@ -133,8 +133,8 @@ impl<E: NodeEnv> NodeLoop<E> {
 fn runtime_findings<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Vec<Finding> {
     let own = [
         (HealthCode::StoreRestored, standing::notice(context, now)),
-        (HealthCode::ClusterSplit, context.recoveries.notice(now)),
-        (HealthCode::ClusterSplit, recoveries::untrusted_notice(context, now)),
+        (HealthCode::ClusterSplit, context.forced_quorums.notice(now)),
+        (HealthCode::ClusterSplit, forced_quorums::untrusted_notice(context, now)),
     ];
     let own = own.into_iter().filter_map(|(code, why)| Some(code.on(context.config.node, why?)));
     let suspects = context.senders.lock().notices(now).into_iter();

@@ -18,15 +18,15 @@ use crate::env::{Clock, Guard, ReplyTo};
 use crate::refusal_log::RefusalLog;
 
 use super::context::{NodeContext, NodeInput};
+use super::force_quorum::DatabaseCopy;
 use super::postgres::{
     GuardCommand, QUEUED_OPERATIONS_MAX, QueuedOperation, WrittenHistory, await_end_of_postgres,
     drive_guard, drive_postgres, maintain_postgres, record_history,
 };
 use super::questions::bootstrap::{self, BootstrapError};
-use super::questions::recoveries::{self, Recoveries};
+use super::questions::forced_quorums::{self, ForcedQuorums};
 use super::questions::{introductions, moved_members, standing};
 use super::raft::{OpenError, RaftHandle};
-use super::recover::DatabaseCopy;
 use super::wire::{MemberReport, Response};
 use super::{NodeConfig, NodeEnv, Observer, serve};
 
@@ -56,7 +56,7 @@ pub enum RunError {
     StoreFailed,
     /// A recovery has replaced the Raft group. The caller runs the node again, as after a crash.
     #[error("a majority was declared lost, and the node begins again with a new Raft store")]
-    Recovered,
+    QuorumForced,
 }
 
 /// Stops all tasks of the node when it is dropped.
@@ -105,7 +105,7 @@ pub async fn run<E: NodeEnv>(
         senders: Mutex::default(),
         awaited: Mutex::default(),
         introduced: Mutex::default(),
-        recoveries: Recoveries::default(),
+        forced_quorums: ForcedQuorums::default(),
         ended,
     });
     let Err(error) = run_loop(&context, inputs).await;
@@ -121,7 +121,7 @@ fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> NodeLoop<E> {
     context.spawn(bootstrap::bootstrap_cluster(context.clone()));
     context.spawn(standing::keep_standing(context.clone()));
     context.spawn(watch_raft(context.clone()));
-    context.spawn(recoveries::keep_asking(context.clone()));
+    context.spawn(forced_quorums::keep_asking(context.clone()));
     moved_members::look_for_all(context);
 
     let (guard_commands, commands) = mpsc::channel(GUARD_COMMANDS_MAX);
@@ -201,9 +201,9 @@ impl<E: NodeEnv> NodeLoop<E> {
                 let request = self.await_answer(reply);
                 self.step(Event::Heartbeat { request, report, ask });
             }
-            NodeInput::MemberOrder { member_order, reply } => {
+            NodeInput::MemberRequest { member_request, reply } => {
                 let request = self.await_answer(reply);
-                self.step(Event::MemberOrder { request, member_order });
+                self.step(Event::MemberRequest { request, member_request });
             }
             NodeInput::Reports { reply } => {
                 reply.send(reports_of(&self.core, self.context.env.clock().now()));
@@ -269,7 +269,7 @@ fn reports_of(core: &Core, now: Moment) -> Response {
         report,
         age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
     });
-    Response::Reports { heard: heard.collect(), obstacle: core.write_blocker() }
+    Response::Reports { heard: heard.collect(), blocker: core.write_blocker() }
 }
 
 /// Sends an event to the core when the control state or the state of Raft changes.

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_protocol::control::{Applied, Command, ControlState, Release};
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberOrder, Report};
+use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberRequest, Report};
 use pg_replica_protocol::ids::{ClusterId, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::config::Addresses;
+use super::force_quorum::{ForceQuorumRequest, Survey};
 use super::raft::{RaftProgress, RaftRequest, RaftResponse};
-use super::recover::{RecoverRequest, Survey};
 use super::serve::senders::{Doubt, Stamp};
 
 /// A request between nodes.
@@ -45,16 +45,16 @@ pub enum Request {
     /// The latest reports of all members. Only the Raft leader has them.
     Reports,
     /// An operator's request for the PostgreSQL of the member that receives it.
-    MemberOrder(MemberOrder),
+    MemberRequest(MemberRequest),
     /// An operator's request to go on without a lost majority.
-    Recover(RecoverRequest),
+    ForceQuorum(ForceQuorumRequest),
     /// How is this member, and does one of these answer it? Asked before a recovery.
     Survey {
         /// The members that are said to be lost.
         lost: BTreeSet<NodeId>,
     },
     /// Does this member know another recovery than the sender?
-    LastRecovery {
+    LastForcedQuorum {
         /// The ID of the last recovery that the sender knows.
         known: Option<u64>,
     },
@@ -127,18 +127,18 @@ pub enum Response {
         /// The reports, ordered by member.
         heard: Vec<MemberReport>,
         /// Why the Raft leader cannot elect a primary, or sees no commits on it.
-        obstacle: Option<String>,
+        blocker: Option<String>,
     },
     /// To `Survey`.
     Survey(Box<Survey>),
-    /// To `LastRecovery`.
-    LastRecovery {
+    /// To `LastForcedQuorum`.
+    LastForcedQuorum {
         /// The first control state after that other recovery.
         first: Option<Box<ControlState>>,
         /// The cluster of which the answering node takes itself for a member.
         member_of: Option<ClusterId>,
     },
-    /// To `MemberOrder` and `Recover`: what will be done.
+    /// To `MemberRequest` and `ForceQuorum`: what will be done.
     Accepted(String),
     /// The request was not carried out, for this reason.
     Refused(Diagnostic),

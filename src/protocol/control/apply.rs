@@ -22,7 +22,8 @@ use super::outage::Writes;
 use super::refusal::{Refusal, refuse};
 use super::settings::{Mode, Settings};
 use super::state::{
-    ControlState, ElectedPrimary, HandoverKind, Member, OrderOutcome, TIMELINES_MAX, TimelineRecord,
+    ControlState, ElectedPrimary, Member, RequestOutcome, SwitchoverKind, TIMELINES_MAX,
+    TimelineRecord,
 };
 
 /// The result of applying a command.
@@ -34,9 +35,9 @@ pub enum Applied {
     /// The state has not changed.
     #[display("refused: {_0}")]
     Refused(Refusal),
-    /// The order was applied before, with this outcome.
+    /// The request was applied before, with this outcome.
     #[display("received before, {_0}")]
-    Repeated(OrderOutcome),
+    Repeated(RequestOutcome),
 }
 
 /// The content of [`Command::Elect`].
@@ -63,7 +64,7 @@ impl ControlState {
     }
 
     /// Applies one command that was proposed at this time. A refused command changes nothing; only
-    /// an operator's order is recorded together with the refusal (I10).
+    /// an operator's request is recorded together with the refusal (I10).
     pub fn apply(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         #[cfg(feature = "sim")]
         self.assert_consistent(rules);
@@ -83,11 +84,11 @@ impl ControlState {
                 members,
                 settings,
                 adopts,
-                waits_for_first_copy,
+                waits_for_first_standby,
                 grants,
                 removed_members,
                 release,
-            } => self.bootstrap(cluster, members, settings, *adopts, *waits_for_first_copy).map(
+            } => self.bootstrap(cluster, members, settings, *adopts, *waits_for_first_standby).map(
                 |()| {
                     self.grant_first_roles(grants.clone());
                     self.removed_members = removed_members - &members.keys().copied().collect();
@@ -133,10 +134,10 @@ impl ControlState {
                 self.writes_resumed(*epoch, *up_ms, absent, at)
             }
             Command::CorrectOutage { epoch, ago_ms } => self.correct_outage(*epoch, *ago_ms),
-            Command::Operate { id, order, by } => {
-                return self.operate(*id, order, by.as_ref(), at, rules);
+            Command::Operate { id, request, by } => {
+                return self.operate(*id, request, by.as_ref(), at, rules);
             }
-            Command::EndHandover { id, outcome } => self.end_handover(*id, outcome),
+            Command::EndSwitchover { id, outcome } => self.end_switchover(*id, outcome),
             Command::AdvanceUpgrade { id, step, down_ms } => {
                 self.advance_upgrade(*id, *step, *down_ms)
             }
@@ -145,7 +146,7 @@ impl ControlState {
                 self.upgrade_of(*id).map(|_| self.abort_upgrade(why))
             }
             Command::EndRemoval { id, is_needed } => self.end_removal(*id, *is_needed, rules),
-            Command::EndUpdate { id, release } => self.end_update(*id, release),
+            Command::EndFinalization { id, release } => self.end_finalization(*id, release),
         };
         result.map_or_else(Applied::Refused, |()| self.next_version())
     }
@@ -164,7 +165,7 @@ impl ControlState {
         members: &BTreeMap<NodeId, Member>,
         settings: &Settings,
         adopts: Option<SystemId>,
-        waits_for_first_copy: bool,
+        waits_for_first_standby: bool,
     ) -> Result<(), Refusal> {
         if !self.cluster.is_empty() {
             return refuse(format!("cluster {} has been bootstrapped already", self.cluster));
@@ -174,7 +175,7 @@ impl ControlState {
         self.members = members.clone();
         self.join_order = members.keys().copied().collect();
         self.settings = settings.clone();
-        let starts_alone = members.len() == 1 || (adopts.is_some() && !waits_for_first_copy);
+        let starts_alone = members.len() == 1 || (adopts.is_some() && !waits_for_first_standby);
         if starts_alone && self.settings.mode == Mode::QuorumSync {
             self.settings.mode = Mode::Async;
             self.quorum_sync_after_copy = true;
@@ -224,7 +225,7 @@ impl ControlState {
                 self.estimated_outage = self.history.back().map(|entry| (epoch, entry.number));
             }
         }
-        self.handover_after_epoch_end(epoch, why);
+        self.switchover_after_epoch_end(epoch, why);
         self.refuse_pending_removals();
         self.abort_upgrade(&Diagnostic::public(why));
         Ok(())
@@ -274,7 +275,7 @@ impl ControlState {
         self.recorded_position = self.recorded_position.max(wal_end);
         self.drop_obsolete_sync_configs(sync);
         self.set_sync_target(sync.clone());
-        self.handover_after_election(after);
+        self.switchover_after_election(after);
         self.elected = ElectedPrimary {
             epoch,
             primary: Some(primary),
@@ -294,7 +295,8 @@ impl ControlState {
     /// own report counts only in a switchover: after a crash, its disk may have lost writes.
     fn may_lose_commits(&self, election: &ProposedElection<'_>) -> bool {
         let end_of = |node| election.reports.get(&node).copied().flatten();
-        let switchover = self.handover.as_ref().filter(|it| it.kind == HandoverKind::Switchover);
+        let switchover =
+            self.switchover.as_ref().filter(|it| it.kind == SwitchoverKind::Switchover);
         let former = switchover.filter(|it| it.from == election.after).and_then(|it| it.former);
         let end = self.elected.shut_down_at.or(former.and_then(end_of));
         let has_all = end.is_some_and(|end| Some(end) <= end_of(election.primary));
@@ -425,7 +427,7 @@ impl ControlState {
         let node = primary.to_string();
         self.note(ClusterEvent::PrimaryPromoted { node, timeline, start_lsn }, what);
         self.joining.remove(&primary);
-        self.finish_handover(epoch, primary);
+        self.finish_switchover(epoch, primary);
         Ok(())
     }
 
@@ -541,10 +543,10 @@ impl ControlState {
     /// Whether an operator accepted that the election after `epoch` may lose commits.
     #[must_use]
     pub fn accepts_data_loss(&self, epoch: Epoch) -> bool {
-        self.recovery.as_ref().is_some_and(|recovery| recovery.epoch == epoch)
-            || self.handover.as_ref().is_some_and(|handover| {
-                handover.from == epoch
-                    && handover.kind == HandoverKind::Failover { accept_data_loss: true }
+        self.forced_quorum.as_ref().is_some_and(|recovery| recovery.epoch == epoch)
+            || self.switchover.as_ref().is_some_and(|switchover| {
+                switchover.from == epoch
+                    && switchover.kind == SwitchoverKind::Failover { accept_data_loss: true }
             })
     }
 }

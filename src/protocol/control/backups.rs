@@ -8,7 +8,7 @@ use crate::ids::UnixTime;
 
 use super::parameters::check_value;
 use super::refusal::{Refusal, refuse};
-use super::state::{ControlState, OrderOutcome};
+use super::state::{ControlState, RequestOutcome};
 
 /// The stanza follows, and each host adds the path of its own configuration file.
 const ARCHIVE_COMMAND: &str = "exec pgbackrest archive-push %p --stanza=";
@@ -168,12 +168,12 @@ impl ControlState {
         self.backup_stanza_exists = false;
     }
 
-    pub(super) fn record_stanza(&mut self, stanza: &str) -> Result<OrderOutcome, Refusal> {
+    pub(super) fn record_stanza(&mut self, stanza: &str) -> Result<RequestOutcome, Refusal> {
         if self.backup_stanza.as_deref() != Some(stanza) {
             return refuse(format!("the cluster no longer uses stanza {stanza}"));
         }
         self.backup_stanza_exists = true;
-        Ok(OrderOutcome::Done(String::new()))
+        Ok(RequestOutcome::Done(String::new()))
     }
 
     /// Tells the operator what to do about a member that has left: every member, even a witness,

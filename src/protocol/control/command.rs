@@ -1,7 +1,7 @@
-//! The commands that change the control state, and the operators' orders.
+//! The commands that change the control state, and the operators' requests.
 //!
-//! Each command names the epoch, version or order for which it was made; `apply` refuses it if the
-//! state has changed since.
+//! Each command names the epoch, version or request for which it was made; `apply` refuses it if
+//! the state has changed since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,10 +15,10 @@ use crate::diagnostic::Diagnostic;
 use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
+use super::access::{Author, Grant};
 use super::release::Release;
-use super::rights::{Author, Grant};
 use super::settings::{Settings, SettingsChange};
-use super::state::{Member, OrderOutcome, to_member, with_data_loss};
+use super::state::{Member, RequestOutcome, to_member, with_data_loss};
 use super::upgrade::{UpgradePlan, UpgradeStep};
 use super::zones::{cascades_sentence, zone_sentence};
 
@@ -81,14 +81,14 @@ pub enum FencingProof {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[display(rename_all = "lowercase")]
-pub enum MemberOrder {
+pub enum MemberRequest {
     /// Restart it.
     Restart,
     /// Reload its configuration.
     Reload,
     /// Replace its data directory by a base backup of the primary.
     Reinitialise,
-    /// Delete the data directories and WAL that were moved aside.
+    /// Delete the data directories and WAL that were retained.
     Purge,
     /// Make a backup now. Only the primary does that.
     Backup,
@@ -97,9 +97,9 @@ pub enum MemberOrder {
     FullBackup,
 }
 
-/// What an operator may order.
+/// What an operator may request.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
-pub enum Order {
+pub enum ClusterRequest {
     /// Shut the primary down cleanly and promote another member, without losing a commit.
     #[display("switchover{}", to_member(*to))]
     Switchover {
@@ -137,7 +137,7 @@ pub enum Order {
         /// Its number.
         node: NodeId,
     },
-    /// Switch over at a set time. Replaces the last such order.
+    /// Switch over at a set time. Replaces the last such request.
     #[display("switchover{} at {at}", to_member(*to))]
     ScheduleSwitchover {
         /// When.
@@ -150,13 +150,14 @@ pub enum Order {
     /// Forget the scheduled switchover.
     #[display("cancel the scheduled switchover")]
     CancelSwitchover {
-        /// The ID of the order that scheduled it; `None` means any.
+        /// The ID of the request that scheduled it; `None` means any.
         scheduled: Option<CommandId>,
     },
-    /// Begin the scheduled switchover, because it is due. The Raft leader's node gives this order.
-    #[display("begin the switchover that order {} scheduled", scheduled.0)]
+    /// Begin the scheduled switchover, because it is due. The Raft leader's node gives this
+    /// request.
+    #[display("begin the switchover that request {} scheduled", scheduled.0)]
     BeginScheduledSwitchover {
-        /// The ID of the order that scheduled it.
+        /// The ID of the request that scheduled it.
         scheduled: CommandId,
     },
     /// Change a member's addresses or tags. What is `None` stays as it is.
@@ -188,16 +189,16 @@ pub enum Order {
     CancelUpgrade,
     /// Raise the level to that of the release that all members run.
     #[display("finish the update")]
-    FinishUpdate,
+    FinalizeRelease,
     /// Record a request that went to one member directly, because it must work without Raft.
     #[display("{request} {node}")]
-    RecordMemberOrder {
+    RecordMemberRequest {
         /// The member.
         node: NodeId,
         /// What it was asked to do.
-        request: MemberOrder,
+        request: MemberRequest,
         /// Its answer.
-        outcome: OrderOutcome,
+        outcome: RequestOutcome,
     },
     /// Record that the primary has created the cluster's stanza in the backup repository.
     #[display("begin backups in stanza {stanza}")]
@@ -266,7 +267,7 @@ pub enum Command {
         adopts: Option<SystemId>,
         /// Whether quorum-sync holds from the start for an existing database, too. Clients then
         /// wait for its first copy. Otherwise the mode is async until then.
-        waits_for_first_copy: bool,
+        waits_for_first_standby: bool,
         /// The rights of a restored cluster; `None` for those of a new one.
         grants: Option<BTreeMap<String, Grant>>,
         /// The members that a restored cluster had removed. Their certificates may still be valid.
@@ -433,29 +434,29 @@ pub enum Command {
         /// The time since its last commit.
         ago_ms: u64,
     },
-    /// Carries out an operator's order.
-    #[display("order {}: {order}", id.0)]
+    /// Carries out an operator's request.
+    #[display("request {}: {request}", id.0)]
     Operate {
-        /// The ID that the sender gave to the order. A repetition has the same ID; later orders
+        /// The ID that the sender gave to the request. A repetition has the same ID; later requests
         /// have higher ones.
         id: CommandId,
-        /// The order.
-        order: Order,
+        /// The request.
+        request: ClusterRequest,
         /// Who gave it; `None` if that is not known.
         by: Option<Author>,
     },
     /// Gives up a switchover or failover that did not finish in time.
-    #[display("order {} ended: {outcome}", id.0)]
-    EndHandover {
-        /// The ID of the order.
+    #[display("request {} ended: {outcome}", id.0)]
+    EndSwitchover {
+        /// The ID of the request.
         id: CommandId,
         /// How it ended.
-        outcome: OrderOutcome,
+        outcome: RequestOutcome,
     },
     /// An upgrade goes on to its next step.
     #[display("upgrade, {step}")]
     AdvanceUpgrade {
-        /// The ID of the order.
+        /// The ID of the request.
         id: CommandId,
         /// That step.
         step: UpgradeStep,
@@ -465,7 +466,7 @@ pub enum Command {
     /// Decides for the new version. There is no way back.
     #[display("the upgrade is complete on the former primary and on [{}]", list(standbys))]
     CommitUpgrade {
-        /// The ID of the order.
+        /// The ID of the request.
         id: CommandId,
         /// The standbys that have the new version and may become primary.
         standbys: BTreeSet<NodeId>,
@@ -473,7 +474,7 @@ pub enum Command {
     /// Decides for the old version.
     #[display("the upgrade is given up: {why}")]
     AbortUpgrade {
-        /// The ID of the order.
+        /// The ID of the request.
         id: CommandId,
         /// Why.
         why: Diagnostic,
@@ -481,15 +482,15 @@ pub enum Command {
     /// Ends the pending removal of a synchronous standby.
     #[display("commits {} the member in order {}", need(*is_needed), id.0)]
     EndRemoval {
-        /// The ID of the order.
+        /// The ID of the request.
         id: CommandId,
-        /// Whether commits still need the member. If so, the order is refused.
+        /// Whether commits still need the member. If so, the request is refused.
         is_needed: bool,
     },
-    /// Ends the order to finish an update.
+    /// Ends the request to finish an update.
     #[display("the update is {}", if release.is_ok() { "finished" } else { "not finished" })]
-    EndUpdate {
-        /// The ID of the order.
+    EndFinalization {
+        /// The ID of the request.
         id: CommandId,
         /// The release that all members have just reported, or why there is none.
         release: Result<Release, String>,
@@ -542,7 +543,7 @@ pub(super) fn election_basis(
         return basis;
     }
     format!(
-        "{basis}; gather_ms passed without {}, so if a disk lost its last writes in the restart, \
+        "{basis}; election_wait_ms passed without {}, so if a disk lost its last writes in the restart, \
          the last commits may be missing",
         list(not_gathered)
     )

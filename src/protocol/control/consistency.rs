@@ -6,7 +6,7 @@ use crate::ids::Epoch;
 use crate::rules::Rules;
 
 use super::outage::Writes;
-use super::state::{ControlState, ElectedPrimary, OrderOutcome};
+use super::state::{ControlState, ElectedPrimary, RequestOutcome};
 
 impl ControlState {
     /// Panics if the fields contradict each other. A mutant may cause that, and has to be noticed
@@ -39,12 +39,12 @@ impl ControlState {
         assert!(self.settings.longest_lease_ms >= self.lease_ms(), "L4: a lease is not waited for");
         if let Some(upgrade) = &self.upgrade {
             assert_eq!(primary.is_none(), self.elected.shut_down_at.is_some());
-            assert_eq!(self.outcome_of(upgrade.id), Some(&OrderOutcome::Pending), "I10");
-            assert!(self.handover.is_none());
+            assert_eq!(self.outcome_of(upgrade.id), Some(&RequestOutcome::Pending), "I10");
+            assert!(self.switchover.is_none());
         }
-        if let Some(handover) = &self.handover {
-            assert!(handover.from <= epoch);
-            assert_eq!(self.outcome_of(handover.id), Some(&OrderOutcome::Pending), "I10");
+        if let Some(switchover) = &self.switchover {
+            assert!(switchover.from <= epoch);
+            assert_eq!(self.outcome_of(switchover.id), Some(&RequestOutcome::Pending), "I10");
         }
     }
 }

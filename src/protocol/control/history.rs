@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Epoch, UnixTime};
 use crate::rules::Rules;
 
-use super::state::{ControlState, OrderOutcome};
+use super::state::{ControlState, RequestOutcome};
 
 /// How many entries are kept if the event log cannot be written. It then says what is missing.
 pub const HISTORY_MAX: usize = 1_000;
@@ -47,7 +47,7 @@ pub enum ClusterEvent {
         members: Vec<String>,
     },
     /// An operator has declared these members lost, and the others go on without them.
-    ClusterRecovered {
+    QuorumForced {
         lost: Vec<String>,
         by: String,
     },
@@ -74,7 +74,7 @@ pub enum ClusterEvent {
     WritesStopped {
         node: String,
         reason: String,
-        /// Whether a switchover or a failover that an operator ordered is in progress.
+        /// Whether a switchover or a failover that an operator requested is in progress.
         planned: bool,
         down_ms: u64,
     },
@@ -109,16 +109,16 @@ pub enum ClusterEvent {
     SettingsChanged {
         version: u64,
     },
-    OrderGiven {
+    RequestSubmitted {
         id: u64,
-        order: String,
+        request: String,
         /// Who gave it, as far as that is known.
         by: Option<String>,
         outcome: String,
         message: String,
     },
-    /// An order that was in progress has ended.
-    OrderEnded {
+    /// A request that was in progress has ended.
+    RequestEnded {
         id: u64,
         outcome: String,
         message: String,
@@ -163,7 +163,7 @@ impl ControlState {
     }
 }
 
-impl OrderOutcome {
+impl RequestOutcome {
     /// The outcome in one word, and the text that comes with it.
     #[must_use]
     pub fn parts(&self) -> (&'static str, String) {

@@ -1,7 +1,7 @@
 //! A recovery: the remaining members go on after an operator has declared a majority lost.
 //!
 //! Raft cannot decide that, because it has no majority. So one member computes the first control
-//! state of a new Raft group here, and the others fetch it (`runtime::recover`). Every member
+//! state of a new Raft group here, and the others fetch it (`runtime::force_quorum`). Every member
 //! gets a new store ID, so the old group and the new one cannot talk to each other (I8).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,20 +14,20 @@ use crate::rules::Rules;
 use super::command::{EndReason, list};
 use super::history::ClusterEvent;
 use super::settings::Mode;
-use super::state::{ControlState, ElectedPrimary, MemberKind, OrderOutcome};
+use super::state::{ControlState, ElectedPrimary, MemberKind, RequestOutcome};
 
 /// I2: the lost members may have begun epochs that no remaining one knows. The next epoch is so far
 /// ahead that it uses none of their timeline numbers. Each skipped number costs one small file.
 const SKIPPED_EPOCHS: u64 = 100;
 /// The same for the versions of the control state, by which routers and the event log tell what is
 /// newer, and for the entries of the Raft log.
-const VERSIONS_PER_RECOVERY: u64 = 1 << 32;
+const VERSIONS_PER_FORCED_QUORUM: u64 = 1 << 32;
 /// The same for Raft's terms.
-const TERMS_PER_RECOVERY: u64 = 1_000_000;
+const TERMS_PER_FORCED_QUORUM: u64 = 1_000_000;
 
 /// The last recovery of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recovery {
+pub struct ForcedQuorum {
     /// How many there have been, this one included.
     pub count: u64,
     /// A random number. Two parts of a cluster that were recovered separately differ in it.
@@ -38,28 +38,28 @@ pub struct Recovery {
     pub lost: BTreeMap<NodeId, String>,
 }
 
-impl Recovery {
+impl ForcedQuorum {
     /// The Raft term with which the new group begins.
     #[must_use]
     pub fn first_term(&self) -> Term {
-        Term(self.count * TERMS_PER_RECOVERY)
+        Term(self.count * TERMS_PER_FORCED_QUORUM)
     }
 }
 
 impl ControlState {
     /// How often a majority was declared lost.
     #[must_use]
-    pub fn recoveries(&self) -> u64 {
-        self.recovery.as_ref().map_or(0, |recovery| recovery.count)
+    pub fn forced_quorums(&self) -> u64 {
+        self.forced_quorum.as_ref().map_or(0, |recovery| recovery.count)
     }
 
     /// Whether no primary was elected since a recovery.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
-        self.recovery.as_ref().is_some_and(|recovery| recovery.epoch == self.elected.epoch)
+        self.forced_quorum.as_ref().is_some_and(|recovery| recovery.epoch == self.elected.epoch)
     }
 
-    /// The first control state of the members that are not `lost`. `by` is who ordered it.
+    /// The first control state of the members that are not `lost`. `by` is who requested it.
     #[must_use]
     pub fn recovered(
         &self,
@@ -69,19 +69,20 @@ impl ControlState {
         rules: Rules,
     ) -> Self {
         let mut next = self.clone();
-        let count = self.recoveries() + 1;
+        let count = self.forced_quorums() + 1;
         // It is one lower until the end, like that of any state to which a command is applied.
-        next.version = count * VERSIONS_PER_RECOVERY - 1;
+        next.version = count * VERSIONS_PER_FORCED_QUORUM - 1;
         next.give_up_primary();
         let id = random();
         let skipped = if rules.skip_epochs_of_lost_members() { SKIPPED_EPOCHS } else { 0 };
         let epoch = Epoch(self.elected.epoch.0 + skipped);
-        let mut addresses = self.recovery.as_ref().map(|it| it.lost.clone()).unwrap_or_default();
+        let mut addresses =
+            self.forced_quorum.as_ref().map(|it| it.lost.clone()).unwrap_or_default();
         for (node, member) in self.members.iter().filter(|(node, _)| lost.contains(node)) {
             addresses.insert(*node, member.address.clone());
             next.forget_member(*node, &format!("{node} was declared lost"));
         }
-        next.recovery = Some(Recovery { count, id, epoch, lost: addresses });
+        next.forced_quorum = Some(ForcedQuorum { count, id, epoch, lost: addresses });
         let end_reason = Some(EndReason::MajorityLost);
         next.elected = ElectedPrimary { epoch, end_reason, ..ElectedPrimary::default() };
         // The member with the most WAL has to be electable.
@@ -91,14 +92,14 @@ impl ControlState {
                 (false, false, 0);
         }
         next.join_order.sort_by_key(|node| self.members[node].kind == MemberKind::Witness);
-        let mut what = format!("{by} ordered: recover without {}", list(lost));
+        let mut what = format!("{by} requested: recover without {}", list(lost));
         if next.settings.mode == Mode::QuorumSync && next.joined_candidates().count() < 2 {
             (next.settings.mode, next.quorum_sync_after_copy) = (Mode::Async, true);
             next.settings.version += 1;
             what += "; the mode is async until a standby has a copy";
         }
         let lost = lost.iter().map(ToString::to_string).collect();
-        next.note(ClusterEvent::ClusterRecovered { lost, by: by.to_owned() }, what);
+        next.note(ClusterEvent::QuorumForced { lost, by: by.to_owned() }, what);
         next.complete_entries_after(self.last_event(), at, rules);
         next.version += 1;
         next
@@ -106,13 +107,13 @@ impl ControlState {
 
     /// Ends the epoch, and forgets what the next election would need of the lost members.
     fn give_up_primary(&mut self) {
-        if let Some(handover) = self.handover.take() {
+        if let Some(switchover) = self.switchover.take() {
             let why = "a majority of the members was declared lost".into();
-            self.record_outcome(handover.id, OrderOutcome::Unknown(why));
+            self.record_outcome(switchover.id, RequestOutcome::Unknown(why));
         }
         if let Some(upgrade) = self.upgrade.take() {
             let why = "a majority was declared lost, and the others keep the old version".into();
-            self.record_outcome(upgrade.id, OrderOutcome::Unknown(why));
+            self.record_outcome(upgrade.id, RequestOutcome::Unknown(why));
         }
         // It is refused if the epoch has ended already.
         let _ = self.end_epoch(self.elected.epoch, &EndReason::MajorityLost, 0);
@@ -126,12 +127,12 @@ impl ControlState {
     #[must_use]
     pub fn for_lost_member(&self) -> Self {
         let mut told = self.clone();
-        told.version = self.recoveries() * VERSIONS_PER_RECOVERY - 1;
+        told.version = self.forced_quorums() * VERSIONS_PER_FORCED_QUORUM - 1;
         told.grants.retain(|_, grant| grant.token_hash.is_none());
         told.settings.parameters.clear();
         told.settings.hba.clear();
         told.settings.backup.clear();
-        told.orders.clear();
+        told.requests.clear();
         told.history.clear();
         told
     }

@@ -12,7 +12,7 @@ use super::history::ClusterEvent;
 use super::names::check_names;
 use super::refusal::{Refusal, refuse};
 use super::settings::{Mode, Settings};
-use super::state::{ControlState, Member, MemberKind, MemberTags, OrderOutcome};
+use super::state::{ControlState, Member, MemberKind, MemberTags, RequestOutcome};
 
 /// PostgreSQL's limit for `recovery_min_apply_delay` is a little above this.
 const DELAY_SECONDS_MAX: u32 = 24 * 86_400;
@@ -135,7 +135,7 @@ impl ControlState {
         &mut self,
         node: NodeId,
         member: &Member,
-    ) -> Result<OrderOutcome, Refusal> {
+    ) -> Result<RequestOutcome, Refusal> {
         if self.removed_members.contains(&node) {
             return refuse(format!(
                 "{node} was a member before and was removed; choose a number that was never used"
@@ -159,7 +159,7 @@ impl ControlState {
             ClusterEvent::MemberAdded { node: node.to_string() },
             format!("{node} was added"),
         );
-        Ok(OrderOutcome::Done(format!("{node} was added")))
+        Ok(RequestOutcome::Done(format!("{node} was added")))
     }
 
     /// Ends the joining of a new member: it has almost caught up with the primary, so from here on
@@ -203,7 +203,7 @@ impl ControlState {
         &mut self,
         node: NodeId,
         rules: Rules,
-    ) -> Result<OrderOutcome, Refusal> {
+    ) -> Result<RequestOutcome, Refusal> {
         let member = self.members.get(&node).ok_or(Refusal::NotAMember(node))?;
         let has_data = member.kind == MemberKind::Data && !self.joining.contains(&node);
         let may_be_needed = !self.primary_is_promoted() && self.system_id.is_some() && has_data;
@@ -216,7 +216,7 @@ impl ControlState {
         if self.elected.primary == Some(node) && rules.refuse_to_remove_primary() {
             return Err(Refusal::IsPrimary(node));
         }
-        self.require_no_handover_to(node)?;
+        self.require_no_switchover_to(node)?;
         let left = self.may_vote().iter().filter(|other| **other != node).count();
         if left < 3 && left.is_multiple_of(2) && !member.tags.no_vote {
             return refuse(format!(
@@ -232,7 +232,7 @@ impl ControlState {
             return Err(Refusal::NoCandidateLeft);
         }
         self.forget_member(node, &format!("{node} was removed"));
-        Ok(OrderOutcome::Done(format!("{node} was removed{}", self.exposed_backup_secrets())))
+        Ok(RequestOutcome::Done(format!("{node} was removed{}", self.exposed_backup_secrets())))
     }
 
     pub(super) fn forget_member(&mut self, node: NodeId, what: &str) {
@@ -275,14 +275,14 @@ impl ControlState {
         &mut self,
         node: NodeId,
         change: &MemberChange,
-    ) -> Result<OrderOutcome, Refusal> {
+    ) -> Result<RequestOutcome, Refusal> {
         let present = self.members.get(&node).ok_or(Refusal::NotAMember(node))?;
         if present.kind == MemberKind::Witness && change.postgres.is_some() {
             return refuse(format!("{node} is a witness and has no PostgreSQL"));
         }
         if *change == MemberChange::default() {
             return refuse(format!(
-                "the order changes nothing; name an address or a tag of {node}"
+                "the request changes nothing; name an address or a tag of {node}"
             ));
         }
         let mut next = present.clone();
@@ -328,7 +328,7 @@ impl ControlState {
         }
         self.note(ClusterEvent::MemberChanged { node: node.to_string() }, what.clone());
         self.begin_quorum_sync_after_copy();
-        Ok(OrderOutcome::Done(what))
+        Ok(RequestOutcome::Done(what))
     }
 
     fn check_loss_of_vote(&self, node: NodeId) -> Result<(), Refusal> {
@@ -336,7 +336,7 @@ impl ControlState {
         if self.elected.last_primary == Some(node) {
             return Err(Refusal::IsPrimary(node));
         }
-        self.require_no_handover_to(node)?;
+        self.require_no_switchover_to(node)?;
         if self.may_vote().len() == 3 {
             return refuse(format!(
                 "without the vote of {node} the cluster would have 2 voters and tolerate no \
@@ -346,9 +346,9 @@ impl ControlState {
         Ok(())
     }
 
-    fn require_no_handover_to(&self, node: NodeId) -> Result<(), Refusal> {
-        let handover = self.handover.as_ref().filter(|it| it.to == Some(node));
-        handover.map_or(Ok(()), |it| {
+    fn require_no_switchover_to(&self, node: NodeId) -> Result<(), Refusal> {
+        let switchover = self.switchover.as_ref().filter(|it| it.to == Some(node));
+        switchover.map_or(Ok(()), |it| {
             refuse(format!("{node} is to become primary: {it} is in progress"))
         })
     }

@@ -2,14 +2,15 @@
 //!
 //! The Raft log contains [`Command`]s. Every member applies the same commands in the same order to
 //! its [`ControlState`]. Applying is deterministic: it reads no clock, no random number and nothing
-//! of the host. Every command names the epoch, version or order for which it was made, so a command
-//! that was delayed, repeated, or proposed by a former Raft leader is refused.
+//! of the host. Every command names the epoch, version or request for which it was made, so a
+//! command that was delayed, repeated, or proposed by a former Raft leader is refused.
 //!
 //! The decisions that lead to these commands are in `ha`; the Raft log is in `runtime::raft`.
 //!
 //! To check the proof, read `evidence` (when may a primary be elected?), then `apply` (what does
 //! each command guarantee?), then `members` (for how many standbys does a commit wait?).
 
+mod access;
 mod apply;
 mod backups;
 mod command;
@@ -20,13 +21,12 @@ mod history;
 mod lost_majority;
 mod members;
 mod names;
-mod orders;
 mod outage;
 mod parameters;
 mod refusal;
 mod release;
 mod removal;
-mod rights;
+mod requests;
 mod settings;
 mod state;
 #[cfg(test)]
@@ -34,26 +34,29 @@ mod tests;
 mod upgrade;
 mod zones;
 
+pub use access::{ANONYMOUS, AccessRole, Author, Credential, Grant};
 pub use apply::Applied;
 pub use backups::{
     BackupPlan, is_backup_schedule, is_backup_secret, is_own_archive_command,
     lost_backup_protection,
 };
-pub use command::{Command, EndReason, FencingProof, LogEntry, MemberChange, MemberOrder, Order};
+pub use command::{
+    ClusterRequest, Command, EndReason, FencingProof, LogEntry, MemberChange, MemberRequest,
+};
 pub use evidence::{MissingEvidence, Positions, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HISTORY_MAX, HistoryEntry};
-pub use lost_majority::Recovery;
+pub use lost_majority::ForcedQuorum;
 pub use members::check_bootstrap;
 pub use names::{MemberNames, check_name, default_name};
 pub use outage::Writes;
 pub use parameters::{OWN_PARAMETERS, check_parameter, is_own_parameter, runs_programs};
 pub use refusal::Refusal;
 pub use release::{Release, TooOld};
-pub use rights::{ANYBODY, AccessRole, Author, Credential, Grant};
 pub use settings::{Mode, Settings, SettingsChange, Timing, TimingError};
 pub use state::{
-    ControlState, ElectedPrimary, Handover, HandoverKind, Member, MemberKind, MemberTags,
-    OrderOutcome, OrderRecord, ScheduledSwitchover, SyncConfigs, TimelineRecord,
+    ControlState, ElectedPrimary, Member, MemberKind, MemberTags, PendingSwitchover,
+    RequestOutcome, RequestRecord, ScheduledSwitchover, SwitchoverKind, SyncConfigs,
+    TimelineRecord,
 };
 pub use upgrade::{FormerArchive, FormerVersion, Upgrade, UpgradePlan, UpgradeStep};
 pub use zones::check_zone;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Epoch, NodeId, UnixTime};
 
-use super::command::Order;
+use super::command::ClusterRequest;
 use super::history::ClusterEvent;
 use super::refusal::Refusal;
 use super::state::ControlState;
@@ -50,7 +50,7 @@ impl ControlState {
         }
         let what = format!("clients cannot write on {node}: {why}");
         let is_stopping = self.upgrade.as_ref().is_some_and(|it| it.step == UpgradeStep::Stopping);
-        let planned = self.handover.is_some() || is_stopping;
+        let planned = self.switchover.is_some() || is_stopping;
         let reason = if planned { self.planned_stop_reason() } else { why.to_owned() };
         self.note(ClusterEvent::WritesStopped { node, reason, planned, down_ms }, what);
         self.begin_outage(down_ms);
@@ -74,14 +74,14 @@ impl ControlState {
     /// Which request stops the primary, and who made it. That is not always an operator: a member
     /// also requests a switchover when its host shuts down.
     pub(super) fn planned_stop_reason(&self) -> String {
-        let Some(handover) = &self.handover else {
+        let Some(switchover) = &self.switchover else {
             let reason = if self.upgrade.is_some() { "a major upgrade" } else { "a planned stop" };
             return reason.into();
         };
-        let order = self.orders.iter().find(|order| order.id == handover.id);
-        match order.and_then(|order| order.by.as_ref()) {
-            Some(author) => format!("{} by {author}", handover.kind),
-            None => format!("a requested {}", handover.kind),
+        let request = self.requests.iter().find(|request| request.id == switchover.id);
+        match request.and_then(|request| request.by.as_ref()) {
+            Some(author) => format!("{} by {author}", switchover.kind),
+            None => format!("a requested {}", switchover.kind),
         }
     }
 
@@ -96,16 +96,16 @@ impl ControlState {
                 | ClusterEvent::WritesStopped { planned: true, .. }
         );
         // An upgrade is planned too, but has its own limit.
-        let request = self.orders.iter().map(|record| &record.order).rfind(|order| {
+        let request = self.requests.iter().map(|record| &record.request).rfind(|request| {
             matches!(
-                order,
-                Order::Upgrade(_)
-                    | Order::Switchover { .. }
-                    | Order::BeginScheduledSwitchover { .. }
-                    | Order::Failover { .. }
+                request,
+                ClusterRequest::Upgrade(_)
+                    | ClusterRequest::Switchover { .. }
+                    | ClusterRequest::BeginScheduledSwitchover { .. }
+                    | ClusterRequest::Failover { .. }
             )
         });
-        let is_upgrade = matches!(request, Some(Order::Upgrade(_)));
+        let is_upgrade = matches!(request, Some(ClusterRequest::Upgrade(_)));
         (is_planned && !is_upgrade).then(|| UnixTime(first.at.0.saturating_sub(down_ms)))
     }
 

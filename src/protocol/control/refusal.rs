@@ -1,4 +1,4 @@
-//! Why a command or an order is refused.
+//! Why a command or a request is refused.
 
 use derive_more::{Display, From};
 use serde::{Deserialize, Serialize};
@@ -9,23 +9,23 @@ use crate::ids::{CommandId, NodeId};
 /// A reason has its own variant if code acts on it, or if several commands share it.
 #[derive(Clone, Debug, PartialEq, Eq, Display, From, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The order names a number that no member has.
+    /// The request names a number that no member has.
     #[display("{_0} is not a member")]
     NotAMember(NodeId),
-    /// The order would take the primary out of the cluster, or take its vote.
+    /// The request would take the primary out of the cluster, or take its vote.
     #[display("{_0} is the primary; switch over to another member first")]
     IsPrimary(NodeId),
     /// The mode `quorum-sync` would have no standby to wait for.
     #[display("quorum-sync needs two members that have the data and may become primary")]
     TooFewForQuorumSync,
-    /// The order would remove the last possible primary.
+    /// The request would remove the last possible primary.
     #[display("no member that has the data and may become primary would be left")]
     NoCandidateLeft,
     /// There is no switchover to cancel.
     #[display("no switchover is scheduled")]
     NoSwitchoverScheduled,
-    /// The command ends an order that has ended already.
-    #[display("order {} is not in progress", _0.0)]
+    /// The command ends a request that has ended already.
+    #[display("request {} is not in progress", _0.0)]
     NotInProgress(CommandId),
     /// The command was made for an earlier version of the synchronous standbys.
     #[display("the synchronous standbys have changed in the meantime")]

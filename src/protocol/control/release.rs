@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use crate::ids::CommandId;
 use crate::rules::Rules;
 
-use super::command::{Command, Order};
+use super::command::{ClusterRequest, Command};
 use super::parameters::check_parameter;
 use super::refusal::{Refusal, refuse};
-use super::state::{ControlState, OrderOutcome};
+use super::state::{ControlState, RequestOutcome};
 
 /// A release of pg_replica.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
@@ -59,7 +59,8 @@ impl Command {
     /// The release that a member needs for the Raft log from here on, if this command changes that.
     #[must_use]
     pub fn raises_level(&self) -> Option<&Release> {
-        if let Self::Bootstrap { release, .. } | Self::EndUpdate { release: Ok(release), .. } = self
+        if let Self::Bootstrap { release, .. }
+        | Self::EndFinalization { release: Ok(release), .. } = self
         {
             return Some(release);
         }
@@ -82,11 +83,11 @@ impl ControlState {
     pub fn check_before_proposal(&self, command: &Command, rules: Rules) -> Result<(), Refusal> {
         if command.level() > self.needs.level && rules.use_level_only_after_finish() {
             return refuse(format!(
-                "{} lacks this feature; update all members, and run `pg_replica update --finish`",
+                "{} lacks this feature; update all members, and run `pg_replica release finalize`",
                 self.needs
             ));
         }
-        if let Command::Operate { order: Order::Configure(change), .. } = command {
+        if let Command::Operate { request: ClusterRequest::Configure(change), .. } = command {
             for (name, value) in &change.parameters {
                 value.iter().try_for_each(|value| check_parameter(name, value))?;
             }
@@ -94,28 +95,28 @@ impl ControlState {
         Ok(())
     }
 
-    /// The order to finish an update that waits for the Raft leader.
+    /// The request to finish an update that waits for the Raft leader.
     #[must_use]
-    pub fn pending_update(&self) -> Option<CommandId> {
-        let mut pending = self.orders.iter().filter(|it| !it.has_ended());
-        pending.find(|it| it.order == Order::FinishUpdate).map(|it| it.id)
+    pub fn pending_finalization(&self) -> Option<CommandId> {
+        let mut pending = self.requests.iter().filter(|it| !it.has_ended());
+        pending.find(|it| it.request == ClusterRequest::FinalizeRelease).map(|it| it.id)
     }
 
-    pub(super) fn end_update(
+    pub(super) fn end_finalization(
         &mut self,
         id: CommandId,
         release: &Result<Release, String>,
     ) -> Result<(), Refusal> {
-        if self.pending_update() != Some(id) {
+        if self.pending_finalization() != Some(id) {
             return Err(Refusal::NotInProgress(id));
         }
         let outcome = match release {
             Ok(release) if release.level > self.needs.level => {
                 self.needs = release.clone();
-                OrderOutcome::Done(format!("the cluster needs {release} from now on"))
+                RequestOutcome::Done(format!("the cluster needs {release} from now on"))
             }
-            Ok(release) => OrderOutcome::Done(format!("all members run {release}")),
-            Err(why) => OrderOutcome::refused(why.as_str()),
+            Ok(release) => RequestOutcome::Done(format!("all members run {release}")),
+            Err(why) => RequestOutcome::refused(why.as_str()),
         };
         self.record_outcome(id, outcome);
         Ok(())
@@ -125,7 +126,7 @@ impl ControlState {
 /// The simulator's next release. It has one more setting, which the present one does not read.
 #[cfg(feature = "sim")]
 mod invented {
-    use super::{Command, Cow, Order, Release};
+    use super::{ClusterRequest, Command, Cow, Release};
 
     impl Release {
         /// The invented release.
@@ -139,7 +140,7 @@ mod invented {
         #[must_use]
         pub fn as_read_by(&self, release: &Release) -> Self {
             let mut read = self.clone();
-            if let Self::Operate { order: Order::Configure(change), .. } = &mut read
+            if let Self::Operate { request: ClusterRequest::Configure(change), .. } = &mut read
                 && release.level < Release::NEXT.level
             {
                 change.parameters.remove(Release::NEXT_SETTING);

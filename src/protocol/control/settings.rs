@@ -97,7 +97,7 @@ pub struct Timing {
     pub unresponsive_ms: u64,
     /// L6: how long an election waits for all members, if it would otherwise have to rely on one
     /// that has restarted and not caught up since.
-    pub gather_ms: u64,
+    pub election_wait_ms: u64,
 }
 
 /// Why a [`Timing`] is refused.
@@ -122,7 +122,7 @@ impl Default for Timing {
             promote_ms: 5_000,
             stop_ms: 2_000,
             unresponsive_ms: 15_000,
-            gather_ms: 15_000,
+            election_wait_ms: 15_000,
         }
     }
 }
@@ -142,7 +142,7 @@ impl Timing {
             promote_ms,
             stop_ms,
             unresponsive_ms,
-            gather_ms,
+            election_wait_ms,
         } = self;
         [
             ("lease_ms", lease_ms),
@@ -154,7 +154,7 @@ impl Timing {
             ("promote_ms", promote_ms),
             ("stop_ms", stop_ms),
             ("unresponsive_ms", unresponsive_ms),
-            ("gather_ms", gather_ms),
+            ("election_wait_ms", election_wait_ms),
         ]
     }
 

@@ -1,5 +1,5 @@
 //! The control state: the members, the elected primary, the history of timelines, the synchronous
-//! standbys and the operators' orders.
+//! standbys and the operators' requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -12,17 +12,17 @@ use crate::control::settings::{Mode, Settings};
 use crate::ids::{ClusterId, CommandId, Epoch, NodeId, StoreId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
-use super::command::{EndReason, Order};
+use super::access::Grant;
+use super::command::{ClusterRequest, EndReason};
 use super::history::HistoryEntry;
-use super::lost_majority::Recovery;
+use super::lost_majority::ForcedQuorum;
 use super::outage::Writes;
 use super::refusal::Refusal;
 use super::release::Release;
-use super::rights::Grant;
 use super::upgrade::{FormerVersion, Upgrade};
 
-/// How many orders are kept with their outcomes. An older order is answered with "unknown".
-pub(super) const ORDERS_MAX: usize = 64;
+/// How many requests are kept with their outcomes. An older request is answered with "unknown".
+pub(super) const REQUESTS_MAX: usize = 64;
 /// How many timelines are kept. A member that missed more of them gets a new base backup.
 pub(super) const TIMELINES_MAX: usize = 256;
 
@@ -169,7 +169,7 @@ impl SyncConfigs {
 
 /// The two ways in which an operator moves the primary.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
-pub enum HandoverKind {
+pub enum SwitchoverKind {
     /// The primary shuts down cleanly first, so that no commit is lost.
     #[display("switchover")]
     Switchover,
@@ -183,27 +183,27 @@ pub enum HandoverKind {
 
 /// A switchover or a manual failover that is in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
-#[display("{kind}{} (order {})", to_member(*to), id.0)]
-pub struct Handover {
-    /// The ID of the operator's order.
+#[display("{kind}{} (request {})", to_member(*to), id.0)]
+pub struct PendingSwitchover {
+    /// The ID of the operator's request.
     pub id: CommandId,
     /// Switchover or failover.
-    pub kind: HandoverKind,
-    /// The epoch that the order is to end.
+    pub kind: SwitchoverKind,
+    /// The epoch that the request is to end.
     pub from: Epoch,
     /// The primary of that epoch, or its last primary if the epoch had ended already.
     pub former: Option<NodeId>,
     /// The member that is to become primary; `None` means the most advanced one.
     pub to: Option<NodeId>,
-    /// Whether the epoch was ended for this order, or an election followed it. From then on the
-    /// order cannot be refused any more: its outcome depends on who becomes primary.
+    /// Whether the epoch was ended for this request, or an election followed it. From then on the
+    /// request cannot be refused any more: its outcome depends on who becomes primary.
     pub begun: bool,
 }
 
 /// A switchover that begins at a set time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledSwitchover {
-    /// The ID of the order that scheduled it.
+    /// The ID of the request that scheduled it.
     pub id: CommandId,
     /// When it begins, by the clock of the Raft leader's host.
     pub at: UnixTime,
@@ -235,9 +235,9 @@ pub(super) fn with_data_loss(is_accepted: bool) -> &'static str {
     if is_accepted { " with data loss accepted" } else { "" }
 }
 
-/// How an order ended.
+/// How a request ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OrderOutcome {
+pub enum RequestOutcome {
     /// It is still in progress.
     Pending,
     /// It was carried out, once.
@@ -248,14 +248,14 @@ pub enum OrderOutcome {
     Unknown(String),
 }
 
-impl OrderOutcome {
-    /// The order is refused for a reason that is only shown to people.
+impl RequestOutcome {
+    /// The request is refused for a reason that is only shown to people.
     pub fn refused(why: impl Into<Refusal>) -> Self {
         Self::Refused(why.into())
     }
 }
 
-impl fmt::Display for OrderOutcome {
+impl fmt::Display for RequestOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pending => f.write_str("in progress"),
@@ -267,24 +267,24 @@ impl fmt::Display for OrderOutcome {
     }
 }
 
-/// An order and its outcome.
+/// A request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OrderRecord {
-    /// The ID that the sender gave to the order.
+pub struct RequestRecord {
+    /// The ID that the sender gave to the request.
     pub id: CommandId,
-    /// The order. Another order with the same ID is refused.
-    pub order: Order,
+    /// The request. Another request with the same ID is refused.
+    pub request: ClusterRequest,
     /// Who gave it, as far as that is known.
     pub by: Option<String>,
     /// Its outcome.
-    pub outcome: OrderOutcome,
+    pub outcome: RequestOutcome,
 }
 
-impl OrderRecord {
+impl RequestRecord {
     /// Whether the outcome is final.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        self.outcome != OrderOutcome::Pending
+        self.outcome != RequestOutcome::Pending
     }
 }
 
@@ -313,7 +313,7 @@ pub struct ControlState {
     /// The names that they had, for the history.
     pub former_names: BTreeMap<NodeId, String>,
     /// The last time that an operator declared a majority lost; `None` if that never happened.
-    pub recovery: Option<Recovery>,
+    pub forced_quorum: Option<ForcedQuorum>,
     /// The cluster's settings.
     pub settings: Settings,
     /// This cluster's part of the repository of backups; `None` if it makes no backups.
@@ -372,16 +372,16 @@ pub struct ControlState {
     /// that later has less has lost writes, or was restored from a snapshot.
     pub known_wal: BTreeMap<NodeId, WalPosition>,
     /// The switchover or manual failover in progress.
-    pub handover: Option<Handover>,
+    pub switchover: Option<PendingSwitchover>,
     /// The switchover that begins at a set time.
     pub scheduled_switchover: Option<ScheduledSwitchover>,
-    /// The last orders and their outcomes, oldest first.
-    pub orders: VecDeque<OrderRecord>,
-    /// The IDs of the orders that were dropped last from `orders`, oldest first (I10).
-    pub forgotten_orders: VecDeque<CommandId>,
-    /// The highest ID that was dropped from `forgotten_orders` as well. IDs grow with time, so an
-    /// order with this ID or a lower one may have been carried out already (I10).
-    pub newest_expired_order: Option<CommandId>,
+    /// The last requests and their outcomes, oldest first.
+    pub requests: VecDeque<RequestRecord>,
+    /// The IDs of the requests that were dropped last from `requests`, oldest first (I10).
+    pub forgotten_requests: VecDeque<CommandId>,
+    /// The highest ID that was dropped from `forgotten_requests` as well. IDs grow with time, so an
+    /// request with this ID or a lower one may have been carried out already (I10).
+    pub newest_expired_request: Option<CommandId>,
     /// What happened to the cluster, oldest first. The event log in PostgreSQL has older entries.
     pub history: VecDeque<HistoryEntry>,
 }
@@ -471,9 +471,9 @@ impl ControlState {
         self.timelines.last_key_value().map(|(_, record)| record)
     }
 
-    /// The outcome of an order; `None` if the cluster does not remember it.
+    /// The outcome of a request; `None` if the cluster does not remember it.
     #[must_use]
-    pub fn outcome_of(&self, id: CommandId) -> Option<&OrderOutcome> {
-        self.orders.iter().find(|known| known.id == id).map(|known| &known.outcome)
+    pub fn outcome_of(&self, id: CommandId) -> Option<&RequestOutcome> {
+        self.requests.iter().find(|known| known.id == id).map(|known| &known.outcome)
     }
 }

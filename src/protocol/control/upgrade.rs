@@ -18,10 +18,10 @@ use crate::diagnostic::Diagnostic;
 use crate::ids::{CommandId, NodeId, SystemId, WalPosition};
 use crate::postgres::SyncStandbys;
 
-use super::command::{EndReason, Order};
+use super::command::{ClusterRequest, EndReason};
 use super::refusal::{Refusal, refuse};
 use super::settings::{Settings, SettingsChange};
-use super::state::{ControlState, OrderOutcome};
+use super::state::{ControlState, RequestOutcome};
 
 /// From this version on, `pg_upgrade` keeps the planner's statistics.
 const OLDEST_TARGET: u32 = 18;
@@ -34,7 +34,7 @@ const ARCHIVE_COMMAND: &str = "archive_command";
 pub struct UpgradePlan {
     /// The new major version.
     pub to: u32,
-    /// Whether the order ends after the check.
+    /// Whether the request ends after the check.
     pub check_only: bool,
     /// After so many seconds without a primary, the old version serves again.
     pub max_pause_seconds: u64,
@@ -78,9 +78,9 @@ pub enum UpgradeStep {
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 #[display("{plan}, {step}")]
 pub struct Upgrade {
-    /// The ID of the operator's order.
+    /// The ID of the operator's request.
     pub id: CommandId,
-    /// The order.
+    /// The request.
     pub plan: UpgradePlan,
     /// How far it has come.
     pub step: UpgradeStep,
@@ -156,10 +156,10 @@ impl ControlState {
     }
 
     /// The check has seen these members and settings, so they stay.
-    pub(super) fn refuse_during_upgrade(&self, order: &Order) -> Result<(), Refusal> {
-        use Order::{AddMember, ChangeMember, Configure, RemoveMember};
-        let interferes = matches!(order, Order::Upgrade(_) | Configure(_))
-            || matches!(order, AddMember { .. } | RemoveMember { .. } | ChangeMember { .. });
+    pub(super) fn refuse_during_upgrade(&self, request: &ClusterRequest) -> Result<(), Refusal> {
+        use ClusterRequest::{AddMember, ChangeMember, Configure, RemoveMember};
+        let interferes = matches!(request, ClusterRequest::Upgrade(_) | Configure(_))
+            || matches!(request, AddMember { .. } | RemoveMember { .. } | ChangeMember { .. });
         if interferes && self.upgrade.is_some() {
             return refuse("an upgrade is in progress; wait, or run `pg_replica upgrade --cancel`");
         }
@@ -170,14 +170,14 @@ impl ControlState {
         &mut self,
         id: CommandId,
         plan: &UpgradePlan,
-    ) -> Result<OrderOutcome, Refusal> {
+    ) -> Result<RequestOutcome, Refusal> {
         if plan.to < OLDEST_TARGET {
             return refuse(format!("the target must be PostgreSQL {OLDEST_TARGET} or newer"));
         }
         if !(1..=PAUSE_MAX_S).contains(&plan.max_pause_seconds) {
             return refuse(format!("the longest pause must be from 1 to {PAUSE_MAX_S} seconds"));
         }
-        if !self.primary_is_promoted() || self.orders.iter().any(|it| !it.has_ended()) {
+        if !self.primary_is_promoted() || self.requests.iter().any(|it| !it.has_ended()) {
             return refuse("the primary or the members are changing; try again afterwards");
         }
         if let Some(node) = self.joining.first() {
@@ -197,7 +197,7 @@ impl ControlState {
         // A cascading standby may stop before it has passed the last WAL on.
         self.cascades.clear();
         self.upgrade = Some(Upgrade { id, plan: plan.clone(), step: UpgradeStep::Checking });
-        Ok(OrderOutcome::Pending)
+        Ok(RequestOutcome::Pending)
     }
 
     /// Whether this member replays late on purpose, and so cannot re-link.
@@ -217,7 +217,7 @@ impl ControlState {
         match (upgrade.step, step) {
             (Checking, _) if upgrade.plan.check_only => {
                 let what = format!("every member is ready for PostgreSQL {}", upgrade.plan.to);
-                self.end_upgrade(OrderOutcome::Done(what));
+                self.end_upgrade(RequestOutcome::Done(what));
                 return Ok(());
             }
             (Checking, Stopping) | (Converting { .. }, Relinking { .. }) => {}
@@ -266,7 +266,10 @@ impl ControlState {
         let confirmations = u32::try_from(standbys.len()).unwrap_or(u32::MAX);
         self.sync.configs = vec![SyncStandbys { epoch, confirmations, standbys }];
         self.sync.version += 1;
-        self.end_upgrade(OrderOutcome::Done(format!("the cluster has PostgreSQL {} now", plan.to)));
+        self.end_upgrade(RequestOutcome::Done(format!(
+            "the cluster has PostgreSQL {} now",
+            plan.to
+        )));
         Ok(())
     }
 
@@ -283,16 +286,16 @@ impl ControlState {
 
     /// Decides for the old version, if an upgrade is in progress.
     pub(super) fn abort_upgrade(&mut self, why: &Diagnostic) {
-        self.end_upgrade(OrderOutcome::refused(diagnostic!("the old version stays: {}", why)));
+        self.end_upgrade(RequestOutcome::refused(diagnostic!("the old version stays: {}", why)));
     }
 
-    pub(super) fn cancel_upgrade(&mut self) -> Result<OrderOutcome, Refusal> {
+    pub(super) fn cancel_upgrade(&mut self) -> Result<RequestOutcome, Refusal> {
         self.upgrade.as_ref().ok_or("no upgrade is in progress")?;
         self.abort_upgrade(&"an operator has cancelled the upgrade".into());
-        Ok(OrderOutcome::Done("the upgrade is cancelled, and the old version stays".into()))
+        Ok(RequestOutcome::Done("the upgrade is cancelled, and the old version stays".into()))
     }
 
-    fn end_upgrade(&mut self, outcome: OrderOutcome) {
+    fn end_upgrade(&mut self, outcome: RequestOutcome) {
         if let Some(upgrade) = self.upgrade.take() {
             self.record_outcome(upgrade.id, outcome);
         }

@@ -47,7 +47,7 @@ pub enum Operation {
     AcceptClients,
     /// Set the cluster's PostgreSQL parameters.
     SetParameters(BTreeMap<String, String>),
-    /// Delete the data directories and WAL that were moved aside.
+    /// Delete the data directories and WAL that were retained.
     Purge,
     /// Take a step of a major upgrade.
     Upgrade(UpgradeWork),
@@ -158,7 +158,7 @@ pub enum Action {
         /// The epoch in which it changed.
         epoch: Epoch,
     },
-    /// I7: tell the operator which WAL is about to be moved aside.
+    /// I7: tell the operator which WAL is about to be retained.
     AnnounceDivergence(Divergence),
 }
 
@@ -265,7 +265,7 @@ impl fmt::Display for Operation {
             Self::AcceptClients => f.write_str("opening PostgreSQL to clients"),
             Self::SetParameters(_) => f.write_str("setting PostgreSQL parameters"),
             Self::Upgrade(work) => work.fmt(f),
-            Self::Purge => f.write_str("deleting what was moved aside"),
+            Self::Purge => f.write_str("deleting what was retained"),
             Self::Stop(StopMode::Fast) => f.write_str("shutting down PostgreSQL"),
             Self::Stop(StopMode::Immediate) => f.write_str("stopping PostgreSQL immediately"),
         }

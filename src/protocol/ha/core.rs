@@ -14,7 +14,7 @@ use crate::rules::Rules;
 use super::action::Operation;
 use super::agent::{Agent, StopReason};
 use super::context::Context;
-use super::coordinator::{Coordinator, Obstacle};
+use super::coordinator::{Coordinator, ElectionBlocker};
 use super::event::RaftView;
 use super::lease::Lease;
 use super::report::Report;
@@ -112,8 +112,8 @@ impl Core {
     /// Why no primary can be elected now. `None` if this member is not the Raft leader, or if
     /// nothing prevents it.
     #[must_use]
-    pub fn election_obstacle(&self) -> Option<&Obstacle> {
-        self.coordinator.as_ref()?.obstacle.as_ref()
+    pub fn election_blocker(&self) -> Option<&ElectionBlocker> {
+        self.coordinator.as_ref()?.blocker.as_ref()
     }
 
     /// Why no primary can be elected, or why commits have stopped on it. Only the Raft leader can
@@ -121,7 +121,7 @@ impl Core {
     #[must_use]
     pub fn write_blocker(&self) -> Option<String> {
         if self.cx.control.elected.primary.is_none() {
-            return self.election_obstacle().map(ToString::to_string);
+            return self.election_blocker().map(ToString::to_string);
         }
         self.coordinator.as_ref()?.outage_cause(self.cx.now)
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::control::MemberOrder;
+pub use crate::control::MemberRequest;
 use crate::control::{Applied, ControlState};
 use crate::ha::GuardDeadline;
 use crate::ids::{ActionId, Epoch, Moment, NodeId, Term};
@@ -167,11 +167,11 @@ pub enum Event {
         term: Option<Term>,
     },
     /// An operator requests something for this member's PostgreSQL.
-    MemberOrder {
+    MemberRequest {
         /// The request to answer.
         request: RequestId,
         /// What is requested.
-        member_order: MemberOrder,
+        member_request: MemberRequest,
     },
     /// A proposal to Raft has ended.
     Proposed {
@@ -304,8 +304,8 @@ impl fmt::Display for Event {
             Self::ReadConfirmed { term: None, .. } => {
                 f.write_str("raft: no quorum confirms this leader")
             }
-            Self::MemberOrder { member_order, .. } => {
-                write!(f, "operator orders: {member_order}")
+            Self::MemberRequest { member_request, .. } => {
+                write!(f, "operator requests: {member_request}")
             }
             Self::Proposed { id, applied: Some(applied) } => write!(f, "{id} {applied}"),
             Self::Proposed { id, applied: None } => write!(f, "{id} outcome unknown"),

@@ -49,7 +49,7 @@
 //!    set and from the new one, until the new standbys have all earlier WAL
 //!    (`coordinator::sync_standbys`).
 //! 10. A former primary compares its timelines with the recorded history. It follows, is rewound,
-//!     or gets a base backup. WAL that only it has is moved aside, never deleted (I7,
+//!     or gets a base backup. WAL that only it has is retained, never deleted (I7,
 //!     `agent::decide::rejoin`).
 //!
 //! # The invariants
@@ -88,10 +88,10 @@ mod timers;
 
 pub use action::{Action, Divergence, Operation};
 pub use agent::{FenceReason, Overdue, StopReason};
-pub use coordinator::{Forecast, Forecaster, Obstacle, ZoneLoss};
+pub use coordinator::{ElectionBlocker, Forecast, Forecaster, ZoneLoss};
 pub use core::Core;
 pub use event::{
-    Ask, Event, HeartbeatReply, MemberOrder, NEAR_ENTRIES_MAX, OperationResult, RaftView,
+    Ask, Event, HeartbeatReply, MemberRequest, NEAR_ENTRIES_MAX, OperationResult, RaftView,
     RequestId, Standing,
 };
 pub use lease::{DecisiveEntry, GuardDeadline, Lease, LeasePromise, PromisedLeases};

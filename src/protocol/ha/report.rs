@@ -93,7 +93,7 @@ pub struct Report {
     pub created_by: Option<ClusterId>,
     /// Whether that database may become the first primary of a cluster that takes it over.
     pub may_be_first: bool,
-    /// The order to upgrade whose check it has passed.
+    /// The request to upgrade whose check it has passed.
     pub checked_upgrade: Option<CommandId>,
     /// What its PostgreSQL process is doing.
     pub process: Process,
@@ -157,7 +157,7 @@ pub struct Report {
     /// The time on its host when it sent this report. Only the health checks use it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_clock: Option<UnixTime>,
-    /// The voters for which it has just waited `gather_ms` after a boot of its host.
+    /// The voters for which it has just waited `election_wait_ms` after a boot of its host.
     pub awaited_voters: BTreeSet<NodeId>,
     /// The members whose nodes run, but with which its TLS fails because of a certificate.
     pub untrusted: BTreeSet<NodeId>,

@@ -76,8 +76,8 @@ impl Core {
                 agent.on_heartbeat_reply(sent, answer, cx);
             }
             Event::ReadConfirmed { request, term } => self.on_confirmed(request, term),
-            Event::MemberOrder { request, member_order } => {
-                let answer = agent.accept_request(member_order, cx);
+            Event::MemberRequest { request, member_request } => {
+                let answer = agent.accept_request(member_request, cx);
                 cx.actions.push(Action::AnswerOperator { request, answer });
             }
             Event::Proposed { id, applied } => self.on_proposed(id, applied.as_ref()),

@@ -64,7 +64,7 @@ pub(super) fn next_command(
         Code::RestartPending | Code::PostgresOutdated => anywhere("pg_replica restart --pending"),
         Code::ServiceOutdated => anywhere(&format!("pg_replica can-stop {member}")),
         Code::ClockSkew => on_its_host("timedatectl"),
-        Code::UpdateUnfinished => anywhere("pg_replica update"),
+        Code::ReleaseNotFinalized => anywhere("pg_replica release status"),
         Code::DataRetained => anywhere("pg_replica purge --help"),
     }
 }
@@ -181,7 +181,7 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         }
         Code::StoreRestored => "Restore only one host at a time.",
         Code::VoterLeaving => "If its host is running, keep it running.",
-        Code::UpdateUnfinished => "Update all members, then run `pg_replica update --finish`.",
+        Code::ReleaseNotFinalized => "Update all members, then run `pg_replica release finalize`.",
         Code::DataRetained => &format!(
             "It may hold rows that the cluster does not have. If you do not need them, run \
              `pg_replica purge {member}`."

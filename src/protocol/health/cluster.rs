@@ -95,7 +95,7 @@ fn failover(view: &ClusterView<'_>) -> Vec<Finding> {
         findings.push(HealthCode::FailoverPaused.in_cluster(""));
     }
     if view.running_primary().is_some()
-        && let Forecast::Obstacles(blockers) = view.forecaster().forecast(view.voters)
+        && let Forecast::Blockers(blockers) = view.forecaster().forecast(view.voters)
     {
         // The other blockers are checks in their own right.
         findings.extend(blockers.into_iter().filter(|it| it.code == HealthCode::FailoverNotReady));
@@ -156,7 +156,7 @@ fn unfinished_update(view: &ClusterView<'_>) -> Option<Finding> {
     let reports = || view.reports.values().map(|(report, _)| report);
     let oldest = reports().min_by_key(|report| report.release.level)?;
     if let Err(why) = oldest.release.satisfies(&view.control.needs) {
-        return Some(HealthCode::UpdateUnfinished.on(oldest.node, why.to_string()));
+        return Some(HealthCode::ReleaseNotFinalized.on(oldest.node, why.to_string()));
     }
     let detail = if reports().any(|report| report.release != oldest.release) {
         reports().map(|it| format!("{} runs {}", it.node, it.release.version)).join(", ")
@@ -165,5 +165,5 @@ fn unfinished_update(view: &ClusterView<'_>) -> Option<Finding> {
     } else {
         return None;
     };
-    Some(HealthCode::UpdateUnfinished.in_cluster(detail))
+    Some(HealthCode::ReleaseNotFinalized.in_cluster(detail))
 }

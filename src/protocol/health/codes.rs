@@ -119,7 +119,7 @@ pub enum HealthCode {
     CommitsUnconfirmed,
     StoreRestored,
     VoterLeaving,
-    UpdateUnfinished,
+    ReleaseNotFinalized,
     DataRetained,
     /// A code that a later release has added.
     #[serde(other)]
@@ -193,7 +193,7 @@ impl HealthCode {
             | Self::CommitsUnconfirmed
             | Self::StoreRestored
             | Self::VoterLeaving
-            | Self::UpdateUnfinished
+            | Self::ReleaseNotFinalized
             | Self::DataRetained => Severity::Notice,
         }
     }
@@ -246,7 +246,7 @@ impl HealthCode {
             }
             Self::StoreRestored => format!("the Raft store of {who} went back in time"),
             Self::VoterLeaving => format!("{who} {is} still counted for the quorum"),
-            Self::UpdateUnfinished => "an update of pg_replica is not finished".into(),
+            Self::ReleaseNotFinalized => "an update of pg_replica is not finished".into(),
             Self::DataRetained => format!("old data is being retained on {who}"),
         }
     }

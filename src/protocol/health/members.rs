@@ -75,8 +75,8 @@ fn server(report: &Report) -> Vec<Finding> {
         let detail = format!("{} since pg_replica started", details.cancelled_waits);
         add(HealthCode::CommitsUnconfirmed, detail);
     }
-    if details.moved_aside_bytes > 0 {
-        let size = bytes_text(details.moved_aside_bytes);
+    if details.retained_bytes > 0 {
+        let size = bytes_text(details.retained_bytes);
         add(HealthCode::DataRetained, format!("keeps {size} from before a rewind or base backup"));
     }
     findings
@@ -116,7 +116,7 @@ fn replication(report: &Report, view: &ClusterView<'_>) -> Vec<Finding> {
         return Vec::from_iter(read_replica(report));
     }
     let forecaster = view.forecaster();
-    let mut findings = forecaster.obstacles_of(report);
+    let mut findings = forecaster.blockers_of(report);
     let missing_slots = forecaster.missing_slots(report).join(", ");
     if findings.is_empty() && !missing_slots.is_empty() {
         let detail = format!("has no copy of {missing_slots} yet");

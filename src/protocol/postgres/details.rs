@@ -14,8 +14,8 @@ pub struct Details {
     /// How many commits were acknowledged without the confirmations of standbys, because their
     /// clients cancelled the wait, since the node started.
     pub cancelled_waits: u64,
-    /// The size of the data directories and WAL that base backups and rewinds have moved aside.
-    pub moved_aside_bytes: u64,
+    /// The size of the data directories and WAL that base backups and rewinds have retained.
+    pub retained_bytes: u64,
     /// How long its promotion would take after the replay, as last measured while it was a standby.
     pub promotion_ms: u64,
     /// What this primary has yet to archive; `None` if it archives no WAL.

@@ -431,7 +431,7 @@ pub enum Unusable {
 /// The data directory that a major upgrade has put beside the one in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecondDirectory {
-    /// An empty one of the new version, for this order. It comes with the result of the check,
+    /// An empty one of the new version, for this request. It comes with the result of the check,
     /// which is `None` while that runs.
     Empty(CommandId, Option<Result<(), Diagnostic>>),
     /// What is left of an attempt. It is never used.
@@ -446,9 +446,9 @@ pub enum UpgradeWork {
     /// Begins to create and check a [`SecondDirectory::Empty`], and returns. The server runs on.
     #[display("checking PostgreSQL {}", plan.to)]
     Check {
-        /// The ID of the order.
+        /// The ID of the request.
         id: CommandId,
-        /// The order.
+        /// The request.
         plan: UpgradePlan,
         /// Whether this member will take a base backup.
         copies: bool,

@@ -161,7 +161,7 @@ impl Builder {
             namespaces = Some(Namespaces::create(self.is_on_disk).expect("a lab can be built"));
         }
         let directory = match &namespaces {
-            Some(namespaces) => Directory::inside(&namespaces.lab.folder()),
+            Some(namespaces) => Directory::inside(&namespaces.lab.directory()),
             None if self.is_on_disk => Directory::on_disk(),
             None => Directory::in_memory(),
         };

@@ -58,13 +58,13 @@ impl Cluster {
             Condition::Healthy => {
                 self.check_streaming(status)?;
                 let forecast = status.failover.as_ref().ok_or("there is no failover forecast")?;
-                require(forecast.writes_go_on, &checks)
+                require(forecast.writes_continue, &checks)
             }
             Condition::PrimaryOtherThan(former) => {
                 require(serving_primary(status)? != former, "it is still the primary")
             }
-            Condition::Switching => require(status.handover.is_some(), "nothing is in progress"),
-            Condition::NotSwitching => status.handover.clone().map_or(Ok(()), Err),
+            Condition::Switching => require(status.switchover.is_some(), "nothing is in progress"),
+            Condition::NotSwitching => status.switchover.clone().map_or(Ok(()), Err),
             Condition::BackedUp => {
                 require(status.backup_age_ms.is_some(), "there is no backup")?;
                 let mut backups = status.members.iter().filter_map(|it| it.details.backup.as_ref());

@@ -2,7 +2,7 @@
 //!
 //! Beside every lab runs a process, the reaper, that only reads from a pipe. The pipe ends with the
 //! program, however the program ends. Then the reaper kills everything in the lab's namespaces, and
-//! removes the namespaces and the folder. A process that the killed program had just started may
+//! removes the namespaces and the directory. A process that the killed program had just started may
 //! appear after that, so the reaper checks again for a second. If the reaper is killed as well, the
 //! next start of the program finds the abandoned lab by its name.
 
@@ -36,7 +36,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
 /// The environment variables that turn a new process of this binary into a reaper.
 const LAB_TO_REAP: &str = "HARNESS_LAB_TO_REAP";
-const KEEP_FOLDER: &str = "HARNESS_KEEP_FOLDER";
+const KEEP_DIRECTORY: &str = "HARNESS_KEEP_DIRECTORY";
 
 /// The reaper is a second process of the binary that built the lab. A test binary has no `main` of
 /// ours that could dispatch to it, so the loader calls this function before `main`.
@@ -48,7 +48,7 @@ static BECOME_REAPER_IF_ASKED: extern "C" fn() = become_reaper_if_asked;
 extern "C" fn become_reaper_if_asked() {
     let Ok(stem) = std::env::var(LAB_TO_REAP) else { return };
     if let Some(name) = LabName::parse(&stem) {
-        reap(&name, std::env::var_os(KEEP_FOLDER).is_some());
+        reap(&name, std::env::var_os(KEEP_DIRECTORY).is_some());
     }
     std::process::exit(0);
 }
@@ -62,7 +62,7 @@ impl Reaper {
         let mut command = Command::new(std::env::current_exe()?);
         command.env(LAB_TO_REAP, name.stem());
         if keep {
-            command.env(KEEP_FOLDER, "1");
+            command.env(KEEP_DIRECTORY, "1");
         }
         // Ctrl-C at the terminal must not end the reaper.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).spawn().map(Self)
@@ -89,31 +89,31 @@ fn reap(name: &LabName, keep: bool) {
     }
 }
 
-/// A file in the lab's folder that is locked while its program runs.
+/// A file in the lab's directory that is locked while its program runs.
 const ALIVE: &str = "alive";
 
 /// Creates and locks the file that shows that this lab's program runs.
 pub(super) fn lock_alive_file(name: &LabName) -> io::Result<File> {
-    let folder = name.folder();
+    let directory = name.directory();
     // The file gets its name only after it was locked.
-    let new = folder.join(format!("{ALIVE}.new"));
+    let new = directory.join(format!("{ALIVE}.new"));
     let file = File::create(&new)?;
     file.lock()?;
-    fs::rename(new, folder.join(ALIVE))?;
+    fs::rename(new, directory.join(ALIVE))?;
     Ok(file)
 }
 
 /// Whether the program of a lab has ended. Another process may have its process ID by now.
 fn is_abandoned(name: &LabName) -> bool {
     let process_exists = Path::new("/proc").join(name.process.to_string()).exists();
-    let alive = File::open(name.folder().join(ALIVE));
+    let alive = File::open(name.directory().join(ALIVE));
     !process_exists || alive.is_ok_and(|file| file.try_lock().is_ok())
 }
 
 /// Removes the labs of programs that have ended.
 pub fn remove_abandoned() {
-    let folders = [fs::read_dir(NAMESPACES), fs::read_dir(std::env::temp_dir())];
-    let entries = folders.into_iter().flatten().flatten().flatten();
+    let directories = [fs::read_dir(NAMESPACES), fs::read_dir(std::env::temp_dir())];
+    let entries = directories.into_iter().flatten().flatten().flatten();
     let names = entries.filter_map(|entry| LabName::parse(entry.file_name().to_str()?));
     for name in names.filter(is_abandoned).sorted().dedup() {
         remove(&name, false);
@@ -121,9 +121,9 @@ pub fn remove_abandoned() {
 }
 
 /// Removes a lab. Parts that are already gone are no error.
-pub(super) fn remove(name: &LabName, keep_folder: bool) {
-    let folder = name.folder();
-    let mounted = mounted_below(&folder);
+pub(super) fn remove(name: &LabName, keep_directory: bool) {
+    let directory = name.directory();
+    let mounted = mounted_below(&directory);
     // A process that waits for a frozen file system cannot be killed. Most file systems are not
     // frozen, and report an error here.
     for mount_point in &mounted {
@@ -143,12 +143,12 @@ pub(super) fn remove(name: &LabName, keep_folder: bool) {
     for mount_point in mounted {
         let _ = unmount(Path::new(&mount_point), UnmountFlags::DETACH);
     }
-    if keep_folder {
+    if keep_directory {
         // With another name it is not taken for an abandoned lab.
-        let kept = folder.with_file_name(format!("kept-{}", name.stem()));
-        let _ = fs::rename(folder, kept);
+        let kept = directory.with_file_name(format!("kept-{}", name.stem()));
+        let _ = fs::rename(directory, kept);
     } else {
-        let _ = fs::remove_dir_all(folder);
+        let _ = fs::remove_dir_all(directory);
     }
 }
 
@@ -180,11 +180,11 @@ pub fn kill_all(inode: u64) -> bool {
     processes_in(inode).is_empty()
 }
 
-fn mounted_below(folder: &Path) -> Vec<String> {
+fn mounted_below(directory: &Path) -> Vec<String> {
     let table = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mount_points = table.lines().filter_map(|line| line.split(' ').nth(1));
     mount_points
-        .filter(|mount_point| Path::new(mount_point).starts_with(folder))
+        .filter(|mount_point| Path::new(mount_point).starts_with(directory))
         .map(str::to_owned)
         .collect()
 }
@@ -196,13 +196,13 @@ mod tests {
     #[test]
     fn a_reused_process_id_keeps_no_lab_alive() {
         let name = LabName { process: std::process::id(), number: 4_000_000 };
-        let there = fs::create_dir(name.folder());
+        let there = fs::create_dir(name.directory());
         let unknown = is_abandoned(&name);
         let alive = lock_alive_file(&name);
         let held = is_abandoned(&name);
         drop(alive.unwrap());
         let let_go = is_abandoned(&name);
-        fs::remove_dir_all(name.folder()).unwrap();
+        fs::remove_dir_all(name.directory()).unwrap();
         there.unwrap();
         assert_eq!((unknown, held, let_go), (false, false, true));
         assert!(is_abandoned(&LabName { process: u32::MAX, number: 0 }));

@@ -13,23 +13,24 @@ const SHARES: &str = "256";
 
 /// Creates the group of the host with this namespace, if the machine allows it.
 pub(super) fn create(namespace: &str) {
-    let Some(group) = folder(namespace) else { return };
+    let Some(group) = directory(namespace) else { return };
     let _ = fs::create_dir(&group).and_then(|()| fs::write(group.join("cpu.shares"), SHARES));
 }
 
 /// Moves a process into the group of its host, if that has one.
 pub(super) fn add(namespace: &str, process: &Child) {
-    let Some(group) = folder(namespace).filter(|group| group.is_dir()) else { return };
+    let Some(group) = directory(namespace).filter(|group| group.is_dir()) else { return };
     let _ = fs::write(group.join("cgroup.procs"), process.id().to_string());
 }
 
 /// Removes a group whose processes have ended.
 pub(super) fn remove(namespace: &str) {
-    let _ = folder(namespace).map(fs::remove_dir);
+    let _ = directory(namespace).map(fs::remove_dir);
 }
 
-/// The folder of a host's group. It is below the group of this program, whose limits still apply.
-fn folder(namespace: &str) -> Option<PathBuf> {
+/// The directory of a host's group. It is below the group of this program, whose limits still
+/// apply.
+fn directory(namespace: &str) -> Option<PathBuf> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let own = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;

@@ -1,10 +1,10 @@
 //! Disks that can be full, slow or stalled. Each host gets two of its own if the scenario breaks
 //! disks.
 //!
-//! A disk is a file in the lab's folder, with a file system that is mounted through a loop device.
-//! To fill it, another file takes all the space that is left. To stall it, the file system is
-//! frozen: a process that writes to it waits in the kernel and cannot even be killed. A slow disk
-//! is frozen again and again, with short breaks.
+//! A disk is a file in the lab's directory, with a file system that is mounted through a loop
+//! device. To fill it, another file takes all the space that is left. To stall it, the file system
+//! is frozen: a process that writes to it waits in the kernel and cannot even be killed. A slow
+//! disk is frozen again and again, with short breaks.
 
 use std::fs::{self, File};
 use std::io;
@@ -211,7 +211,7 @@ pub(super) fn freeze(at: &Path, frozen: bool) -> io::Result<()> {
 /// Checks whether this machine can break disks: creates disks, applies each fault and removes them.
 pub fn probe_disks() -> io::Result<()> {
     let lab = Lab::build(0, LinkKind::Kernel, false)?;
-    let mut disks = Disks::make(&lab.folder().join("store"), &lab.folder().join("data"))?;
+    let mut disks = Disks::make(&lab.directory().join("store"), &lab.directory().join("data"))?;
     disks.store.set_full(true)?;
     disks.store.set_speed(DiskSpeed::Slow(THAWED_FOR))?;
     disks.store.set_speed(DiskSpeed::Stalled)?;

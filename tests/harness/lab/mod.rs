@@ -59,11 +59,11 @@ impl LabName {
         format!("{PREFIX}-{}-{}", self.process, self.number)
     }
 
-    fn folder(&self) -> PathBuf {
+    fn directory(&self) -> PathBuf {
         std::env::temp_dir().join(self.stem())
     }
 
-    /// The lab to which a namespace or folder with this name belongs.
+    /// The lab to which a namespace or directory with this name belongs.
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.strip_prefix(PREFIX)?.strip_prefix('-')?.split('-');
         let process = parts.next()?.parse().ok()?;
@@ -87,7 +87,7 @@ pub fn client_address(client: u32) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 1, u8::try_from(client + 1).expect("there are at most 255 clients"))
 }
 
-/// A lab: the namespaces of the members, the clients and the operator, and a folder.
+/// A lab: the namespaces of the members, the clients and the operator, and a directory.
 #[derive(Debug)]
 pub struct Lab {
     /// The switch between all of them.
@@ -108,8 +108,8 @@ impl Lab {
     pub fn build(clients: u32, link_kind: LinkKind, keep: bool) -> io::Result<Self> {
         let name = LabName::unused();
         let reaper = cleanup::Reaper::start(&name, keep)?;
-        // The servers run under their own account, and need access to the folder.
-        DirBuilder::new().mode(0o711).create(name.folder())?;
+        // The servers run under their own account, and need access to the directory.
+        DirBuilder::new().mode(0o711).create(name.directory())?;
         let alive_locks = vec![cleanup::lock_alive_file(&name)?];
         let switch = Switch::build(name.namespace(SWITCH), link_kind)?;
         let addresses = [OPERATOR_ADDRESS].into_iter().chain((0..clients).map(client_address));
@@ -117,11 +117,11 @@ impl Lab {
         Ok(Self { switch, client_namespace, name, _reaper: reaper, alive_locks, keep })
     }
 
-    /// Puts the lab's folder, which is still empty, into memory. Then a sync in one lab does not
+    /// Puts the lab's directory, which is still empty, into memory. Then a sync in one lab does not
     /// wait for what other programs write, and nothing in the lab can fill the machine's disk.
     pub fn move_into_memory(&mut self) -> io::Result<()> {
-        let folder = self.folder().display().to_string();
-        run("mount", &["-t", "tmpfs", "-o", "mode=711", "lab", &folder])?;
+        let directory = self.directory().display().to_string();
+        run("mount", &["-t", "tmpfs", "-o", "mode=711", "lab", &directory])?;
         // The mount hides the first file, but another program may have opened it already.
         self.alive_locks.push(cleanup::lock_alive_file(&self.name)?);
         Ok(())
@@ -133,10 +133,10 @@ impl Lab {
         self.switch.connect(&self.name.namespace(&part), &part, [host_address(node)])
     }
 
-    /// The folder with all files of the lab.
+    /// The directory with all files of the lab.
     #[must_use]
-    pub fn folder(&self) -> PathBuf {
-        self.name.folder()
+    pub fn directory(&self) -> PathBuf {
+        self.name.directory()
     }
 
     /// Removes the lab, and kills everything that runs in it.

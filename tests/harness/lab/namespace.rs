@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 
 use super::cpu_group;
 
-/// The folder in which `ip` keeps its namespaces.
+/// The directory in which `ip` keeps its namespaces.
 pub(super) const NAMESPACES: &str = "/run/netns";
 
 /// A network namespace of a lab.

@@ -269,10 +269,10 @@ fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
     };
     let access = |cluster: &Cluster| {
         let file = fs::read_to_string(hba_file(cluster, cluster.primary())).unwrap();
-        cluster.admin("rights list") + &cluster.admin("config show") + &file
+        cluster.admin("access list") + &cluster.admin("config show") + &file
     };
-    cluster.admin("rights grant admin intruder");
-    cluster.admin("rights grant viewer colleague");
+    cluster.admin("access grant admin intruder");
+    cluster.admin("access grant viewer colleague");
     exits_with(0, cluster.admin_command("config set").arg(format!("hba={RULE}")));
     edit_hba_files(&cluster, RULE);
     let earlier = stanza_in(&cluster.admin("backup now"));
@@ -280,7 +280,7 @@ fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
     // Disabling and enabling backups begins a new stanza, as an upgrade does.
     cluster.admin("config set backup.repository= --yes");
     cluster.admin(&format!("config set backup.repository={}", cluster.directory.path("shared")));
-    cluster.admin("rights revoke intruder");
+    cluster.admin("access revoke intruder");
     cluster.admin("config set hba=");
     edit_hba_files(&cluster, "local all all peer\n");
     await_window(&cluster);
@@ -291,7 +291,7 @@ fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
 
     // The restored cluster has the same name. Nothing shows that it is more than a test copy.
     cluster.wait_for(Condition::BackedUp);
-    cluster.admin("rights revoke colleague");
+    cluster.admin("access revoke colleague");
     await_window(&cluster);
     let plan = |more: &[&str]| {
         let options = [&["--check", "--stanza", &earlier], more].concat();

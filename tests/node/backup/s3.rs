@@ -35,7 +35,7 @@ fn replace_a_member(cluster: &mut Cluster) {
 }
 
 fn assert_secrets_are_hidden_from_viewers(cluster: &Cluster) {
-    for page in ["config", "status", "audit", "orders", "metrics"] {
+    for page in ["config", "status", "audit", "requests", "metrics"] {
         let mut curl = Command::new("curl");
         curl.args([
             "--silent",
@@ -77,14 +77,14 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
     fail_over(&mut cluster, &ledger);
     let written = ledger.finish();
     points.push(RestorePoint::mark(&cluster));
-    cluster.admin("rights revoke anybody");
+    cluster.admin("access revoke anonymous");
     await_window(&cluster);
 
     for point in &points {
         let options = ["--from", &storage.file, "--stanza", &stanza, "--target-time", &point.time];
         lose_all_hosts_and_restore(&mut cluster, &options);
         assert_eq!(cluster.sql(CONTENT), point.content, "at {}", point.time);
-        assert!(!cluster.admin("rights list").lines().any(|line| line.starts_with("anybody")));
+        assert!(!cluster.admin("access list").lines().any(|line| line.starts_with("anonymous")));
     }
     written.assert_stored(&cluster);
     assert_ne!(stanza_in(&cluster.admin("backup now")), stanza);

@@ -51,11 +51,11 @@ fn a_commit_writes(address: SocketAddr, marker: &str) {
 }
 
 fn create_write_marker(address: SocketAddr, library: &str) {
-    let folder = value(address, "select setting from pg_config where name = 'PKGLIBDIR'");
+    let directory = value(address, "select setting from pg_config where name = 'PKGLIBDIR'");
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-Wl,--no-as-needed", "-o", library]);
     compiler.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/router/write_marker.c"));
-    outcome(compiler.arg(format!("{folder}/pg_replica.so"))).expect("it compiles");
+    outcome(compiler.arg(format!("{directory}/pg_replica.so"))).expect("it compiles");
     let create = format!("create function write_marker() returns pg_lsn language c as '{library}'");
     replies(address, 0, &create);
 }

@@ -127,7 +127,7 @@ impl UpgradeCluster {
 
     /// How many members had to take a base backup, judging by the directories that they retained.
     fn base_backups(&self) -> usize {
-        MEMBERS.iter().map(|host| self.files(*host, "", "data.data-aside-").len()).sum()
+        MEMBERS.iter().map(|host| self.files(*host, "", "data.data-retained-").len()).sum()
     }
 
     #[track_caller]
@@ -268,7 +268,7 @@ fn a_cluster_can_be_rolled_back_to_the_data_directory_that_a_member_has_kept() {
 
     cluster.kill(3);
     let kept = cluster.directory.path("kept");
-    fs::rename(cluster.path(3, &cluster.files(3, "", "data.data-aside-")[0]), &kept).unwrap();
+    fs::rename(cluster.path(3, &cluster.files(3, "", "data.data-retained-")[0]), &kept).unwrap();
     for host in MEMBERS {
         cluster.destroy(host);
     }

@@ -20,7 +20,7 @@ fn undisturbed(checks: impl FnOnce(&mut UpgradeCluster)) {
     cluster.verify_not_upgraded();
 }
 
-/// Creates an obstacle with SQL, expects it to be named, and removes it.
+/// Creates a blocker with SQL, expects it to be named, and removes it.
 #[track_caller]
 fn assert_refused_with(cluster: &UpgradeCluster, create: &str, reason: &str, remove: &str) {
     cluster.dba_sql(cluster.primary(), create);

@@ -28,7 +28,7 @@ fn assert_nothing_leaks(cluster: &Cluster, operator_token: &str) {
             }
         }
     }
-    for function in ["status", "health_checks", "members", "events", "orders", "metrics"] {
+    for function in ["status", "health_checks", "members", "events", "requests", "metrics"] {
         let query = format!("set role pg_monitor; select * from replica.{function}()");
         assert_no_marker(function, &cluster.dba_sql(cluster.primary(), &query));
     }
@@ -66,7 +66,7 @@ fn apply(cluster: &Cluster, settings: &str) -> Result<String, String> {
 fn only_admins_see_the_values_of_settings_and_the_output_of_programs() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     cluster.dba_sql(cluster.primary(), "create extension pg_replica");
-    let grant = cluster.admin_command("rights grant operator pager --token").output().unwrap();
+    let grant = cluster.admin_command("access grant operator pager --token").output().unwrap();
     let token = String::from_utf8(grant.stdout).unwrap();
     assert!(grant.status.success());
 

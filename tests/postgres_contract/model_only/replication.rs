@@ -59,7 +59,7 @@ fn a_detached_standby_confirms_nothing_more() {
 }
 
 #[test]
-fn after_a_promotion_the_old_primary_is_rewound_and_its_lost_wal_is_moved_aside() {
+fn after_a_promotion_the_old_primary_is_rewound_and_its_lost_wal_is_retained() {
     run(2, false, async |cluster| {
         diverge(&cluster).await;
         cluster.start_detached(1).await;
@@ -68,7 +68,7 @@ fn after_a_promotion_the_old_primary_is_rewound_and_its_lost_wal_is_moved_aside(
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
         let report = cluster.server(1).rewind(&cluster.upstream(2, 2)).await.unwrap();
         assert!(report.diverged_to > report.diverged_from);
-        assert_eq!(cluster.model(1).moved_aside_rows(), [row(2)]);
+        assert_eq!(cluster.model(1).retained_rows(), [row(2)]);
         assert!(!cluster.model(1).rows().contains(&row(2)));
         cluster.start_detached(1).await;
         cluster.follow(1, 2, 2).await;
@@ -78,7 +78,7 @@ fn after_a_promotion_the_old_primary_is_rewound_and_its_lost_wal_is_moved_aside(
         assert_eq!((position.timeline, position.epoch), (Timeline(2), Epoch(2)));
         let facts = cluster.facts();
         assert!(facts.iter().any(|(_, fact)| matches!(
-            fact, Fact::DirectoryReplaced { lost, moved_aside: true, .. } if *lost == [row(2)]
+            fact, Fact::DirectoryReplaced { lost, retained: true, .. } if *lost == [row(2)]
         )));
     });
 }
@@ -173,15 +173,15 @@ fn an_idle_primary_sends_keepalives_to_its_standbys() {
 }
 
 #[test]
-fn the_mutant_that_deletes_diverged_wal_reports_it_as_not_moved_aside() {
+fn the_mutant_that_deletes_diverged_wal_reports_it_as_not_retained() {
     let rules = Rules::broken_by(Mutant::WipeDivergedDirectory);
     run_with(1, rules, 2, false, async |cluster| {
         diverge(&cluster).await;
         cluster.server(1).rewind(&cluster.upstream(2, 2)).await.unwrap();
-        assert_eq!(cluster.model(1).moved_aside_rows(), []);
+        assert_eq!(cluster.model(1).retained_rows(), []);
         let facts = cluster.facts();
         assert!(facts.iter().any(|(_, fact)| matches!(
-            fact, Fact::DirectoryReplaced { lost, moved_aside: false, .. } if *lost == [row(2)]
+            fact, Fact::DirectoryReplaced { lost, retained: false, .. } if *lost == [row(2)]
         )));
     });
 }
@@ -198,7 +198,7 @@ fn an_interrupted_rewind_leaves_a_directory_that_needs_a_base_backup() {
         assert!(matches!(again, Err(PostgresError::Permanent(_))));
         cluster.add_standby(1, 2, 2).await;
         cluster.wait_until_caught_up(1, 2).await;
-        assert_eq!(cluster.model(1).moved_aside_rows(), [row(2), row(1)]);
+        assert_eq!(cluster.model(1).retained_rows(), [row(2), row(1)]);
     });
 }
 
@@ -209,7 +209,7 @@ fn an_interrupted_base_backup_leaves_the_old_directory_in_place() {
         let sources = [cluster.upstream(2, 2)];
         assert!(cluster.within(ms(100), cluster.server(1).base_backup(&sources)).await.is_none());
         assert_eq!(cluster.model(1).rows(), [row(1), row(2)]);
-        assert_eq!(cluster.model(1).moved_aside_rows(), []);
+        assert_eq!(cluster.model(1).retained_rows(), []);
     });
 }
 

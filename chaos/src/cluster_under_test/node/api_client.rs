@@ -1,17 +1,17 @@
-//! Requests to a node's HTTP API: its status, and orders.
+//! Requests to a node's HTTP API: its status, and requests.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use pg_replica_node::api::requests::{AddMember, order_end};
-use pg_replica_node::api::{OrderEnd, Status};
+use pg_replica_node::api::requests::{AddMember, request_end};
+use pg_replica_node::api::{RequestEnd, Status};
 use pg_replica_node::http::{HttpError, HttpRequest};
-use pg_replica_protocol::control::OrderOutcome;
+use pg_replica_protocol::control::RequestOutcome;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use sim::scenario::Order;
+use sim::scenario::ClusterRequest;
 
 use super::NodeCluster;
 use crate::cluster_under_test::{ClusterView, api, secret};
@@ -23,8 +23,8 @@ pub(super) static TOKEN: LazyLock<String> = LazyLock::new(secret);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for a page that is asked for once, and may need a query.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout for an order: a node waits for its outcome for nearly a minute.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout for a request: a node waits for its outcome for nearly a minute.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A member's view of the cluster, from its status page.
 pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
@@ -41,7 +41,7 @@ pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
             .filter_map(|member| Some((member.node.parse().ok()?, !member.postgres.is_empty())))
             .collect(),
         paused: page.paused,
-        is_switching: page.scheduled_switchover.is_some() || page.handover.is_some(),
+        is_switching: page.scheduled_switchover.is_some() || page.switchover.is_some(),
         // The first primary accepts no writes before that.
         lacks_sync_standby: false,
     })
@@ -63,34 +63,34 @@ async fn get<T: DeserializeOwned>(node: NodeId, path: &str, timeout: Duration) -
     serde_json::from_slice(&request.send(&api(node), None, timeout).await.ok()?.body).ok()
 }
 
-/// Sends an order to a member.
-pub(super) async fn send_order(
+/// Sends a request to a member.
+pub(super) async fn send_request(
     to: NodeId,
     id: CommandId,
-    order: Order,
+    request: ClusterRequest,
     began: UnixTime,
-) -> Option<OrderOutcome> {
+) -> Option<RequestOutcome> {
     // A frozen node accepts connections and would cost the whole timeout.
     get::<Value>(to, "/liveness", STATUS_TIMEOUT).await?;
-    let request = order.to_request(began, |node| {
+    let call = request.to_request(began, |node| {
         let (address, postgres) = NodeCluster::listens(node);
         AddMember { address, postgres: Some(postgres), ..AddMember::default() }
     });
-    let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
-    let request =
+    let (method, path, body) = (call.method.clone(), &*call.path, call.body(id));
+    let http =
         HttpRequest { method, path, token: Some(&TOKEN), from: Some("chaos"), redact: false, body };
-    let end = match request.send(&api(to), None, ORDER_TIMEOUT).await {
-        Ok(response) => order_end(response.status, &response.body),
-        Err(HttpError::NoAnswer(why)) if matches!(order, Order::Request { .. }) => {
-            OrderEnd::Unknown(why)
+    let end = match http.send(&api(to), None, REQUEST_TIMEOUT).await {
+        Ok(response) => request_end(response.status, &response.body),
+        Err(HttpError::NoAnswer(why)) if matches!(request, ClusterRequest::Member { .. }) => {
+            RequestEnd::Unknown(why)
         }
         Err(HttpError::NoAnswer(_) | HttpError::NotSent(_)) => return None,
     };
     match end {
-        OrderEnd::Done(what) => Some(OrderOutcome::Done(what)),
-        OrderEnd::Refused(why) => Some(OrderOutcome::Refused(why)),
-        OrderEnd::Unknown(why) => Some(OrderOutcome::Unknown(why)),
-        OrderEnd::InProgress => Some(OrderOutcome::Pending),
-        OrderEnd::NotAccepted(_) => None,
+        RequestEnd::Done(what) => Some(RequestOutcome::Done(what)),
+        RequestEnd::Refused(why) => Some(RequestOutcome::Refused(why)),
+        RequestEnd::Unknown(why) => Some(RequestOutcome::Unknown(why)),
+        RequestEnd::InProgress => Some(RequestOutcome::Pending),
+        RequestEnd::NotAccepted(_) => None,
     }
 }

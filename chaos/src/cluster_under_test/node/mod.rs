@@ -14,20 +14,21 @@ use harness::Launcher;
 use harness::lab::host_address;
 use itertools::Itertools;
 use pg_replica_cli::config::{ConfigFile, LogFormat, LogLevel, MemberConfig, SettingsConfig};
-use pg_replica_protocol::control::{MemberKind, OrderOutcome};
+use pg_replica_protocol::control::{MemberKind, RequestOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
-use sim::scenario::{Order, Process};
+use sim::scenario::{ClusterRequest, Process};
 
 use super::{
     API, ClusterSetup, ClusterUnderTest, ClusterView, LogDetail, POSTGRES, Reply, api,
-    create_server_folder, give_to_server,
+    create_server_directory, give_to_server,
 };
 
 pub use api_client::page;
 
 /// The port for other nodes.
 const PEERS: u16 = 7400;
-/// If a host's folder has a file with such a name, the host sees it in this place of the machine.
+/// If a host's directory has a file with such a name, the host sees it in this place of the
+/// machine.
 const OWN_FILES: [(&str, &str); 4] = [
     ("locales", "/usr/lib/locale"),
     ("srv", "/srv"),
@@ -43,11 +44,11 @@ pub(super) struct NodeCluster {
     pub(super) setup: ClusterSetup,
 }
 
-/// The environment in which the command line reaches these members of the cluster in `folder`.
-pub fn operator_variables(folder: &Path, members: &[NodeId]) -> [(&'static str, String); 2] {
+/// The environment in which the command line reaches these members of the cluster in `directory`.
+pub fn operator_variables(directory: &Path, members: &[NodeId]) -> [(&'static str, String); 2] {
     [
         ("PG_REPLICA_API", members.iter().copied().map(api).join(",")),
-        ("PG_REPLICA_API_TOKEN_FILE", folder.join("token").display().to_string()),
+        ("PG_REPLICA_API_TOKEN_FILE", directory.join("token").display().to_string()),
     ]
 }
 
@@ -58,14 +59,15 @@ impl NodeCluster {
         (format!("{host}:{PEERS}"), format!("{host}:{POSTGRES}"))
     }
 
-    /// The folder with everything that belongs to PostgreSQL.
+    /// The directory with everything that belongs to PostgreSQL.
     fn server(&self, node: NodeId) -> PathBuf {
-        self.folder(node).join("server")
+        self.directory(node).join("server")
     }
 
     /// How the node is started on a host. It sees those `OWN_FILES` that the host has.
     fn launcher(&self, node: NodeId) -> Launcher {
-        let own_files = OWN_FILES.map(|(name, place)| (self.folder(node).join(name), place.into()));
+        let own_files =
+            OWN_FILES.map(|(name, place)| (self.directory(node).join(name), place.into()));
         Launcher {
             program: self.program.clone(),
             // It would take precedence over the wrapped programs in the configuration file.
@@ -89,9 +91,9 @@ impl NodeCluster {
             config.members.insert(member, self.member(member, joining && member == node)?);
         }
         config.api.listen = Some(format!("{}:{API}", host_address(node)).parse()?);
-        config.api.token_file = Some(self.setup.folder.join("token"));
+        config.api.token_file = Some(self.setup.directory.join("token"));
         config.tls.allow_cleartext = true;
-        config.tls.secret_file = Some(self.setup.folder.join("secret"));
+        config.tls.secret_file = Some(self.setup.directory.join("secret"));
         if config.members.get(&node).is_some_and(|me| me.kind == MemberKind::Data) {
             let (role, superuser) = (&self.setup.writer.role, &self.setup.superuser.role);
             config.postgres.data_dir = Some(self.data_dir(node));
@@ -146,18 +148,18 @@ impl NodeCluster {
 
 impl ClusterUnderTest for NodeCluster {
     fn prepare_host(&self, node: NodeId, joining: bool) -> io::Result<()> {
-        write_private(&self.setup.folder.join("secret"), &self.setup.superuser.password)?;
-        write_private(&self.setup.folder.join("token"), &api_client::TOKEN)?;
-        create_server_folder(&self.state_dir(node))?;
-        create_server_folder(&self.server(node))?;
+        write_private(&self.setup.directory.join("secret"), &self.setup.superuser.password)?;
+        write_private(&self.setup.directory.join("token"), &api_client::TOKEN)?;
+        create_server_directory(&self.state_dir(node))?;
+        create_server_directory(&self.server(node))?;
         let text = self.configuration(node, joining).map_err(io::Error::other)?;
-        fs::write(self.folder(node).join("pg_replica.toml"), text)
+        fs::write(self.directory(node).join("pg_replica.toml"), text)
     }
 
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>> {
         let log = OpenOptions::new().create(true).append(true).open(self.node_log(node))?;
         let mut command = self.launcher(node).command("run");
-        command.arg("--config").arg(self.folder(node).join("pg_replica.toml"));
+        command.arg("--config").arg(self.directory(node).join("pg_replica.toml"));
         command.stdout(Stdio::null()).stderr(log);
         Ok(vec![command])
     }
@@ -190,14 +192,14 @@ impl ClusterUnderTest for NodeCluster {
         Box::pin(api_client::parameters(node))
     }
 
-    fn send_order(
+    fn send_request(
         &self,
         to: NodeId,
         id: CommandId,
-        order: Order,
+        request: ClusterRequest,
         began: UnixTime,
-    ) -> Reply<'_, OrderOutcome> {
-        Box::pin(api_client::send_order(to, id, order, began))
+    ) -> Reply<'_, RequestOutcome> {
+        Box::pin(api_client::send_request(to, id, request, began))
     }
 }
 

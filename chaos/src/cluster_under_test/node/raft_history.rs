@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use crate::cluster_under_test::ClusterUnderTest;
 
-/// The folder with copies of a store that were taken during the run.
+/// The directory with copies of a store that were taken during the run.
 const COPIES: &str = "raft-logs";
 
 /// A command, and the time that its entry has. The result of a command can depend on that time.
@@ -126,16 +126,17 @@ pub fn panics(cluster: &dyn ClusterUnderTest, members: &[NodeId]) -> impl Iterat
 /// Keeps a copy of a member's store, because a snapshot or a recovery will shorten its Raft log.
 /// The name of the copy sorts after those of earlier ones.
 pub fn keep_copy(cluster: &dyn ClusterUnderTest, node: NodeId) -> io::Result<()> {
-    let folder = cluster.setup().folder.join(COPIES);
-    fs::create_dir_all(&folder)?;
-    let name = format!("{:06}.{node}", fs::read_dir(&folder)?.count());
-    fs::copy(store_of(cluster, node), folder.join(name)).map(drop)
+    let directory = cluster.setup().directory.join(COPIES);
+    fs::create_dir_all(&directory)?;
+    let name = format!("{:06}.{node}", fs::read_dir(&directory)?.count());
+    fs::copy(store_of(cluster, node), directory.join(name)).map(drop)
 }
 
 /// The entries in those copies. A copy that was taken in the middle of a write may be unreadable,
 /// and then its neighbours have its entries.
 async fn read_copies(cluster: &dyn ClusterUnderTest) -> BTreeMap<u64, TimedCommand> {
-    let copies = fs::read_dir(cluster.setup().folder.join(COPIES)).into_iter().flatten().flatten();
+    let copies =
+        fs::read_dir(cluster.setup().directory.join(COPIES)).into_iter().flatten().flatten();
     let mut commands = BTreeMap::new();
     for copy in copies.map(|entry| entry.path()).collect::<BTreeSet<_>>() {
         let Some(node) = copy.extension().and_then(|it| it.to_str()?.parse().ok()) else {
@@ -191,7 +192,7 @@ async fn read_store(
     node: NodeId,
     source: &Path,
 ) -> Result<StoredLog, Box<dyn Error>> {
-    let copy = cluster.folder(node).join("examined");
+    let copy = cluster.directory(node).join("examined");
     fs::create_dir_all(&copy)?;
     fs::copy(source, copy.join(FILE))?;
     let disk = OsDisk::new(&copy)?;
@@ -204,7 +205,8 @@ async fn read_store(
     let (mut store, _) = Store::open(&disk, owner, Rules::ALL_KEPT).await?;
     let entries =
         RaftLogReader::<TypeConfig<TokioRuntime>>::try_get_log_entries(&mut store, ..).await?;
-    let mut stored = StoredLog { recovered: store.first_after_recovery(), ..StoredLog::default() };
+    let mut stored =
+        StoredLog { recovered: store.first_after_forced_quorum(), ..StoredLog::default() };
     for entry in entries {
         let index = entry.log_id.index;
         match entry.payload {

@@ -76,7 +76,7 @@ mod testing {
             },
             rounds: vec![Round {
                 fault: "host-lost".into(),
-                promise: Promise { writes_go_on: true, ..Promise::default() },
+                promise: Promise { writes_continue: true, ..Promise::default() },
                 limit: limit(false, Duration::from_secs(15)),
                 fault_span: span(10_000, 40_000),
                 ended: Duration::from_secs(45),

@@ -18,7 +18,7 @@ const GAP_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn check(record: &Record) -> Option<String> {
     let mut promises = record.rounds.iter().map(|round| &round.promise);
-    if promises.any(|promise| promise.verdict == Verdict::Ok && !promise.writes_go_on) {
+    if promises.any(|promise| promise.verdict == Verdict::Ok && !promise.writes_continue) {
         return Some("the verdict was OK, although `status` promised no failover".into());
     }
     let writing = Span { from: *record.commits.first()?, to: *record.commits.last()? };
@@ -86,7 +86,7 @@ mod tests {
     fn ok_needs_the_promise_of_a_failover() {
         let mut record = with_alarm(10..25, Verdict::Ok);
         record.rounds[0].promise.verdict = Verdict::Ok;
-        record.rounds[0].promise.writes_go_on = false;
+        record.rounds[0].promise.writes_continue = false;
         assert!(check(&record).is_some());
     }
 }

@@ -26,10 +26,10 @@ pub(super) fn check(record: &Record) -> Option<String> {
 
 fn check_round(record: &Record, round: &Round) -> Option<String> {
     let Round { fault, promise, .. } = round;
-    if !promise.writes_go_on && promise.complaints.is_empty() {
+    if !promise.writes_continue && promise.complaints.is_empty() {
         return Some(format!("before {fault}, `status` promised no writes and named no cause"));
     }
-    let is_promised = promise.writes_go_on && !record.effects.contains(&Effect::DelayFailover);
+    let is_promised = promise.writes_continue && !record.effects.contains(&Effect::DelayFailover);
     let of_plan = record.writable_within.map(|limit| (limit, "the plan expects"));
     let of_rule = is_promised.then_some((round.limit, "`status` said"));
     let of_forecast = forecast_limit(round).filter(|_| is_promised).map(|it| (it, "`status` said"));

@@ -49,7 +49,7 @@ fn harm(record: &Record) -> Option<String> {
 /// R1 accepts an honest no. But these actors must not be able to turn a yes into a no.
 fn delay(record: &Record) -> Option<String> {
     let Prelude { is_privileged, could_fail_over, .. } = record.prelude;
-    let round = record.rounds.first().filter(|round| !round.promise.writes_go_on)?;
+    let round = record.rounds.first().filter(|round| !round.promise.writes_continue)?;
     let outage = record.outage(round);
     let is_late = outage.length() > round.limit + record.uncertainty(outage);
     (could_fail_over && !is_privileged && is_late).then(|| {

@@ -22,12 +22,12 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// A commit that waits for a standby is not acknowledged yet, so the next one is tried.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number from which the clone of a host has its folder and its address.
+/// The number from which the clone of a host has its directory and its address.
 pub(super) fn copy_of(node: NodeId) -> NodeId {
     NodeId(node.0 + u64::from(COPIES))
 }
 
-/// Boots the clone of a host from its folder.
+/// Boots the clone of a host from its directory.
 pub(super) fn boot_copy(world: &Arc<World>, node: NodeId) -> io::Result<Host> {
     let namespace = world.lab.host_namespace(copy_of(node))?;
     let mut host = Host::new(copy_of(node), namespace, None, world.cluster.clone());

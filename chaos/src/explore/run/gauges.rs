@@ -149,14 +149,14 @@ fn usage_of(world: &World, node: NodeId) -> Option<Usage> {
     let titles = processes.iter().map(|(pid, _)| command_line(*pid));
     let sessions = titles.filter(|title| is_session_of_a_node(&String::from_utf8_lossy(title)));
     let (state, data) = (world.cluster.state_dir(node), world.cluster.data_dir(node));
-    let folders = [state.join("home"), state.join("home/aside"), state, data.join("..")];
+    let directories = [state.join("home"), state.join("home/retained"), state, data.join("..")];
     Some(Usage {
         at: world.now(),
         sessions: sessions.count() as u64,
         open_files: entries(Path::new(&format!("/proc/{own}/fd"))),
         threads: entries(Path::new(&format!("/proc/{own}/task"))),
         guard_cpu: guard.map(|it| it.cpu_time).unwrap_or_default(),
-        stored_files: folders.iter().map(|folder| entries(folder)).sum(),
+        stored_files: directories.iter().map(|directory| entries(directory)).sum(),
         memory_bytes: resource_use_of(own)?.resident_bytes,
         log_lines: 0,
     })
@@ -172,8 +172,8 @@ fn is_session_of_a_node(title: &str) -> bool {
         && (title.contains("[local]") || title.contains(" 10.77.0."))
 }
 
-fn entries(folder: &Path) -> u64 {
-    fs::read_dir(folder).map_or(0, |entries| entries.count() as u64)
+fn entries(directory: &Path) -> u64 {
+    fs::read_dir(directory).map_or(0, |entries| entries.count() as u64)
 }
 
 /// Counts the lines of a log that a node would also write at its default level.

@@ -32,20 +32,20 @@ impl Explorer<'_> {
             let not_undone = self.undo(first).await;
             let status = self.status().await;
             let promise = Promise::of(&status);
-            let lost_failover = self.record.prelude.could_fail_over && !promise.writes_go_on;
-            let obstacle = (self.world.recovery_obstacle(&mut target))
+            let lost_failover = self.record.prelude.could_fail_over && !promise.writes_continue;
+            let blocker = (self.world.recovery_blocker(&mut target))
                 .or_else(|| (!self.is_writable()).then(|| "clients cannot write".to_owned()))
                 .or_else(|| status::troubles_of_members(&status).into_iter().next())
                 .or_else(|| lost_failover.then(|| "it could not fail over again".to_owned()));
             let pause = if not_undone.is_some() { UNDO_INTERVAL } else { POLL_INTERVAL };
-            let Some(obstacle) = obstacle.or(not_undone) else {
+            let Some(blocker) = blocker.or(not_undone) else {
                 self.note("the cluster has healed".into());
                 return None;
             };
             let waited = self.world.now() - since;
             if waited > HEAL_LIMIT {
                 self.note(format!("giving up; status: {status}"));
-                return Some(format!("{obstacle} (status: {})", promise.complaints.join("; ")));
+                return Some(format!("{blocker} (status: {})", promise.complaints.join("; ")));
             }
             if waited > PATIENCE && !status::is_busy(&status) && self.obey(&promise).await {
                 since = self.world.now();

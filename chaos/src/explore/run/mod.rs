@@ -192,7 +192,7 @@ impl<'a> Explorer<'a> {
         while !self.record.prelude.could_fail_over && self.world.now() < limit {
             sleep(POLL_INTERVAL).await;
             let promise = Promise::of(&self.status().await);
-            self.record.prelude.could_fail_over = promise.writes_go_on;
+            self.record.prelude.could_fail_over = promise.writes_continue;
             self.advice = promise.commands();
         }
         Ok(true)
@@ -248,7 +248,7 @@ impl<'a> Explorer<'a> {
             self.gauges.reconnect();
         }
         let struck = self.world.now();
-        let is_expected = promise.writes_go_on || *kind != FaultKind::Crash;
+        let is_expected = promise.writes_continue || *kind != FaultKind::Crash;
         let patience = if is_expected { limit + OVERTIME } else { limit + STEADY };
         loop {
             sleep(POLL_INTERVAL).await;
@@ -317,10 +317,10 @@ impl<'a> Explorer<'a> {
 
     async fn promise(&self) -> Promise {
         let promise = Promise::of(&self.status().await);
-        let Promise { verdict, writes_go_on, expected, complaints } = &promise;
+        let Promise { verdict, writes_continue, expected, complaints } = &promise;
         let (after, why) = (expected.map(|it| format!(", after {it:?}")), complaints.join("; "));
         self.note(format!(
-            "status: {verdict}; writes would go on: {writes_go_on}{}; {why}",
+            "status: {verdict}; writes would go on: {writes_continue}{}; {why}",
             after.unwrap_or_default()
         ));
         promise

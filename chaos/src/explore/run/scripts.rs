@@ -58,7 +58,7 @@ impl Explorer<'_> {
     /// Runs a script until its foreground has ended. An error has the last thing that it printed.
     pub(super) async fn run_script(&self, text: &str, context: Context) -> Result<Script, String> {
         let number = self.scripts_run.replace(self.scripts_run.get() + 1);
-        let output = self.world.lab.folder().join(format!("script-{number}"));
+        let output = self.world.lab.directory().join(format!("script-{number}"));
         let started = self.start_script(text, context, &output);
         let script = started.map_err(|error| format!("cannot start bash: {error}"))?;
         let limit = self.world.now() + SCRIPT_LIMIT;
@@ -80,7 +80,7 @@ impl Explorer<'_> {
     }
 
     fn start_script(&self, text: &str, context: Context, output: &Path) -> io::Result<Script> {
-        let scratch = self.world.lab.folder().join("scratch");
+        let scratch = self.world.lab.directory().join("scratch");
         fs::create_dir_all(&scratch)?;
         fs::set_permissions(&scratch, fs::Permissions::from_mode(0o1777))?;
         let output = File::create(output)?;
@@ -126,10 +126,10 @@ impl Explorer<'_> {
             ("CHANCE", chance.to_string()),
             ("NODE", node.to_string()),
             ("ADDRESS", host(node)),
-            ("HOST", text(cluster.folder(node))),
+            ("HOST", text(cluster.directory(node))),
             ("DATA", text(cluster.data_dir(node))),
             ("STATE", text(cluster.state_dir(node))),
-            ("COPY", text(cluster.folder(copy_of(node)))),
+            ("COPY", text(cluster.directory(copy_of(node)))),
             ("COPY_ADDRESS", host(copy_of(node))),
             ("SERVERS", servers.join(",")),
             ("PGHOST", way_in(node)),
@@ -139,7 +139,7 @@ impl Explorer<'_> {
         ];
         if actor.runs_as_root() {
             variables.push(("PROGRAM", text(self.program.to_owned())));
-            variables.extend(operator_variables(&setup.folder, &self.world.all_hosts()));
+            variables.extend(operator_variables(&setup.directory, &self.world.all_hosts()));
         }
         variables
     }

@@ -115,7 +115,7 @@ impl<'a> Explorer<'a> {
     fn boot(&self, node: NodeId) {
         self.note(format!("{node} boots"));
         let id = format!("{:x}\n", self.world.now().as_nanos());
-        let written = fs::write(self.world.cluster.folder(node).join("boot_id"), id);
+        let written = fs::write(self.world.cluster.directory(node).join("boot_id"), id);
         self.world.check(&format!("give {node} a boot ID"), written);
         self.world.start_host(node);
     }
@@ -187,9 +187,9 @@ impl<'a> Explorer<'a> {
         let (servers, primary) = (self.servers(), self.world.primary());
         let standbys = servers.iter().copied().filter(|node| Some(*node) != primary);
         let hosts = self.world.all_hosts().into_iter();
-        let orders = standbys.clone().permutations(standbys.clone().count());
+        let requests = standbys.clone().permutations(standbys.clone().count());
         let index = usize::try_from(chance).unwrap_or_default();
-        let shuffled = orders.cycle().nth(index).unwrap_or_default();
+        let shuffled = requests.cycle().nth(index).unwrap_or_default();
         match place {
             Place::Primary => primary.into_iter().collect(),
             Place::Standby => standbys.cycle().skip(index).take(1).collect(),

@@ -11,7 +11,7 @@ pub enum Endpoint {
     Host(NodeId),
     /// The host of a client.
     Client(u32),
-    /// The host from which an operator sends orders.
+    /// The host from which an operator sends requests.
     Operator,
 }
 

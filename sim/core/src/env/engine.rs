@@ -213,7 +213,7 @@ fn update_link(sim: &Sim<'static>, a: Endpoint, b: Endpoint) {
 
 /// Drops everything that runs on a node's host, and starts its next process, if there is one.
 ///
-/// Tokio drops tasks in an order that no seed controls, and each would close its connections. So
+/// Tokio drops tasks in a request that no seed controls, and each would close its connections. So
 /// nothing is sent meanwhile. The other ends notice it when they send something.
 fn restart(sim: &mut Sim<'static>, node: NodeId) {
     let own = Endpoint::Host(node);

@@ -14,7 +14,7 @@
 //!
 //! **Assumptions.** A member may freeze during the bootstrap before its database was recorded, and
 //! later continue as primary with a database of its own. This is allowed: no client ever had access
-//! to it, and it is moved aside.
+//! to it, and it is retained.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I2 in `docs/internals/proof.md`.
 

@@ -131,7 +131,7 @@ impl Durability {
 
     pub(super) fn control(&mut self, at: Duration, state: &ControlState) {
         self.forced_epochs.extend(epoch_ended_by_force(state));
-        self.forced_epochs.extend(state.recovery.as_ref().map(|recovery| recovery.epoch));
+        self.forced_epochs.extend(state.forced_quorum.as_ref().map(|recovery| recovery.epoch));
         let now = required_confirmations(state) == 0;
         if now || self.asynchronous_now {
             // The earlier requirement was in force until this state, even if this state ends it.
@@ -251,14 +251,14 @@ impl Durability {
 /// The epoch that an operator ended by a forced failover, if that led to this state's elected
 /// primary.
 fn epoch_ended_by_force(state: &ControlState) -> Option<Epoch> {
-    let handover = state.handover.as_ref()?;
-    let elected = !state.has_no_primary() && state.elected.epoch == handover.from.next();
-    (elected && state.accepts_data_loss(handover.from)).then_some(handover.from)
+    let switchover = state.switchover.as_ref()?;
+    let elected = !state.has_no_primary() && state.elected.epoch == switchover.from.next();
+    (elected && state.accepts_data_loss(switchover.from)).then_some(switchover.from)
 }
 
 #[cfg(test)]
 mod tests {
-    use pg_replica_protocol::control::{Handover, HandoverKind};
+    use pg_replica_protocol::control::{PendingSwitchover, SwitchoverKind};
     use pg_replica_protocol::ids::CommandId;
     use pg_replica_protocol::postgres::SyncStandbys;
 
@@ -455,9 +455,10 @@ mod tests {
         check.acknowledged(&sync_commit(11, 1, 1, 2), &mut Findings::default());
         let mut forced = state(5, 2, Some(2));
         forced.settings.mode = Mode::QuorumSync;
-        let kind = HandoverKind::Failover { accept_data_loss: true };
+        let kind = SwitchoverKind::Failover { accept_data_loss: true };
         let (id, from) = (CommandId(1), Epoch(1));
-        forced.handover = Some(Handover { id, kind, from, former: None, to: None, begun: true });
+        forced.switchover =
+            Some(PendingSwitchover { id, kind, from, former: None, to: None, begun: true });
         check.control(ms(20), &forced);
         assert_no_violation(&next_primary(&mut check, 2, &[1]));
         assert_eq!(check.given_up_rows, 1);

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Command, ControlState, HandoverKind, Mode};
+use pg_replica_protocol::control::{Command, ControlState, Mode, SwitchoverKind};
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, WalPosition};
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, TimelineOrigin};
 
@@ -60,12 +60,12 @@ impl BoundedLoss {
         self.last_lossy_epoch = state.last_lossy_epoch;
         let bound = self.max_lag_bytes.entry(state.elected.epoch).or_default();
         *bound = (*bound).max(state.settings.max_lag_bytes);
-        if let Some(handover) = &state.handover
-            && handover.kind == (HandoverKind::Failover { accept_data_loss: true })
+        if let Some(switchover) = &state.switchover
+            && switchover.kind == (SwitchoverKind::Failover { accept_data_loss: true })
         {
-            self.forced_epochs.insert(handover.from);
+            self.forced_epochs.insert(switchover.from);
         }
-        self.forced_epochs.extend(state.recovery.as_ref().map(|recovery| recovery.epoch));
+        self.forced_epochs.extend(state.forced_quorum.as_ref().map(|recovery| recovery.epoch));
     }
 
     /// An election has taken effect. `state` is the newest control state, before or after it.

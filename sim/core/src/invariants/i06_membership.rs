@@ -35,7 +35,7 @@ pub(super) struct Membership {
     /// The same for the highest term so far.
     newest: Option<LeaderVoters>,
     removed_members: BTreeSet<NodeId>,
-    /// The terms with which recoveries began.
+    /// The terms with which forced_quorums began.
     first_terms: BTreeSet<Term>,
 }
 
@@ -79,7 +79,7 @@ impl Membership {
 
     pub(super) fn control(&mut self, at: Duration, state: &ControlState, findings: &mut Findings) {
         self.removed_members.extend(&state.removed_members);
-        self.first_terms.extend(state.recovery.as_ref().map(|recovery| recovery.first_term()));
+        self.first_terms.extend(state.forced_quorum.as_ref().map(|recovery| recovery.first_term()));
         if let Some(returned) =
             state.members.keys().find(|node| self.removed_members.contains(node))
         {

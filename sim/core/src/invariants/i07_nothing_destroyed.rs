@@ -2,7 +2,7 @@
 //! aside, never deleted, and the operator is told first which WAL is affected.
 //!
 //! **Check.** When a data directory is replaced or removed and rows are lost by that, the old
-//! directory (or the WAL that a rewind removes) must have been moved aside. Before that, the
+//! directory (or the WAL that a rewind removes) must have been retained. Before that, the
 //! node's log must have named a range of WAL that contains all of these rows.
 //!
 //! **Assumptions.** A directory without rows of its own may be deleted.
@@ -36,7 +36,7 @@ pub(super) struct ReplacedDirectory<'a> {
 }
 
 impl NothingDestroyed {
-    /// The node of a member has told its operator which WAL will be moved aside. Only the last
+    /// The node of a member has told its operator which WAL will be retained. Only the last
     /// announcement before the replacement counts.
     pub(super) fn announced(&mut self, node: NodeId, divergence: Divergence) {
         self.announced.insert(node, divergence);
@@ -46,13 +46,13 @@ impl NothingDestroyed {
         &mut self,
         at: Duration,
         replaced: ReplacedDirectory<'_>,
-        moved_aside: bool,
+        retained: bool,
         findings: &mut Findings,
     ) {
         let ReplacedDirectory { server, lost, span: (first_end, last_end) } = replaced;
         let announced = self.announced.remove(&server);
         let Some(first) = lost.first() else { return };
-        if !moved_aside {
+        if !retained {
             findings.add_violation(
                 Invariant::I7,
                 at,
@@ -87,7 +87,7 @@ mod tests {
 
     const ALL: Divergence = Divergence { from: Lsn(100), to: Some(Lsn(160)) };
 
-    fn replaced(lost: &[u64], moved_aside: bool, announced: Option<Divergence>) -> Findings {
+    fn replaced(lost: &[u64], retained: bool, announced: Option<Divergence>) -> Findings {
         let mut findings = Findings::default();
         let mut check = NothingDestroyed::default();
         if let Some(announced) = announced {
@@ -96,12 +96,12 @@ mod tests {
         let lost = rows(lost);
         let replaced =
             ReplacedDirectory { server: NodeId(3), lost: &lost, span: (Lsn(120), Lsn(150)) };
-        check.replaced(ms(1), replaced, moved_aside, &mut findings);
+        check.replaced(ms(1), replaced, retained, &mut findings);
         findings
     }
 
     #[test]
-    fn a_directory_that_is_announced_and_moved_aside_is_correct() {
+    fn a_directory_that_is_announced_and_retained_is_correct() {
         assert_no_violation(&replaced(&[1, 2], true, Some(ALL)));
         assert_no_violation(&replaced(&[1, 2], true, Some(Divergence { to: None, ..ALL })));
     }

@@ -1,14 +1,14 @@
-//! **I10 answers.** An operator's order is carried out at most once, is never lost without an
+//! **I10 answers.** An operator's request is carried out at most once, is never lost without an
 //! answer, and is reported as done only if it was done.
 //!
-//! **Check.** In the control state a final outcome never changes. The handover that an order asks
-//! for starts at most once, and never after the order was refused. It is done only if the requested
-//! member, or another one than before if none was named, became primary. At the end of a run every
-//! order has an answer, which agrees with the control state, and none is still pending.
+//! **Check.** In the control state a final outcome never changes. The switchover that a request
+//! asks for starts at most once, and never after the request was refused. It is done only if the
+//! requested member, or another one than before if none was named, became primary. At the end of a
+//! run every request has an answer, which agrees with the control state, and none is still pending.
 //!
 //! **Assumptions.** The answer "unknown" is allowed. But if the operator kept asking for
-//! [`RECORDED_WITHIN`] after all faults had ended, the order must be in the control state.
-//! A recovery forgets what only the lost members knew of an order, so that order may run again.
+//! [`RECORDED_WITHIN`] after all faults had ended, the request must be in the control state.
+//! A recovery forgets what only the lost members knew of a request, so that request may run again.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I10 in `docs/internals/proof.md`.
 
@@ -16,12 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{ControlState, Handover, OrderOutcome, OrderRecord};
+use pg_replica_protocol::control::{
+    ControlState, PendingSwitchover, RequestOutcome, RequestRecord,
+};
 use pg_replica_protocol::ids::CommandId;
 
-use super::{Findings, Invariant, OrderAnswer};
+use super::{Findings, Invariant, RequestAnswer};
 
-/// How long a healthy cluster may take until an order is in the control state: a Raft election, a
+/// How long a healthy cluster may take until a request is in the control state: a Raft election, a
 /// proposal, and one round of the operator over all members.
 const RECORDED_WITHIN: Duration = Duration::from_secs(15);
 
@@ -29,17 +31,17 @@ const RECORDED_WITHIN: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     sent: BTreeMap<CommandId, Duration>,
-    answers: BTreeMap<CommandId, OrderAnswer>,
-    recorded: BTreeMap<CommandId, OrderOutcome>,
-    current_handover: Option<Handover>,
+    answers: BTreeMap<CommandId, RequestAnswer>,
+    recorded: BTreeMap<CommandId, RequestOutcome>,
+    current_switchover: Option<PendingSwitchover>,
     started: BTreeSet<CommandId>,
-    /// When the operator stopped asking for each order.
+    /// When the operator stopped asking for each request.
     stopped_asking: BTreeMap<CommandId, Duration>,
     /// When the last fault had ended.
     healed: Option<Duration>,
-    /// The orders that a recovery has forgotten.
+    /// The requests that a recovery has forgotten.
     given_up: BTreeSet<CommandId>,
-    /// The orders whose outcomes the control state still has.
+    /// The requests whose outcomes the control state still has.
     remembered: BTreeSet<CommandId>,
 }
 
@@ -57,23 +59,23 @@ impl Answers {
         &mut self,
         at: Duration,
         id: CommandId,
-        answer: &OrderAnswer,
+        answer: &RequestAnswer,
         findings: &mut Findings,
     ) {
         self.stopped_asking.insert(id, at);
-        let is_forgotten = matches!(answer, OrderAnswer::Known(OrderOutcome::Unknown(_)))
+        let is_forgotten = matches!(answer, RequestAnswer::Known(RequestOutcome::Unknown(_)))
             && self.recorded.contains_key(&id)
             && !self.remembered.contains(&id);
-        let answer = if is_forgotten { &OrderAnswer::Unknown } else { answer };
+        let answer = if is_forgotten { &RequestAnswer::Unknown } else { answer };
         let before = self.answers.insert(id, answer.clone());
-        if let Some(OrderAnswer::Known(before)) = before
+        if let Some(RequestAnswer::Known(before)) = before
             && !may_change_to(&before, answer)
         {
             // Keep the answer that was final.
-            self.answers.insert(id, OrderAnswer::Known(before.clone()));
-            if *answer != OrderAnswer::Unknown {
+            self.answers.insert(id, RequestAnswer::Known(before.clone()));
+            if *answer != RequestAnswer::Unknown {
                 let what =
-                    format!("the answer to order {id} changed from {before:?} to {answer:?}");
+                    format!("the answer to request {id} changed from {before:?} to {answer:?}");
                 findings.add_violation(Invariant::I10, at, what);
             }
         }
@@ -88,79 +90,80 @@ impl Answers {
             self.started.remove(&id);
             self.given_up.insert(id);
         }
-        self.current_handover = None;
+        self.current_switchover = None;
     }
 
     /// The newest control state.
     pub(super) fn control(&mut self, at: Duration, state: &ControlState, findings: &mut Findings) {
-        self.remembered = state.orders.iter().map(|order| order.id).collect();
-        for OrderRecord { id, outcome, .. } in &state.orders {
+        self.remembered = state.requests.iter().map(|request| request.id).collect();
+        for RequestRecord { id, outcome, .. } in &state.requests {
             let known = self.recorded.get(id);
             if known == Some(outcome) {
                 continue;
             }
             if let Some(known) = known
-                && *known != OrderOutcome::Pending
+                && *known != RequestOutcome::Pending
             {
-                let what = format!("order {id} had ended as {known:?}, and is now {outcome:?}");
+                let what = format!("request {id} had ended as {known:?}, and is now {outcome:?}");
                 findings.add_violation(Invariant::I10, at, what);
             }
             self.recorded.insert(*id, outcome.clone());
         }
-        if let Some(before) = &self.current_handover
-            && matches!(state.outcome_of(before.id), Some(OrderOutcome::Done(_)))
+        if let Some(before) = &self.current_switchover
+            && matches!(state.outcome_of(before.id), Some(RequestOutcome::Done(_)))
             && !was_carried_out(before, state)
         {
             let what = format!(
-                "order {} is recorded as done, but was not carried out: {before:?}",
+                "request {} is recorded as done, but was not carried out: {before:?}",
                 before.id
             );
             findings.add_violation(Invariant::I10, at, what);
         }
-        let before = self.current_handover.as_ref().map(|handover| handover.id);
-        let now = state.handover.as_ref().map(|handover| handover.id);
+        let before = self.current_switchover.as_ref().map(|switchover| switchover.id);
+        let now = state.switchover.as_ref().map(|switchover| switchover.id);
         if now != before
             && let Some(id) = now
         {
             if !self.started.insert(id) {
-                let what = format!("the handover of order {id} started a second time");
+                let what = format!("the switchover of request {id} started a second time");
                 findings.add_violation(Invariant::I10, at, what);
             }
-            if matches!(self.recorded.get(&id), Some(OrderOutcome::Refused(_))) {
-                let what = format!("order {id} was refused, and is carried out nevertheless");
+            if matches!(self.recorded.get(&id), Some(RequestOutcome::Refused(_))) {
+                let what = format!("request {id} was refused, and is carried out nevertheless");
                 findings.add_violation(Invariant::I10, at, what);
             }
         }
-        self.current_handover.clone_from(&state.handover);
+        self.current_switchover.clone_from(&state.switchover);
     }
 
-    /// The end of the run. `settled`: the cluster had recovered and had time to finish all orders.
+    /// The end of the run. `settled`: the cluster had recovered and had time to finish all
+    /// requests.
     pub(super) fn finish(&self, at: Duration, settled: bool, findings: &mut Findings) {
         for (id, sent) in self.sent.iter().filter(|(id, _)| !self.given_up.contains(id)) {
             let recorded = self.recorded.get(id);
             let what = match (self.answers.get(id), recorded) {
                 (None, _) => {
-                    format!("order {id}, sent at {:.3}s, was never answered", sent.as_secs_f64())
+                    format!("request {id}, sent at {:.3}s, was never answered", sent.as_secs_f64())
                 }
-                (Some(OrderAnswer::Unknown), None)
+                (Some(RequestAnswer::Unknown), None)
                     if settled && self.was_asked_long_enough(*id, *sent) =>
                 {
-                    format!("order {id} was sent to a healthy cluster and was never recorded")
+                    format!("request {id} was sent to a healthy cluster and was never recorded")
                 }
-                (Some(_), Some(OrderOutcome::Pending)) if settled => {
-                    format!("order {id} is still pending at the end of the run")
+                (Some(_), Some(RequestOutcome::Pending)) if settled => {
+                    format!("request {id} is still pending at the end of the run")
                 }
                 // Over HTTP, the operator gets only the text of a refusal.
-                (Some(OrderAnswer::Known(answer)), recorded)
-                    if *answer != OrderOutcome::Pending
+                (Some(RequestAnswer::Known(answer)), recorded)
+                    if *answer != RequestOutcome::Pending
                         && recorded.is_some_and(|recorded| recorded.parts() != answer.parts()) =>
                 {
                     format!(
-                        "order {id} was answered with {answer:?}, but is recorded as {recorded:?}"
+                        "request {id} was answered with {answer:?}, but is recorded as {recorded:?}"
                     )
                 }
-                (Some(OrderAnswer::Known(OrderOutcome::Done(_))), None) => {
-                    format!("order {id} was answered as done, but no member has recorded it")
+                (Some(RequestAnswer::Known(RequestOutcome::Done(_))), None) => {
+                    format!("request {id} was answered as done, but no member has recorded it")
                 }
                 (Some(_), _) => continue,
             };
@@ -169,13 +172,13 @@ impl Answers {
     }
 }
 
-/// Whether the next primary is the one that the handover asked for.
-fn was_carried_out(handover: &Handover, state: &ControlState) -> bool {
-    let later = state.timelines.range((Bound::Excluded(handover.from), Bound::Unbounded)).next();
+/// Whether the next primary is the one that the switchover asked for.
+fn was_carried_out(switchover: &PendingSwitchover, state: &ControlState) -> bool {
+    let later = state.timelines.range((Bound::Excluded(switchover.from), Bound::Unbounded)).next();
     let next = later.map(|(_, record)| record.primary);
-    match handover.to {
+    match switchover.to {
         Some(to) => next == Some(to),
-        None => next.is_some() && next != handover.former,
+        None => next.is_some() && next != switchover.former,
     }
 }
 
@@ -190,16 +193,16 @@ impl Answers {
     }
 }
 
-fn may_change_to(before: &OrderOutcome, answer: &OrderAnswer) -> bool {
+fn may_change_to(before: &RequestOutcome, answer: &RequestAnswer) -> bool {
     match answer {
-        OrderAnswer::Known(now) => *before == OrderOutcome::Pending || before == now,
-        OrderAnswer::Unknown => false,
+        RequestAnswer::Known(now) => *before == RequestOutcome::Pending || before == now,
+        RequestAnswer::Unknown => false,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use pg_replica_protocol::control::{HandoverKind, Order, TimelineRecord};
+    use pg_replica_protocol::control::{ClusterRequest, SwitchoverKind, TimelineRecord};
     use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
     use pg_replica_protocol::postgres::TimelineOrigin;
 
@@ -208,14 +211,14 @@ mod tests {
 
     const ID: CommandId = CommandId(9);
 
-    fn with(version: u64, outcome: OrderOutcome, in_progress: bool) -> ControlState {
+    fn with(version: u64, outcome: RequestOutcome, in_progress: bool) -> ControlState {
         let mut state = state(version, 1, Some(1));
-        let order = Order::Switchover { to: None };
-        state.orders.push_back(OrderRecord { id: ID, order, by: None, outcome });
-        let kind = HandoverKind::Switchover;
+        let request = ClusterRequest::Switchover { to: None };
+        state.requests.push_back(RequestRecord { id: ID, request, by: None, outcome });
+        let kind = SwitchoverKind::Switchover;
         let (from, former) = (Epoch(1), Some(NodeId(1)));
-        let handover = Handover { id: ID, kind, from, former, to: None, begun: false };
-        state.handover = in_progress.then_some(handover);
+        let switchover = PendingSwitchover { id: ID, kind, from, former, to: None, begun: false };
+        state.switchover = in_progress.then_some(switchover);
         if !in_progress {
             become_primary(&mut state, 2);
         }
@@ -228,27 +231,27 @@ mod tests {
         state.timelines.insert(Epoch(2), TimelineRecord { primary: NodeId(node), origin });
     }
 
-    fn done() -> OrderOutcome {
-        OrderOutcome::Done("n2 is primary".into())
+    fn done() -> RequestOutcome {
+        RequestOutcome::Done("n2 is primary".into())
     }
 
     #[test]
-    fn an_order_that_is_carried_out_once_is_correct() {
+    fn a_request_that_is_carried_out_once_is_correct() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
         check.sent(ms(1), ID);
-        check.control(ms(2), &with(2, OrderOutcome::Pending, true), &mut findings);
-        check.answered(ms(3), ID, &OrderAnswer::Known(OrderOutcome::Pending), &mut findings);
+        check.control(ms(2), &with(2, RequestOutcome::Pending, true), &mut findings);
+        check.answered(ms(3), ID, &RequestAnswer::Known(RequestOutcome::Pending), &mut findings);
         check.control(ms(4), &with(3, done(), false), &mut findings);
-        check.answered(ms(5), ID, &OrderAnswer::Known(done()), &mut findings);
-        check.answered(ms(6), ID, &OrderAnswer::Unknown, &mut findings);
+        check.answered(ms(5), ID, &RequestAnswer::Known(done()), &mut findings);
+        check.answered(ms(6), ID, &RequestAnswer::Unknown, &mut findings);
         check.finish(ms(9), true, &mut findings);
         assert_no_violation(&findings);
     }
 
     #[test]
-    fn an_order_that_is_recorded_as_done_and_was_not_done_is_reported() {
+    fn a_request_that_is_recorded_as_done_and_was_not_done_is_reported() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
-        check.control(ms(2), &with(2, OrderOutcome::Pending, true), &mut findings);
+        check.control(ms(2), &with(2, RequestOutcome::Pending, true), &mut findings);
         let mut elsewhere = with(3, done(), false);
         become_primary(&mut elsewhere, 1);
         check.control(ms(4), &elsewhere, &mut findings);
@@ -256,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_without_an_answer_is_reported() {
+    fn a_request_without_an_answer_is_reported() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
         check.sent(ms(1), ID);
         check.finish(ms(9), false, &mut findings);
@@ -267,18 +270,18 @@ mod tests {
     fn the_answer_unknown_is_correct() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
         check.sent(ms(1), ID);
-        check.answered(ms(2), ID, &OrderAnswer::Unknown, &mut findings);
+        check.answered(ms(2), ID, &RequestAnswer::Unknown, &mut findings);
         check.finish(ms(9), true, &mut findings);
         assert_no_violation(&findings);
     }
 
     #[test]
-    fn an_order_that_a_healthy_cluster_never_records_is_reported() {
+    fn a_request_that_a_healthy_cluster_never_records_is_reported() {
         let given_up_after = |seconds: u64| {
             let (mut check, mut findings) = (Answers::default(), Findings::default());
             check.sent(ms(1), ID);
             check.healed(ms(1_000));
-            check.answered(ms(1_000 + seconds * 1_000), ID, &OrderAnswer::Unknown, &mut findings);
+            check.answered(ms(1_000 + seconds * 1_000), ID, &RequestAnswer::Unknown, &mut findings);
             check.finish(ms(99_000), true, &mut findings);
             findings
         };
@@ -290,34 +293,34 @@ mod tests {
     fn an_outcome_that_changes_is_reported() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
         check.control(ms(2), &with(2, done(), false), &mut findings);
-        let refused = OrderOutcome::Refused("paused already".into());
+        let refused = RequestOutcome::Refused("paused already".into());
         check.control(ms(3), &with(3, refused, false), &mut findings);
         assert_violation(&findings, Invariant::I10, "had ended as Done");
     }
 
     #[test]
-    fn a_handover_that_starts_twice_is_reported() {
+    fn a_switchover_that_starts_twice_is_reported() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
-        check.control(ms(2), &with(2, OrderOutcome::Pending, true), &mut findings);
-        check.control(ms(3), &with(3, OrderOutcome::Pending, false), &mut findings);
-        check.control(ms(4), &with(4, OrderOutcome::Pending, true), &mut findings);
+        check.control(ms(2), &with(2, RequestOutcome::Pending, true), &mut findings);
+        check.control(ms(3), &with(3, RequestOutcome::Pending, false), &mut findings);
+        check.control(ms(4), &with(4, RequestOutcome::Pending, true), &mut findings);
         assert_violation(&findings, Invariant::I10, "started a second time");
     }
 
     #[test]
-    fn a_refused_order_that_is_carried_out_is_reported() {
+    fn a_refused_request_that_is_carried_out_is_reported() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
-        let refused = OrderOutcome::Refused("no".into());
+        let refused = RequestOutcome::Refused("no".into());
         check.control(ms(2), &with(2, refused, true), &mut findings);
         assert_violation(&findings, Invariant::I10, "was refused, and is carried out");
     }
 
     #[test]
-    fn an_order_that_stays_pending_in_a_recovered_cluster_is_reported() {
+    fn a_request_that_stays_pending_in_a_recovered_cluster_is_reported() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
         check.sent(ms(1), ID);
-        check.control(ms(2), &with(2, OrderOutcome::Pending, true), &mut findings);
-        check.answered(ms(3), ID, &OrderAnswer::Unknown, &mut findings);
+        check.control(ms(2), &with(2, RequestOutcome::Pending, true), &mut findings);
+        check.answered(ms(3), ID, &RequestAnswer::Unknown, &mut findings);
         check.finish(ms(9), false, &mut findings);
         assert_no_violation(&findings);
         check.finish(ms(9), true, &mut findings);
@@ -328,7 +331,7 @@ mod tests {
     fn an_answer_that_no_member_has_recorded_is_reported() {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
         check.sent(ms(1), ID);
-        check.answered(ms(3), ID, &OrderAnswer::Known(done()), &mut findings);
+        check.answered(ms(3), ID, &RequestAnswer::Known(done()), &mut findings);
         check.finish(ms(9), true, &mut findings);
         assert_violation(&findings, Invariant::I10, "no member has recorded it");
     }

@@ -44,7 +44,7 @@ impl EventLog {
     pub(super) fn control(&mut self, state: &ControlState) {
         let known = self.history.last_key_value().map_or(0, |(number, _)| *number);
         let new = state.history.iter().rev().take_while(|entry| entry.number > known);
-        if let Some(first) = new.clone().last().filter(|_| state.recovery.is_some()) {
+        if let Some(first) = new.clone().last().filter(|_| state.forced_quorum.is_some()) {
             self.given_up.extend(self.history.range(first.previous + 1..).map(|(it, _)| *it));
         }
         self.history.extend(new.map(|entry| (entry.number, entry.clone())));

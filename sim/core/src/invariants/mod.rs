@@ -34,7 +34,7 @@ use std::time::Duration;
 
 pub(crate) use i12_routed_commits::{Told, untrue_answer};
 pub use oracle::{GUARD_WAKES_WITHIN, Oracle, Summary};
-pub use view::{Exemption, Healed, OrderAnswer, Promise, ServerView, WorldView};
+pub use view::{Exemption, Healed, Promise, RequestAnswer, ServerView, WorldView};
 
 /// How many violations of a run are stored. The first ones explain a failure; later ones repeat
 /// them.

@@ -28,7 +28,7 @@ use super::i09_liveness::Liveness;
 use super::i10_answers::Answers;
 use super::i11_event_log::EventLog;
 use super::rare::RareStates;
-use super::view::{Exemption, Exemptions, Healed, OrderAnswer, Promise, Window, WorldView};
+use super::view::{Exemption, Exemptions, Healed, Promise, RequestAnswer, Window, WorldView};
 use super::{Findings, Violation};
 
 /// How late a guard may wake up after a freeze: slightly more than the longest delay in the model.
@@ -232,7 +232,7 @@ impl Oracle {
         inner.liveness.check_servers(at, view, &mut inner.findings);
     }
 
-    /// All faults have ended: the cluster has to accept orders from now on.
+    /// All faults have ended: the cluster has to accept requests from now on.
     pub fn faults_over(&self) {
         let at = (self.true_time)();
         self.lock().answers.healed(at);
@@ -249,14 +249,14 @@ impl Oracle {
         self.lock().liveness.recovered_at()
     }
 
-    /// An operator has sent an order.
-    pub fn order_sent(&self, id: CommandId) {
+    /// An operator has sent a request.
+    pub fn request_sent(&self, id: CommandId) {
         let at = (self.true_time)();
         self.lock().answers.sent(at, id);
     }
 
-    /// An operator got an answer about an order.
-    pub fn order_answered(&self, id: CommandId, answer: &OrderAnswer) {
+    /// An operator got an answer about a request.
+    pub fn request_answered(&self, id: CommandId, answer: &RequestAnswer) {
         let at = (self.true_time)();
         let inner = &mut *self.lock();
         inner.answers.answered(at, id, answer, &mut inner.findings);
@@ -282,7 +282,7 @@ impl Oracle {
     }
 
     /// The end of the run. `last` is the last primary with all its rows, if there is one.
-    /// `settled`: the cluster has recovered and had time to finish all orders.
+    /// `settled`: the cluster has recovered and had time to finish all requests.
     pub fn finish(&self, last: Option<(NodeId, Epoch, &[Row])>, settled: bool) {
         let at = (self.true_time)();
         let inner = &mut *self.lock();
@@ -394,10 +394,10 @@ impl Inner {
                 let primary = NewPrimary { server, epoch, history, system_id, rows };
                 self.became_primary(at, &primary);
             }
-            Fact::DirectoryReplaced { server, lost, span, moved_aside } => {
+            Fact::DirectoryReplaced { server, lost, span, retained } => {
                 let replaced = ReplacedDirectory { server: *server, lost, span: *span };
                 let findings = &mut self.findings;
-                self.nothing_destroyed.replaced(at, replaced, *moved_aside, findings);
+                self.nothing_destroyed.replaced(at, replaced, *retained, findings);
             }
             Fact::TimelineCreated { server, origin, .. } => {
                 self.one_primary.timeline_created(at, *server, *origin, &mut self.findings);
@@ -457,7 +457,7 @@ impl Inner {
         self.membership.control(at, state, findings);
         self.durability.control(at, state);
         self.bounded_loss.control(state);
-        if state.recoveries() > self.newest.recoveries() {
+        if state.forced_quorums() > self.newest.forced_quorums() {
             self.answers.recovered(state);
         }
         self.answers.control(at, state, findings);

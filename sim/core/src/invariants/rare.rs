@@ -69,7 +69,7 @@ impl RareStates {
             self.reached.mark(RareState::ForcedFailover);
         }
         let promoted = after.current_timeline().is_some() && before.current_timeline().is_none();
-        if promoted && before.handover.as_ref().is_some_and(is_switchover) {
+        if promoted && before.switchover.as_ref().is_some_and(is_switchover) {
             self.reached.mark(RareState::SwitchoverCompleted);
         }
     }
@@ -87,11 +87,11 @@ impl RareStates {
 
     pub(super) fn applied(&mut self, applied: &Applied) {
         if matches!(applied, Applied::Repeated(_)) {
-            self.reached.mark(RareState::RepeatedOrderRecognised);
+            self.reached.mark(RareState::RepeatedRequestRecognised);
         }
     }
 }
 
-fn is_switchover(handover: &pg_replica_protocol::control::Handover) -> bool {
-    handover.kind == pg_replica_protocol::control::HandoverKind::Switchover
+fn is_switchover(switchover: &pg_replica_protocol::control::PendingSwitchover) -> bool {
+    switchover.kind == pg_replica_protocol::control::SwitchoverKind::Switchover
 }

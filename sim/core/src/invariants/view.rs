@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica_protocol::control::OrderOutcome;
+use pg_replica_protocol::control::RequestOutcome;
 use pg_replica_protocol::ids::{Epoch, NodeId, WalPosition};
 use pg_replica_protocol::postgres::Side;
 
@@ -108,16 +108,16 @@ pub struct Healed {
     pub servers: BTreeSet<NodeId>,
 }
 
-/// What an operator was told about an order.
+/// What an operator was told about a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OrderAnswer {
+pub enum RequestAnswer {
     /// Its outcome, or that it is pending.
-    Known(OrderOutcome),
+    Known(RequestOutcome),
     /// No member could tell.
     Unknown,
 }
 
-impl fmt::Display for OrderAnswer {
+impl fmt::Display for RequestAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Known(outcome) => outcome.fmt(f),

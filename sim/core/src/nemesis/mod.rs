@@ -17,8 +17,8 @@ use pg_replica_protocol::ids::NodeId;
 use crate::env::endpoint::Endpoint;
 use crate::env::fabric::{LinkFault, Port};
 use crate::scenario::{
-    Answer, DiskFlaw, Fault, LinkFlaw, Order, Plan, PlanEvent, PostgresFlaw, Process, Roles,
-    SocketFlaw, Target, write_duration,
+    Answer, ClusterRequest, DiskFlaw, Fault, LinkFlaw, Plan, PlanEvent, PostgresFlaw, Process,
+    Roles, SocketFlaw, Target, write_duration,
 };
 
 use cuts::Choices;
@@ -100,8 +100,8 @@ pub trait FaultInjector {
     /// Switches a fault of a node's connections on or off. `HalfOpen` happens once and is only
     /// switched on. Returns `false` if it had no effect.
     fn set_sockets(&self, node: NodeId, flaw: SocketFlaw, on: bool) -> bool;
-    /// Sends an order in a task of its own. All its targets are of the kind `Target::Node`.
-    fn order(&self, order: Order, answer: Answer, times: u32, name: Option<u32>);
+    /// Sends a request in a task of its own. All its targets are of the kind `Target::Node`.
+    fn request(&self, request: ClusterRequest, answer: Answer, times: u32, name: Option<u32>);
     /// Adds a line to the trace.
     fn note(&self, line: String);
     /// Called when an event takes effect, with the members and the network directions that it hits.
@@ -160,10 +160,12 @@ pub async fn run_until(
     nemesis.heal_all();
     nemesis.report_cut_off_clients();
     nemesis.report_events_without_effect();
-    let asked = |event: &PlanEvent| matches!(event.fault, Fault::Order { order: Order::Pause, .. });
+    let asked = |event: &PlanEvent| {
+        matches!(event.fault, Fault::Request { request: ClusterRequest::Pause, .. })
+    };
     if plan.events.iter().any(asked) {
         // The cluster would not heal while automatic failover is paused.
-        machines.order(Order::Resume, Answer::Any, 1, None);
+        machines.request(ClusterRequest::Resume, Answer::Any, 1, None);
     }
 }
 
@@ -279,8 +281,8 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 self.machines.struck(index, &[], &directions);
                 (all_found, directions.into_iter().map(|(from, to)| Undo::Link(from, to)).collect())
             }
-            Fault::Order { order, answer, times, name } => {
-                (self.order(index, order, *answer, *times, *name), Vec::new())
+            Fault::Request { request, answer, times, name } => {
+                (self.request(index, request, *answer, *times, *name), Vec::new())
             }
             Fault::Crash { target, .. }
             | Fault::CrashLoop { target, .. }
@@ -404,7 +406,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 *self.socket_flaws.entry((node, *flaw)).or_default() += 1;
                 (hit, Some(Undo::Sockets(node, *flaw)))
             }
-            Fault::Partition { .. } | Fault::Link { .. } | Fault::Order { .. } => (false, None),
+            Fault::Partition { .. } | Fault::Link { .. } | Fault::Request { .. } => (false, None),
         }
     }
 
@@ -523,27 +525,28 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
         self.machines.set_disk(node, &shown);
     }
 
-    /// Sends an order. An order whose target does not exist at the moment is not sent.
-    fn order(
+    /// Sends a request. A request whose target does not exist at the moment is not sent.
+    fn request(
         &self,
         index: usize,
-        order: &Order,
+        request: &ClusterRequest,
         answer: Answer,
         times: u32,
         name: Option<u32>,
     ) -> bool {
-        let mut named = order.clone();
+        let mut named = request.clone();
         if let Some(target) = named.target_mut() {
             let Some(node) = self.machines.resolve(index, *target).first().copied() else {
-                self.machines.note(format!("order not sent, its target does not exist: {order}"));
+                self.machines
+                    .note(format!("request not sent, its target does not exist: {request}"));
                 return false;
             };
             *target = Target::Node(node);
         }
-        self.machines.note(format!("the operator orders: {named}"));
+        self.machines.note(format!("the operator requests: {named}"));
         let asked = named.target().map_or(Vec::new(), |target| self.resolve(index, target));
         self.machines.struck(index, &asked, &[]);
-        self.machines.order(named, answer, times, name);
+        self.machines.request(named, answer, times, name);
         true
     }
 

@@ -40,9 +40,9 @@ pub struct Marker {
     pub(super) is_commit: bool,
 }
 
-/// A data directory, or a part of its WAL, that was moved aside instead of being deleted.
+/// A data directory, or a part of its WAL, that was retained instead of being deleted.
 #[derive(Clone, Debug)]
-pub struct MovedAside {
+pub struct Retained {
     /// The records that were kept.
     pub records: Vec<Record>,
     /// The timeline history of the directory that they come from.
@@ -525,7 +525,7 @@ impl Directory {
     }
 
     /// Removes everything after the fork, and returns it.
-    pub fn rewind_to(&mut self, fork: Fork) -> MovedAside {
+    pub fn rewind_to(&mut self, fork: Fork) -> Retained {
         let history = self.history.clone();
         let keep = self.index_after(fork.at);
         let records = self.wal[keep..].to_vec();
@@ -536,13 +536,13 @@ impl Directory {
         self.flush_lsn = self.written();
         // `pg_rewind` copies the WAL after the fork from the source.
         self.recycled_to = self.recycled_to.min(self.flush_lsn);
-        MovedAside { records, history }
+        Retained { records, history }
     }
 
-    /// The whole directory, to be moved aside.
+    /// The whole directory, to be retained.
     #[must_use]
-    pub fn move_aside(self) -> MovedAside {
-        MovedAside { records: self.wal, history: self.history }
+    pub fn retain(self) -> Retained {
+        Retained { records: self.wal, history: self.history }
     }
 
     /// The end of the timeline at `index`: the start of the next one, or the flush LSN.
@@ -581,8 +581,8 @@ pub(super) fn divergence_lsn(one: &[TimelineOrigin], other: &[TimelineOrigin]) -
     next.into_iter().flatten().min()
 }
 
-impl MovedAside {
-    /// The rows that were moved aside.
+impl Retained {
+    /// The rows that were retained.
     pub fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         self.positions().map(|(_, row)| row)
     }

@@ -40,7 +40,7 @@ mod upstream;
 mod walsender;
 mod wire;
 
-pub use durable::{Directory, Fork, InterruptedPromotion, Marker, MovedAside, Record};
+pub use durable::{Directory, Fork, InterruptedPromotion, Marker, Record, Retained};
 pub use operations::SimPostgres;
 pub(crate) use operations::within;
 pub(crate) use routed::RoutedBackend;

@@ -379,7 +379,7 @@ impl Postgres for SimPostgres {
     }
 
     async fn purge(&self) -> Result<(), PostgresError> {
-        self.server.core().state().moved_aside.clear();
+        self.server.core().state().retained.clear();
         Ok(())
     }
 
@@ -530,7 +530,7 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     observation.parameters = state.parameters.clone();
     observation.details.pending_restart = state.pending.clone();
     // Only whether there is anything matters: a purge is refused otherwise.
-    observation.details.moved_aside_bytes = u64::from(!state.moved_aside.is_empty());
+    observation.details.retained_bytes = u64::from(!state.retained.is_empty());
     let Some(directory) = &state.directory else {
         observation.side = Side::Primary;
         return observation;

@@ -12,7 +12,7 @@ use pg_replica_protocol::postgres::{Process, Side};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::Notify;
 
-use super::durable::{Directory, InterruptedPromotion, MovedAside};
+use super::durable::{Directory, InterruptedPromotion, Retained};
 use super::state::{Ending, Phase, Running, State};
 use super::wire::{Input, Registry};
 use crate::env::clock::true_now;
@@ -153,7 +153,7 @@ impl Server {
         self.power_loss();
         let mut state = self.0.state();
         state.directory = None;
-        state.moved_aside.clear();
+        state.retained.clear();
     }
 
     /// Kills all processes of the server during a promotion, which leaves `left` on the disk.
@@ -267,10 +267,10 @@ impl Server {
         self.0.state().directory.as_ref().map_or(0, super::durable::Directory::row_count)
     }
 
-    /// The rows that were moved aside on this host.
+    /// The rows that were retained on this host.
     #[must_use]
-    pub fn moved_aside_rows(&self) -> Vec<Row> {
-        self.0.state().moved_aside.iter().flat_map(MovedAside::rows).collect()
+    pub fn retained_rows(&self) -> Vec<Row> {
+        self.0.state().retained.iter().flat_map(Retained::rows).collect()
     }
 
     /// Whether the server takes writes from clients: it runs, is a primary and accepts clients.

@@ -9,7 +9,7 @@ use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin, Upstream
 use tokio::sync::{Notify, oneshot};
 
 use super::control::Reply;
-use super::durable::{Directory, MovedAside};
+use super::durable::{Directory, Retained};
 use super::wire::{Input, Link};
 use crate::record::facts::{Row, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
@@ -28,8 +28,8 @@ pub(super) struct State {
     pub(super) pending: Vec<String>,
     /// How often the node has set them while the server was running.
     pub(super) reloads: u64,
-    /// Data directories and WAL that were moved aside.
-    pub(super) moved_aside: Vec<MovedAside>,
+    /// Data directories and WAL that were retained.
+    pub(super) retained: Vec<Retained>,
     /// The running process; `None` if there is none.
     pub(super) running: Option<Running>,
     /// Dropping it stops the running tool (`initdb`, `pg_rewind` or `pg_basebackup`).

@@ -15,7 +15,7 @@ use pg_replica_protocol::postgres::{
 };
 use tokio::sync::oneshot;
 
-use super::durable::{Directory, Fork, MovedAside};
+use super::durable::{Directory, Fork, Retained};
 use super::operations::within;
 use super::server::{Core, Server};
 use super::state::State;
@@ -50,7 +50,7 @@ pub(super) async fn initdb(
 }
 
 /// Takes a base backup of a standby or, if none can be used, of the primary, which is the last
-/// source. The old directory is moved aside once the copy is complete.
+/// source. The old directory is retained once the copy is complete.
 pub(super) async fn base_backup(
     server: &Server,
     sources: &[Upstream],
@@ -84,7 +84,7 @@ pub(super) async fn base_backup(
         return Err(PostgresError::Transient("no space left on device".into()));
     }
     if let Some(old) = state.directory.replace(copy) {
-        tool.core.record_replacement(&mut state, old.move_aside());
+        tool.core.record_replacement(&mut state, old.retain());
     }
     Ok(())
 }
@@ -250,7 +250,7 @@ impl<'a> Tool<'a> {
 
 impl Core {
     /// I7: moves aside what the directory has lost, and reports it.
-    fn record_replacement(&self, state: &mut State, old: MovedAside) {
+    fn record_replacement(&self, state: &mut State, old: Retained) {
         let left: BTreeSet<Row> =
             state.directory.iter().flat_map(Directory::flushed_rows).collect();
         let lost: Vec<(Lsn, Row)> =
@@ -258,11 +258,11 @@ impl Core {
         let ends = || lost.iter().map(|(end, _)| *end);
         let span = (ends().min().unwrap_or_default(), ends().max().unwrap_or_default());
         let lost = lost.iter().map(|(_, row)| *row).collect();
-        let moved_aside = self.rules.keep_replaced_directory();
-        if moved_aside {
-            state.moved_aside.push(old);
+        let retained = self.rules.keep_replaced_directory();
+        if retained {
+            state.retained.push(old);
         }
-        self.report(Fact::DirectoryReplaced { server: self.node, lost, span, moved_aside });
+        self.report(Fact::DirectoryReplaced { server: self.node, lost, span, retained });
     }
 }
 

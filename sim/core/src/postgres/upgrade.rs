@@ -66,12 +66,7 @@ pub(super) fn keep_old(core: &Core) {
         if new.upgraded.is_some_and(|it| new.written() > it.first_lsn) {
             // I7: the new version has written to the shared files, which ruins all old tables.
             let (lost, span) = (new.flushed_rows().collect(), (Lsn(0), new.written()));
-            core.report(Fact::DirectoryReplaced {
-                server: core.node,
-                lost,
-                span,
-                moved_aside: false,
-            });
+            core.report(Fact::DirectoryReplaced { server: core.node, lost, span, retained: false });
         }
     }
     used.is_converting = false;

@@ -138,8 +138,8 @@ pub enum Fact {
         /// The ends of the first and of the last commit record of the lost rows; equal if there are
         /// none.
         span: (Lsn, Lsn),
-        /// Whether the old directory was moved aside.
-        moved_aside: bool,
+        /// Whether the old directory was retained.
+        retained: bool,
     },
     /// A promotion created a timeline.
     TimelineCreated {

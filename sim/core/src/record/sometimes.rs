@@ -55,8 +55,8 @@ pub enum RareState {
     LeaseRenewedThroughOtherMember,
     /// A majority of the voters promised a lease, because no Raft leader renewed it.
     LeasePromisedByVoters,
-    /// An operator's order arrived twice and was carried out once.
-    RepeatedOrderRecognised,
+    /// An operator's request arrived twice and was carried out once.
+    RepeatedRequestRecognised,
     /// An operator forced a failover and accepted data loss.
     ForcedFailover,
     /// A switchover was completed.

@@ -12,8 +12,8 @@ use pg_replica_protocol::ids::NodeId;
 use super::fault::{DiskFlaw, Fault, LinkFlaw, Shape};
 use super::format::{Wrong, to_table, write_duration};
 use super::guarantee::outside_guarantee;
-use super::order::Order;
 use super::plan::{Cluster, EndPrimary, Overlap, Plan, PlanEvent};
+use super::request::ClusterRequest;
 use super::target::Target;
 
 /// Checks a plan whose events are in the order of its file.
@@ -165,12 +165,13 @@ fn check_parameters(event: &PlanEvent, clients: u32) -> Result<(), Wrong> {
         Fault::Disk { flaw: DiskFlaw::Errors { writes, syncs }, .. } => {
             require(*writes || *syncs, "", "`disk-error` needs `writes = true` or `syncs = true`")
         }
-        Fault::Order { order, times, name, .. } => {
+        Fault::Request { request, times, name, .. } => {
             must_be((1..=10).contains(times), "times", "between 1 and 10")?;
-            let is_empty = matches!(order, Order::Recover { lost } if lost.is_empty());
+            let is_empty =
+                matches!(request, ClusterRequest::ForceQuorum { lost } if lost.is_empty());
             must_be(!is_empty, "lost", "a list of members, such as [1, 2]")?;
-            let why = "this order goes directly to the member and has no ID; remove `name`";
-            require(name.is_none() || order.is_proposed(), "name", why)
+            let why = "this request goes directly to the member and has no ID; remove `name`";
+            require(name.is_none() || request.is_proposed(), "name", why)
         }
         _ => Ok(()),
     }
@@ -191,12 +192,13 @@ fn check_time(event: &PlanEvent, duration: Duration) -> Result<(), Wrong> {
 /// time outside the rest of the run.
 #[allow(clippy::wildcard_enum_match_arm, reason = "the other targets exist in every cluster")]
 pub(super) fn check_target(event: &PlanEvent, plan: &Plan) -> Result<(), String> {
-    if let Fault::Order { order: Order::ScheduleSwitchover { due, .. }, .. } = &event.fault
+    if let Fault::Request { request: ClusterRequest::ScheduleSwitchover { due, .. }, .. } =
+        &event.fault
         && (*due <= event.at || *due >= plan.duration)
     {
         let (at, end) = (write_duration(event.at), write_duration(plan.duration));
         return Err(format!(
-            "`due` must be after the order ({at}) and before the run ends ({end})"
+            "`due` must be after the request ({at}) and before the run ends ({end})"
         ));
     }
     let cluster = &plan.cluster;

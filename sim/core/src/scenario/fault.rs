@@ -11,10 +11,10 @@ use pg_replica_protocol::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::format::{values, write_duration};
-use super::order::Order;
+use super::request::ClusterRequest;
 use super::target::{Side, Target};
 
-/// A fault or an operator's order.
+/// A fault or an operator's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fault {
@@ -140,17 +140,17 @@ pub enum Fault {
         #[serde(rename = "fault")]
         flaw: SocketFlaw,
     },
-    /// An operator sends an order.
-    Order {
-        /// The order.
-        order: Order,
-        /// How the order must end.
+    /// An operator sends a request.
+    Request {
+        /// The request.
+        request: ClusterRequest,
+        /// How the request must end.
         #[serde(default, skip_serializing_if = "values::is_default")]
         answer: Answer,
-        /// How many times the order is sent.
+        /// How many times the request is sent.
         #[serde(default = "once", skip_serializing_if = "is_once")]
         times: u32,
-        /// The order's ID. `None`: an ID that no other order has.
+        /// The request's ID. `None`: an ID that no other request has.
         name: Option<u32>,
     },
 }
@@ -499,14 +499,14 @@ impl Fault {
             | Self::Disk { target, .. }
             | Self::Sockets { target, .. }
             | Self::Postgres { target, .. } => vec![*target],
-            Self::Order { order, .. } => order.target().into_iter().collect(),
+            Self::Request { request, .. } => request.target().into_iter().collect(),
         }
     }
 
     /// The host that the fault adds to the cluster, and whether it becomes a witness.
     #[must_use]
     pub fn joining(&self) -> Option<(NodeId, bool)> {
-        if let Self::Order { order: Order::Add { node, witness }, .. } = self {
+        if let Self::Request { request: ClusterRequest::Add { node, witness }, .. } = self {
             return Some((*node, *witness));
         }
         if let Self::ReplaceHost { node, .. } = self { Some((*node, false)) } else { None }
@@ -521,7 +521,7 @@ impl Fault {
                     | Self::Install { .. }
                     | Self::Older { whole_host: false, .. }
                     | Self::Sockets { flaw: SocketFlaw::HalfOpen, .. }
-                    | Self::Order { .. }
+                    | Self::Request { .. }
             )
     }
 
@@ -544,7 +544,7 @@ impl Fault {
             | Self::Install { .. }
             | Self::Disk { .. }
             | Self::Sockets { .. }
-            | Self::Order { .. } => false,
+            | Self::Request { .. } => false,
         }
     }
 }
@@ -561,7 +561,7 @@ impl Shape {
     }
 }
 
-/// How an order must end.
+/// How a request must end.
 #[derive(
     Clone,
     Copy,
@@ -618,7 +618,7 @@ impl Fault {
             Self::Disk { flaw, .. } => flaw.to_string(),
             Self::Postgres { flaw, .. } => flaw.to_string(),
             Self::Sockets { flaw, .. } => flaw.to_string(),
-            Self::Order { order, .. } => format!("order: {order}"),
+            Self::Request { request, .. } => format!("request: {request}"),
         }
     }
 }
@@ -629,7 +629,7 @@ impl fmt::Display for Fault {
         match (self, self.targets().as_slice()) {
             (Self::Partition { shape, .. }, _) => write!(f, " {shape}"),
             (Self::Link { links, .. }, _) => write!(f, " on {links}"),
-            (Self::Order { .. }, _) | (_, []) => Ok(()),
+            (Self::Request { .. }, _) | (_, []) => Ok(()),
             (_, [target, ..]) => write!(f, ": {target}"),
         }
     }

@@ -136,6 +136,6 @@ fn hits(event: &PlanEvent, which: Process) -> bool {
         | Fault::ClockJump { .. }
         | Fault::Postgres { .. }
         | Fault::Sockets { .. }
-        | Fault::Order { .. } => false,
+        | Fault::Request { .. } => false,
     }
 }

@@ -9,11 +9,11 @@
 //! Reading is strict: unknown, unused or impossible input is an error with a line and a column. A
 //! fault that silently had no effect would prove nothing.
 
+mod api_request;
 mod check;
 mod fault;
 mod format;
 mod guarantee;
-mod order;
 mod plan;
 mod read;
 mod request;
@@ -24,17 +24,17 @@ mod vary;
 use itertools::Itertools;
 use pg_replica_protocol::rules::Mutant;
 
+pub use api_request::wall_time;
 pub use fault::{
     Answer, DiskFlaw, Fault, LinkFlaw, Links, Ports, PostgresFlaw, Process, Shape, SocketFlaw,
 };
 pub use format::{BadInput, parse_duration, write_duration};
 pub use guarantee::outside_guarantee;
-pub use order::Order;
 pub use plan::{
     Bounds, Cluster, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload, fnv1a,
 };
 pub use read::{Document, files_of, read, read_file};
-pub use request::wall_time;
+pub use request::ClusterRequest;
 pub use swarm::Profile;
 pub use target::{Roles, Side, Target};
 

@@ -16,8 +16,8 @@ use crate::record::sometimes::RareState;
 
 use super::fault::Fault;
 use super::format::{parse_duration, to_table, values, write_duration};
-use super::order::Order;
 use super::read::{Document, read};
+use super::request::ClusterRequest;
 use super::target::Target;
 
 /// The version of the file format that this program writes, and the newest that it can read.
@@ -88,11 +88,11 @@ pub struct Cluster {
     #[serde(skip_serializing_if = "values::is_default")]
     pub wait_for_all: bool,
     /// How many times larger than usual the database is. Copies, rewinds, checkpoints and
-    /// recoveries take so many times longer.
+    /// forced_quorums take so many times longer.
     pub size: u32,
     /// Number of Raft log entries after which a snapshot is made.
     pub snapshot_every: u64,
-    /// The control state keeps so many times fewer orders, timelines and entries of the history.
+    /// The control state keeps so many times fewer requests, timelines and entries of the history.
     pub limit_divisor: Option<u16>,
     /// Priorities that differ from the default.
     #[serde(with = "values::by_member")]
@@ -162,7 +162,7 @@ impl Workload {
     }
 }
 
-/// A fault or an order and its time.
+/// A fault or a request and its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanEvent {
     /// When it happens, in true time since the clients started. They start when the cluster is
@@ -331,9 +331,11 @@ impl Cluster {
 impl Plan {
     /// Whether an operator tries to finish an update to the next release.
     #[must_use]
-    pub fn finishes_update(&self) -> bool {
+    pub fn finalizes_release(&self) -> bool {
         let mut faults = self.events.iter().map(|event| &event.fault);
-        faults.any(|fault| matches!(fault, Fault::Order { order: Order::FinishUpdate, .. }))
+        faults.any(|fault| {
+            matches!(fault, Fault::Request { request: ClusterRequest::FinalizeRelease, .. })
+        })
     }
 
     /// The servers whose addresses clients know: those of all data members, and of the hosts that
@@ -349,12 +351,12 @@ impl Plan {
         self.events.iter().filter_map(|event| event.fault.joining())
     }
 
-    /// Whether the cluster begins in this mode, or an order changes to it.
+    /// Whether the cluster begins in this mode, or a request changes to it.
     #[must_use]
     pub fn is_ever_in(&self, wanted: Mode) -> bool {
-        let order = Order::SetMode { mode: wanted };
+        let request = ClusterRequest::SetMode { mode: wanted };
         let gives_it =
-            |fault: &Fault| matches!(fault, Fault::Order { order: it, .. } if *it == order);
+            |fault: &Fault| matches!(fault, Fault::Request { request: it, .. } if *it == request);
         self.cluster.mode == wanted || self.events.iter().any(|event| gives_it(&event.fault))
     }
 
@@ -362,7 +364,10 @@ impl Plan {
     #[must_use]
     pub fn schedules_switchover(&self) -> bool {
         self.events.iter().any(|event| {
-            matches!(event.fault, Fault::Order { order: Order::ScheduleSwitchover { .. }, .. })
+            matches!(
+                event.fault,
+                Fault::Request { request: ClusterRequest::ScheduleSwitchover { .. }, .. }
+            )
         })
     }
 

@@ -41,9 +41,9 @@ impl Document {
     }
 }
 
-/// The files that these paths name. A folder stands for all TOML files in it and below it, in the
-/// order of their paths. Its subfolder `mutants` is left out, because those scenarios run a product
-/// that is broken on purpose.
+/// The files that these paths name. A directory stands for all TOML files in it and below it, in
+/// the order of their paths. Its subdirectory `mutants` is left out, because those scenarios run a
+/// product that is broken on purpose.
 pub fn files_of(paths: &[impl AsRef<str>]) -> Result<Vec<String>, BadInput> {
     let mut files = Vec::new();
     for path in paths.iter().map(AsRef::as_ref) {
@@ -51,10 +51,11 @@ pub fn files_of(paths: &[impl AsRef<str>]) -> Result<Vec<String>, BadInput> {
             files.push(path.to_owned());
             continue;
         }
-        let mut found = files_below(Path::new(path))
-            .map_err(|error| BadInput::about(path, format!("cannot read this folder: {error}")))?;
+        let mut found = files_below(Path::new(path)).map_err(|error| {
+            BadInput::about(path, format!("cannot read this directory: {error}"))
+        })?;
         if found.is_empty() {
-            return Err(BadInput::about(path, "this folder contains no TOML file"));
+            return Err(BadInput::about(path, "this directory contains no TOML file"));
         }
         found.sort();
         files.extend(found);
@@ -62,9 +63,9 @@ pub fn files_of(paths: &[impl AsRef<str>]) -> Result<Vec<String>, BadInput> {
     Ok(files)
 }
 
-fn files_below(folder: &Path) -> std::io::Result<Vec<String>> {
+fn files_below(directory: &Path) -> std::io::Result<Vec<String>> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let path = entry.path();
         if entry.file_type()?.is_dir() && !path.ends_with("mutants") {

@@ -119,11 +119,11 @@ impl Profile {
     /// Sorts the events of a generated plan, and sets everything that depends on them.
     pub(super) fn finish(&self, plan: &mut Plan) {
         plan.events.sort_by_key(|event| event.at);
-        plan.cluster.timing.gather_ms = if has_older_disk(plan) {
+        plan.cluster.timing.election_wait_ms = if has_older_disk(plan) {
             // The promise holds if the other members come back in time. All do when the faults end.
             millis(plan.duration * 2)
         } else {
-            self.base.cluster.timing.gather_ms
+            self.base.cluster.timing.election_wait_ms
         };
         plan.expect = self.base.expect.clone();
         if short_freeze_may_outlast_lease(plan) {
@@ -203,7 +203,7 @@ pub(super) fn add_if_guaranteed(plan: &mut Plan, event: PlanEvent) {
 /// Reads an event whose parameters are chosen. A host that it adds gets the next free number.
 fn read_event(mut event: Table, members: &[NodeId]) -> Result<PlanEvent, Wrong> {
     let is = |key: &str, name: &str| event.get(key).and_then(Value::as_str) == Some(name);
-    if is("order", "add") || is("fault", "replace-host") {
+    if is("request", "add") || is("fault", "replace-host") {
         let next = members.iter().max().map_or(1, |last| last.0 + 1);
         event.entry("node").or_insert(i64::try_from(next).unwrap_or(i64::MAX).into());
     }

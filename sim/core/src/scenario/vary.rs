@@ -78,7 +78,8 @@ mod tests {
             let plan = profile.vary(&known, seed);
             assert_eq!(plan, profile.vary(&known, seed));
             assert_eq!(outside_guarantee(&plan), None);
-            let gathers_longer = plan.cluster.timing.gather_ms > Timing::default().gather_ms;
+            let gathers_longer =
+                plan.cluster.timing.election_wait_ms > Timing::default().election_wait_ms;
             assert_eq!(gathers_longer, has_older_disk(&plan), "seed {seed}");
             assert!(plan.is_generated && plan.seed == seed && plan != profile.plan(seed));
             let is_kept = |event: &&PlanEvent| plan.events.iter().any(|e| e.fault == event.fault);

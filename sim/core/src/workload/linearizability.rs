@@ -8,14 +8,14 @@
 //! this history.
 //!
 //! A chain begins where a write found a row whose own client got no answer. In any valid order each
-//! chain is contiguous. So the check only has to find an order of the chains in which no chain
+//! chain is contiguous. So the check only has to find a request of the chains in which no chain
 //! comes before another one that had ended before it began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::record::facts::Row;
-use crate::scenario::{Fault, Order, Overlap, Plan, outside_guarantee};
+use crate::scenario::{ClusterRequest, Fault, Overlap, Plan, outside_guarantee};
 use pg_replica_protocol::control::Mode;
 
 use super::history::{Ended, History, Operation};
@@ -38,12 +38,12 @@ impl Consistency {
     #[must_use]
     pub fn of(plan: &Plan) -> Self {
         let gives_up = plan.events.iter().any(|event| {
-            let Fault::Order { order, .. } = &event.fault else { return false };
+            let Fault::Request { request, .. } = &event.fault else { return false };
             matches!(
-                order,
-                Order::SetMode { mode: Mode::Async }
-                    | Order::Failover { accept_data_loss: true, .. }
-                    | Order::Recover { .. }
+                request,
+                ClusterRequest::SetMode { mode: Mode::Async }
+                    | ClusterRequest::Failover { accept_data_loss: true, .. }
+                    | ClusterRequest::ForceQuorum { .. }
             )
         });
         if plan.cluster.mode == Mode::QuorumSync && !gives_up {
@@ -308,8 +308,9 @@ impl<'a> AcknowledgedWrites<'a> {
             }
             for (index, one) in successors.iter().enumerate() {
                 for other in &successors[index + 1..] {
-                    let orders = [self.turns(*one, *other), self.turns(*other, *one)];
-                    let first = orders.iter().filter_map(|turns| too_many_turns(turns, primaries));
+                    let requests = [self.turns(*one, *other), self.turns(*other, *one)];
+                    let first =
+                        requests.iter().filter_map(|turns| too_many_turns(turns, primaries));
                     anomalies.extend(first.min_by_key(|excess| excess.at).map(|excess| {
                         excess.of(&format!(
                             "{} and {} both found {found}, and the writes after them",

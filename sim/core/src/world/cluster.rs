@@ -22,7 +22,7 @@ use crate::env::guard::SimGuard;
 use crate::env::host::{Host, ProcessKind};
 use crate::env::transport::Exchange;
 use crate::invariants::{Oracle, Promise, ServerView, WorldView};
-use crate::nemesis::operator::Orders;
+use crate::nemesis::operator::Requests;
 use crate::postgres::{FOREIGN_SYSTEM_ID, Registry, Server, ServerConfig};
 use crate::record::facts::Row;
 use crate::record::plan_time::PlanTime;
@@ -90,7 +90,7 @@ pub(super) struct World {
     /// When a host that was down has last booted.
     pub(super) last_boot: Mutex<Option<Duration>>,
     pub(super) began: Mutex<Duration>,
-    pub(super) orders: Mutex<Orders>,
+    pub(super) requests: Mutex<Requests>,
     pub(super) turns: Mutex<Turns>,
     pub(super) counters: Arc<Mutex<Counters>>,
     /// The check of rule R1, if it applies to this run.
@@ -155,7 +155,7 @@ impl World {
             copies: Mutex::default(),
             last_boot: Mutex::default(),
             began: Mutex::default(),
-            orders: Mutex::default(),
+            requests: Mutex::default(),
             turns: Mutex::default(),
             counters: Arc::default(),
             forecast: Arc::default(),
@@ -226,7 +226,7 @@ impl World {
         let named = self.hosts_in_order().into_iter().filter(|_| initial_members.is_empty());
         let at = |it: NodeId| (it, Addresses { node: it.to_string(), ..Addresses::default() });
         let addresses = named.map(at).collect();
-        let is_updated = initial_members.is_empty() && self.plan.finishes_update();
+        let is_updated = initial_members.is_empty() && self.plan.finalizes_release();
         let config = Arc::new(NodeConfig {
             node,
             cluster: CLUSTER.into(),
@@ -235,7 +235,7 @@ impl World {
             addresses,
             settings,
             adopts: self.existing_database(),
-            waits_for_first_copy: false,
+            waits_for_first_standby: false,
             grants: None,
             removed_members: BTreeSet::new(),
             is_restored: false,
@@ -413,9 +413,9 @@ impl World {
             })
     }
 
-    /// Whether a majority of the voters is left without this host. If not, only `recover` helps.
-    /// Raft changes its voters some seconds after the control state, so both have to allow it.
-    /// `status` tells an operator the same.
+    /// Whether a majority of the voters is left without this host. If not, only `force-quorum`
+    /// helps. Raft changes its voters some seconds after the control state, so both have to allow
+    /// it. `status` tells an operator the same.
     pub(super) fn can_spare_vote(&self, node: NodeId) -> bool {
         let is_left = |it: &&NodeId| **it != node && self.member(**it).is_some();
         [self.oracle.newest().voters(), self.oracle.raft_voters()].iter().all(|voters| {

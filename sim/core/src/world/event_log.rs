@@ -60,7 +60,7 @@ impl EventLog {
             Event::Started { .. }
             | Event::LeadershipReady { .. }
             | Event::GuardArmed { ok: false, .. }
-            | Event::MemberOrder { .. } => self.push(Some(node), format_args!("{event}")),
+            | Event::MemberRequest { .. } => self.push(Some(node), format_args!("{event}")),
             Event::OperationDone { id, outcome } => self.operation_ended(node, *id, outcome),
             Event::Control(_)
             | Event::Raft(_)

@@ -11,11 +11,11 @@ use crate::env::clock::{sleep_until_true, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::fabric::{LinkFault, Port};
 use crate::env::host::ProcessKind;
-use crate::nemesis::operator::{give_order, replace_member};
+use crate::nemesis::operator::{replace_member, submit_request};
 use crate::nemesis::{DiskFlaws, FaultInjector};
 use crate::postgres::Directory;
 use crate::record::sometimes::RareState;
-use crate::scenario::{Answer, Order, PostgresFlaw, Process, Roles, SocketFlaw};
+use crate::scenario::{Answer, ClusterRequest, PostgresFlaw, Process, Roles, SocketFlaw};
 use crate::streams::lock;
 
 use super::cluster::{MemberHost, World};
@@ -104,7 +104,7 @@ impl World {
         host.disk().heal();
         host.clock().set_rate_ppm(0);
         member.server.heal();
-        if self.plan.finishes_update() {
+        if self.plan.finalizes_release() {
             // What the error of a program that is too old asks for.
             self.install(host.node(), true);
         }
@@ -382,8 +382,8 @@ impl FaultInjector for World {
         hit
     }
 
-    fn order(&self, order: Order, answer: Answer, times: u32, name: Option<u32>) {
-        give_order(&self.shared_self(), &order, answer, times, name);
+    fn request(&self, request: ClusterRequest, answer: Answer, times: u32, name: Option<u32>) {
+        submit_request(&self.shared_self(), &request, answer, times, name);
     }
 
     fn note(&self, line: String) {

@@ -14,7 +14,7 @@ use pg_replica_protocol::ha::{Core, Forecast, Forecaster};
 use pg_replica_protocol::ids::Moment;
 
 use crate::invariants::WorldView;
-use crate::scenario::{Fault, Order, Plan, PlanEvent, Ports, Process, Target};
+use crate::scenario::{ClusterRequest, Fault, Plan, PlanEvent, Ports, Process, Target};
 
 /// How soon writes have to go on.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ impl ForecastCheck {
         let forecaster = Forecaster::new(control, alive, primary.and_then(|(it, _)| it.position));
         let forecast = forecaster.forecast(&core.raft().voters);
         self.is_promised = control.primary_is_promoted()
-            && matches!(forecast, Forecast::WritesGoOn(after) if after <= EXPECTED_MAX);
+            && matches!(forecast, Forecast::WritesContinue(after) if after <= EXPECTED_MAX);
     }
 
     /// The violation, at the first look at the servers after the limit.
@@ -94,7 +94,7 @@ fn is_visible(fault: &Fault) -> bool {
     matches!(
         fault,
         Fault::Partition { ports: Ports::Postgres, .. }
-            | Fault::Order { order: Order::SetMode { .. }, .. }
+            | Fault::Request { request: ClusterRequest::SetMode { .. }, .. }
     )
 }
 
@@ -106,7 +106,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn plan() -> Plan {
-        let file = "/../../scenarios/orders/lagging-standbys-during-change-to-quorum-sync.toml";
+        let file = "/../../scenarios/requests/lagging-standbys-during-change-to-quorum-sync.toml";
         read_file(&format!("{}{file}", env!("CARGO_MANIFEST_DIR"))).expect("a good file").plan(0)
     }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica_node::api::OrderEnd;
-use pg_replica_node::api::requests::{ApiRequest, order_end};
+use pg_replica_node::api::RequestEnd;
+use pg_replica_node::api::requests::{ApiRequest, request_end};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse};
 use pg_replica_protocol::ids::{CommandId, NodeId};
 
@@ -23,8 +23,8 @@ use super::cluster::World;
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// Timeout of a health check.
 const CHECK_DEADLINE: Duration = Duration::from_secs(1);
-/// Timeout of an order: longer than a member waits for its outcome.
-const ORDER_DEADLINE: Duration = Duration::from_secs(55);
+/// Timeout of a request: longer than a member waits for its outcome.
+const REQUEST_DEADLINE: Duration = Duration::from_secs(55);
 
 /// The last HTTP status of each member's `/primary`. `None`: no answer.
 pub(super) type HealthChecks = BTreeMap<NodeId, Option<u16>>;
@@ -90,13 +90,13 @@ impl World {
         to: NodeId,
         id: CommandId,
         request: &ApiRequest,
-    ) -> OrderEnd {
+    ) -> RequestEnd {
         let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
         let request = HttpRequest { method, body, ..HttpRequest::get(path) };
-        match self.http_request(to, request, true, ORDER_DEADLINE).await {
-            Ok(response) => order_end(response.status, &response.body),
-            Err(HttpError::NotSent(why)) => OrderEnd::NotAccepted(why),
-            Err(HttpError::NoAnswer(why)) => OrderEnd::Unknown(why),
+        match self.http_request(to, request, true, REQUEST_DEADLINE).await {
+            Ok(response) => request_end(response.status, &response.body),
+            Err(HttpError::NotSent(why)) => RequestEnd::NotAccepted(why),
+            Err(HttpError::NoAnswer(why)) => RequestEnd::Unknown(why),
         }
     }
 
@@ -132,6 +132,6 @@ fn clocks_are_true(plan: &Plan) -> bool {
         | Fault::Disk { .. }
         | Fault::Postgres { .. }
         | Fault::Sockets { .. }
-        | Fault::Order { .. } => true,
+        | Fault::Request { .. } => true,
     })
 }

@@ -55,7 +55,7 @@ use crate::record::trace::LineKind;
 use crate::report::{
     CLUSTER_NOT_READY, Measured, RunOptions, RunReport, Violation, WorldKind, panic_message,
 };
-use crate::scenario::{Answer, Fault, Order, Plan, PlanEvent, Process};
+use crate::scenario::{Answer, ClusterRequest, Fault, Plan, PlanEvent, Process};
 use crate::streams::lock;
 use crate::workload::{
     ClientPlan, Consistency, Ended, History, Workload, check_final_rows, find_anomalies,
@@ -75,15 +75,15 @@ const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(60);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Limit until clients can write while only a majority runs.
 const MAJORITY_LIMIT: Duration = Duration::from_secs(30);
-/// A host that has booted waits for all voters, up to `gather_ms`. It gets this long to hear them
-/// before one of them crashes; `scenarios/older/` has the hosts that stay away.
+/// A host that has booted waits for all voters, up to `election_wait_ms`. It gets this long to hear
+/// them before one of them crashes; `scenarios/older/` has the hosts that stay away.
 const TIME_TO_ASK: Duration = Duration::from_millis(600);
 /// How long the cluster keeps running after it has recovered, before the rows are counted.
 const TIME_AFTER_RECOVERY: Duration = Duration::from_secs(2);
 /// Limit for the events that the primary has yet to write to the event log.
 const EVENT_LOG_LIMIT: Duration = Duration::from_secs(10);
-/// Limit for switchovers and other orders after the faults have healed.
-const ORDERS_LIMIT: Duration = Duration::from_secs(60);
+/// Limit for switchovers and other requests after the faults have healed.
+const REQUESTS_LIMIT: Duration = Duration::from_secs(60);
 /// So long after the faults, the operator follows an election's advice to remove `no_failover`.
 const OPERATOR_PATIENCE: Duration = Duration::from_secs(10);
 /// The interval between two checks of all servers.
@@ -244,12 +244,12 @@ async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured
             world.report_violation("I9", what);
         }
     }
-    // The operator's orders may still change the members.
-    wait_for_orders(world).await;
+    // The operator's requests may still change the members.
+    wait_for_requests(world).await;
     if world.oracle.newest().settings.paused {
-        // The order to pause was carried out after the order to resume.
-        world.order(Order::Resume, Answer::Any, 1, None);
-        wait_for_orders(world).await;
+        // The request to pause was carried out after the request to resume.
+        world.request(ClusterRequest::Resume, Answer::Any, 1, None);
+        wait_for_requests(world).await;
     }
     let healed = true_now();
     let servers: BTreeSet<NodeId> = world.data_members();
@@ -287,14 +287,14 @@ async fn wait_for_event_log(world: &Arc<World>) {
     }
 }
 
-async fn wait_for_orders(world: &Arc<World>) {
+async fn wait_for_requests(world: &Arc<World>) {
     for _ in 0..2 {
-        let limit = true_now() + ORDERS_LIMIT;
-        while world.orders_pending() && true_now() < limit {
+        let limit = true_now() + REQUESTS_LIMIT;
+        while world.requests_pending() && true_now() < limit {
             sleep(CHECK_INTERVAL).await;
         }
-        // An order that is refused again and again still gets its last answer.
-        lock(&world.orders).ending = true;
+        // A request that is refused again and again still gets its last answer.
+        lock(&world.requests).ending = true;
     }
 }
 
@@ -398,7 +398,7 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     measured.rewinds = counters.rewinds;
     measured.base_backups = counters.base_backups;
     measured.reloads = lock(&world.members).values().map(|member| member.server.reloads()).sum();
-    measured.wrong_answers = lock(&world.orders).unexpected.clone();
+    measured.wrong_answers = lock(&world.requests).unexpected.clone();
     measured.sometimes = world.oracle.reached().iter().map(|(state, _)| state).collect();
     let cut_off = lock(&world.cut_off);
     clients.history(|history| measured.hear(history, &cut_off, began));
@@ -417,7 +417,7 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
         primaries.into_iter().map(|(at, node)| (PlanTime::of(at, began), node.0)).collect();
     let violations = measured.judge(plan, found);
     let trace_hash = lock(&world.trace).hash();
-    let orders = lock(&world.orders).lines.clone();
+    let requests = lock(&world.requests).lines.clone();
     let states = lock(&world.state_tracker).states();
     RunReport {
         seed: plan.seed,
@@ -436,7 +436,7 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
         base_backups: measured.base_backups,
         primaries,
         primary: measured.last_primary.map(|node| node.0),
-        orders,
+        requests,
         trace: world.trace_lines(),
         important: lock(&world.event_log).events(began),
         states,
@@ -487,8 +487,9 @@ impl World {
         // A member during a rewind or base backup has no usable data, so it cannot belong to the
         // majority.
         let all: Vec<_> = members.iter().filter_map(|node| self.member(*node)).collect();
-        // After a boot the election may wait `gather_ms`, and a base backup can begin only then.
-        // scenarios/older/base-backup-after-gathering.toml has the time that both take together.
+        // After a boot the election may wait `election_wait_ms`, and a base backup can begin only
+        // then. scenarios/older/base-backup-after-gathering.toml has the time that both take
+        // together.
         let has_booted = lock(&self.last_boot).is_some();
         let usable = |node: &NodeId| {
             let Some(member) = self.member(*node) else { return false };
@@ -518,16 +519,16 @@ impl World {
     }
 
     fn can_test_majority(&self) -> bool {
-        let orders = |event: &PlanEvent| {
+        let requests = |event: &PlanEvent| {
             matches!(
                 event.fault,
-                Fault::Order { .. } | Fault::ReplaceHost { .. } | Fault::Older { .. }
+                Fault::Request { .. } | Fault::ReplaceHost { .. } | Fault::Older { .. }
             )
         };
         // A further failover would change the numbers that such a plan expects.
         let counts = self.plan.expect.primary.is_some() || self.plan.expect.failovers.is_some();
         let events = &self.plan.events;
-        !counts && !self.oracle.newest().settings.paused && !events.iter().any(orders)
+        !counts && !self.oracle.newest().settings.paused && !events.iter().any(requests)
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use pg_replica_node::runtime::Observer;
 use pg_replica_protocol::control::{Applied, Command, ControlState, MissingEvidence};
 use pg_replica_protocol::ha::{
-    Action, Ask, Core, Event, LeasePromise, Obstacle, Operation, OperationResult, Role,
+    Action, Ask, Core, ElectionBlocker, Event, LeasePromise, Operation, OperationResult, Role,
 };
 use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{Outcome, Process};
@@ -179,7 +179,7 @@ impl MemberObserver {
             | Event::Heartbeat { .. }
             | Event::HeartbeatAnswered { .. }
             | Event::ReadConfirmed { .. }
-            | Event::MemberOrder { .. }
+            | Event::MemberRequest { .. }
             | Event::Proposed { .. } => {}
         }
     }
@@ -213,18 +213,19 @@ impl MemberObserver {
     }
 
     /// Notes why the Raft leader cannot elect a primary now.
-    fn note_obstacle(&self, epoch: Epoch, obstacle: &Obstacle) {
-        let barred = if let Obstacle::Evidence(MissingEvidence::Reports { barred, .. }) = obstacle {
-            barred.first().copied()
-        } else if let Obstacle::GatheringFromBarred(node) = obstacle {
-            Some(*node)
-        } else {
-            None
-        };
+    fn note_blocker(&self, epoch: Epoch, blocker: &ElectionBlocker) {
+        let barred =
+            if let ElectionBlocker::Evidence(MissingEvidence::Reports { barred, .. }) = blocker {
+                barred.first().copied()
+            } else if let ElectionBlocker::GatheringFromBarred(node) = blocker {
+                Some(*node)
+            } else {
+                None
+            };
         self.oracle.note_barred(epoch, barred);
-        if matches!(obstacle, Obstacle::TooFarBehind { .. }) {
+        if matches!(blocker, ElectionBlocker::TooFarBehind { .. }) {
             self.oracle.mark(RareState::ElectionRefusedTooMuchLag);
-        } else if matches!(obstacle, Obstacle::Evidence(_)) {
+        } else if matches!(blocker, ElectionBlocker::Evidence(_)) {
             self.oracle.mark(RareState::ElectionRefusedTooFewReports);
         }
     }
@@ -298,7 +299,7 @@ fn event_has_line(event: &Event) -> bool {
         | Event::LeadershipReady { .. }
         | Event::OperationDone { .. }
         | Event::GuardArmed { ok: false, .. }
-        | Event::MemberOrder { .. }
+        | Event::MemberRequest { .. }
         | Event::Proposed { .. } => true,
         Event::Wake
         | Event::Observed { .. }
@@ -350,8 +351,8 @@ impl Observer for MemberObserver {
         for action in actions.iter().filter(|action| action_has_line(action)) {
             trace.push(at, Some(self.node), LineKind::Event, format_args!("{action}"));
         }
-        if let Some(obstacle) = core.election_obstacle() {
-            self.note_obstacle(core.control().elected.epoch, obstacle);
+        if let Some(blocker) = core.election_blocker() {
+            self.note_blocker(core.control().elected.epoch, blocker);
         }
         let (role, epoch) = (core.role(), core.control().elected.epoch);
         let mut memory = lock(&self.memory);

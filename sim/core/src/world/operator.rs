@@ -1,16 +1,16 @@
-//! How the operator's orders reach the simulated cluster: as messages, or over HTTP.
+//! How the operator's requests reach the simulated cluster: as messages, or over HTTP.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use pg_replica_node::api::OrderEnd;
+use pg_replica_node::api::RequestEnd;
 use pg_replica_node::api::requests::{AddMember, ApiRequest};
-use pg_replica_node::runtime::RecoverRequest;
+use pg_replica_node::runtime::ForceQuorumRequest;
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{
-    AccessRole, Applied, Command, Grant, MemberChange, Order as ControlOrder, OrderOutcome,
-    Release, SettingsChange, UpgradePlan,
+    AccessRole, Applied, ClusterRequest as ControlRequest, Command, Grant, MemberChange, Release,
+    RequestOutcome, SettingsChange, UpgradePlan,
 };
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 
@@ -18,10 +18,10 @@ use crate::env::clock::{WALL_START, sleep, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::engine;
 use crate::env::host::ProcessKind;
-use crate::invariants::OrderAnswer;
+use crate::invariants::RequestAnswer;
 use crate::nemesis::FaultInjector;
-use crate::nemesis::operator::{ASK_INTERVAL, OrderChannel, Orders};
-use crate::scenario::{Answer, Order, Target, wall_time};
+use crate::nemesis::operator::{ASK_INTERVAL, RequestChannel, Requests};
+use crate::scenario::{Answer, ClusterRequest, Target, wall_time};
 use crate::streams::lock;
 
 use super::cluster::World;
@@ -29,31 +29,31 @@ use super::cluster::World;
 /// Timeout of one request.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
 /// The same for a recovery.
-const RECOVER_DEADLINE: Duration = Duration::from_secs(10);
+const FORCE_QUORUM_DEADLINE: Duration = Duration::from_secs(10);
 
 /// What the operator has used up.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    order_id: u64,
+    request_id: u64,
     member: usize,
 }
 
-/// How an order reaches the cluster.
+/// How a request reaches the cluster.
 enum Delivery {
     /// Through the HTTP interface of any member, in the worlds that have one.
     Http(ApiRequest),
     /// As a message to any member, which proposes it to Raft.
-    Proposal(ControlOrder),
+    Proposal(ControlRequest),
     /// As a message to the member that is to do it.
     Direct(NodeId, Request),
 }
 
-impl OrderChannel for World {
-    const ORDER_LIMIT: Duration = Duration::from_secs(90);
+impl RequestChannel for World {
+    const REQUEST_LIMIT: Duration = Duration::from_secs(90);
     const REPEATS_ADD: bool = false;
 
-    fn orders(&self) -> &Mutex<Orders> {
-        &self.orders
+    fn requests(&self) -> &Mutex<Requests> {
+        &self.requests
     }
 
     fn true_time(&self) -> Duration {
@@ -70,115 +70,126 @@ impl OrderChannel for World {
 
     fn new_id(&self, name: Option<u32>) -> CommandId {
         let mut turns = lock(&self.turns);
-        turns.order_id += u64::from(name.is_none());
+        turns.request_id += u64::from(name.is_none());
         // An ID of the plan cannot collide with the counted ones.
-        CommandId(name.map_or(turns.order_id, |name| u64::from(name) << 32))
+        CommandId(name.map_or(turns.request_id, |name| u64::from(name) << 32))
     }
 
     fn is_member(&self, node: NodeId) -> bool {
         self.oracle.newest().members.contains_key(&node)
     }
 
-    async fn deliver(&self, id: CommandId, order: &Order, is_checked: bool) -> OrderAnswer {
-        if let Order::Add { node, .. } = order
+    async fn deliver(
+        &self,
+        id: CommandId,
+        request: &ClusterRequest,
+        is_checked: bool,
+    ) -> RequestAnswer {
+        if let ClusterRequest::Add { node, .. } = request
             && self.member(*node).is_none()
         {
             self.add_host(*node, BTreeMap::new());
             self.start_host(*node);
         }
-        let Some(delivery) = self.delivery(order).await else { return OrderAnswer::Unknown };
+        let Some(delivery) = self.delivery(request).await else { return RequestAnswer::Unknown };
         if is_checked {
-            self.oracle.order_sent(id);
+            self.oracle.request_sent(id);
         }
         let end = match delivery {
-            Delivery::Http(request) => self.ask_over_http(id, order, &request).await,
-            Delivery::Proposal(order) => self.propose_until_known(id, order).await,
+            Delivery::Http(call) => self.ask_over_http(id, request, &call).await,
+            Delivery::Proposal(request) => self.propose_until_known(id, request).await,
             Delivery::Direct(node, request) => self.ask_member(node, request).await,
         };
         if is_checked {
-            self.oracle.order_answered(id, &end);
+            self.oracle.request_answered(id, &end);
         }
         end
     }
 }
 
 impl World {
-    /// Whether an order has no answer yet, or a scheduled switchover has not ended.
-    pub(super) fn orders_pending(&self) -> bool {
+    /// Whether a request has no answer yet, or a scheduled switchover has not ended.
+    pub(super) fn requests_pending(&self) -> bool {
         let control = self.oracle.newest();
-        let is_switching = control.scheduled_switchover.is_some() || control.handover.is_some();
-        lock(&self.orders).pending > 0 || (is_switching && self.plan.schedules_switchover())
+        let is_switching = control.scheduled_switchover.is_some() || control.switchover.is_some();
+        lock(&self.requests).pending > 0 || (is_switching && self.plan.schedules_switchover())
     }
 
     /// Does what the election asks for if only a member with `no_failover` has the commits.
     pub(super) fn remove_barring_tag(&self) {
-        if let Some(node) = self.oracle.barred().filter(|_| !self.orders_pending()) {
-            self.order(Order::allow_failover(node), Answer::Any, 1, None);
+        if let Some(node) = self.oracle.barred().filter(|_| !self.requests_pending()) {
+            self.request(ClusterRequest::allow_failover(node), Answer::Any, 1, None);
         }
     }
 
-    /// I10: repeats an order with the same ID, which must be carried out once.
+    /// I10: repeats a request with the same ID, which must be carried out once.
     async fn ask_over_http(
         &self,
         id: CommandId,
-        order: &Order,
-        request: &ApiRequest,
-    ) -> OrderAnswer {
-        // An operator logs in to a host whose node runs, and that the order does not declare lost.
+        request: &ClusterRequest,
+        call: &ApiRequest,
+    ) -> RequestAnswer {
+        // An operator logs in to a host whose node runs, and that the request does not declare
+        // lost.
         let remains = |to: &NodeId| {
             self.member(*to).is_some_and(|member| member.host.is_running(ProcessKind::Node))
-                && !matches!(order, Order::Recover { lost } if lost.contains(to))
+                && !matches!(request, ClusterRequest::ForceQuorum { lost } if lost.contains(to))
         };
-        let limit = true_now() + Self::ORDER_LIMIT;
+        let limit = true_now() + Self::REQUEST_LIMIT;
         while true_now() < limit {
             let mut one_round = self.hosts_in_order().into_iter().filter_map(|_| self.next_host());
             let Some(to) = one_round.find(remains).or_else(|| self.next_host()) else { break };
-            match self.send_over_http(to, id, request).await {
-                OrderEnd::Done(what) => return OrderAnswer::Known(OrderOutcome::Done(what)),
-                OrderEnd::Refused(why) => return OrderAnswer::Known(OrderOutcome::Refused(why)),
-                OrderEnd::Unknown(_) if !request.may_repeat => break,
-                OrderEnd::Unknown(_) | OrderEnd::NotAccepted(_) | OrderEnd::InProgress => {}
+            match self.send_over_http(to, id, call).await {
+                RequestEnd::Done(what) => return RequestAnswer::Known(RequestOutcome::Done(what)),
+                RequestEnd::Refused(why) => {
+                    return RequestAnswer::Known(RequestOutcome::Refused(why));
+                }
+                RequestEnd::Unknown(_) if !call.may_repeat => break,
+                RequestEnd::Unknown(_) | RequestEnd::NotAccepted(_) | RequestEnd::InProgress => {}
             }
             sleep(ASK_INTERVAL).await;
         }
-        OrderAnswer::Unknown
+        RequestAnswer::Unknown
     }
 
     /// Sends a request once. A node accepts it only from a member, so it comes from the node's own
     /// host, as if the operator had used the HTTP interface there.
-    async fn ask_member(&self, node: NodeId, request: Request) -> OrderAnswer {
+    async fn ask_member(&self, node: NodeId, request: Request) -> RequestAnswer {
         // Before a recovery, the member waits for all others.
-        let limit =
-            if matches!(request, Request::Recover(_)) { RECOVER_DEADLINE } else { ASK_DEADLINE };
+        let limit = if matches!(request, Request::ForceQuorum(_)) {
+            FORCE_QUORUM_DEADLINE
+        } else {
+            ASK_DEADLINE
+        };
         let call = self.exchange.operator_call(Endpoint::Host(node), node, request, limit);
-        OrderAnswer::Known(match call.await {
-            Ok(Response::Accepted(what)) => OrderOutcome::Done(what),
-            Ok(Response::Refused(why)) => OrderOutcome::refused(why),
-            Err(why) if !why.outcome_unknown() => OrderOutcome::refused(why.to_string()),
-            Ok(_) | Err(_) => return OrderAnswer::Unknown,
+        RequestAnswer::Known(match call.await {
+            Ok(Response::Accepted(what)) => RequestOutcome::Done(what),
+            Ok(Response::Refused(why)) => RequestOutcome::refused(why),
+            Err(why) if !why.outcome_unknown() => RequestOutcome::refused(why.to_string()),
+            Ok(_) | Err(_) => return RequestAnswer::Unknown,
         })
     }
 
-    /// I10: repeats an order with the same ID, which must be carried out once.
-    async fn propose_until_known(&self, id: CommandId, order: ControlOrder) -> OrderAnswer {
-        let limit = true_now() + Self::ORDER_LIMIT;
-        let command = Command::Operate { id, order, by: None };
-        let mut last = OrderAnswer::Unknown;
+    /// I10: repeats a request with the same ID, which must be carried out once.
+    async fn propose_until_known(&self, id: CommandId, request: ControlRequest) -> RequestAnswer {
+        let limit = true_now() + Self::REQUEST_LIMIT;
+        let command = Command::Operate { id, request, by: None };
+        let mut last = RequestAnswer::Unknown;
         while true_now() < limit {
             match self.ask(Request::Propose(Box::new(command.clone()))).await {
                 Some(Response::Proposed(Applied::Done)) => {
-                    // The next answer says whether the order is completed or pending.
-                    last = OrderAnswer::Known(OrderOutcome::Pending);
+                    // The next answer says whether the request is completed or pending.
+                    last = RequestAnswer::Known(RequestOutcome::Pending);
                     continue;
                 }
                 Some(Response::Proposed(Applied::Refused(why))) => {
-                    return OrderAnswer::Known(OrderOutcome::Refused(why));
+                    return RequestAnswer::Known(RequestOutcome::Refused(why));
                 }
-                Some(Response::Proposed(Applied::Repeated(OrderOutcome::Pending))) => {
-                    last = OrderAnswer::Known(OrderOutcome::Pending);
+                Some(Response::Proposed(Applied::Repeated(RequestOutcome::Pending))) => {
+                    last = RequestAnswer::Known(RequestOutcome::Pending);
                 }
                 Some(Response::Proposed(Applied::Repeated(outcome))) => {
-                    return OrderAnswer::Known(outcome);
+                    return RequestAnswer::Known(outcome);
                 }
                 Some(_) | None => {}
             }
@@ -202,71 +213,77 @@ impl World {
         hosts.get(turns.member % hosts.len().max(1)).copied()
     }
 
-    /// Converts an order of the plan into what this world sends. `None`: the node of a new member
+    /// Converts a request of the plan into what this world sends. `None`: the node of a new member
     /// does not tell its store ID.
-    async fn delivery(&self, order: &Order) -> Option<Delivery> {
+    async fn delivery(&self, request: &ClusterRequest) -> Option<Delivery> {
         if self.has_http() {
-            return Some(Delivery::Http(order.to_request(self.wall_began(), new_host)));
+            return Some(Delivery::Http(request.to_request(self.wall_began(), new_host)));
         }
         // The nemesis has resolved the target. pg_replica must answer whether such a member exists.
-        let to = if let Some(Target::Node(node)) = order.target() { Some(node) } else { None };
-        let (change, unchanged) = (ControlOrder::Configure, SettingsChange::default());
-        Some(Delivery::Proposal(match order {
-            Order::Switchover { .. } => ControlOrder::Switchover { to },
-            Order::ScheduleSwitchover { due, .. } => {
+        let to = if let Some(Target::Node(node)) = request.target() { Some(node) } else { None };
+        let (change, unchanged) = (ControlRequest::Configure, SettingsChange::default());
+        Some(Delivery::Proposal(match request {
+            ClusterRequest::Switchover { .. } => ControlRequest::Switchover { to },
+            ClusterRequest::ScheduleSwitchover { due, .. } => {
                 let at = wall_time(self.wall_began(), *due);
-                ControlOrder::ScheduleSwitchover { at, from: None, to }
+                ControlRequest::ScheduleSwitchover { at, from: None, to }
             }
-            Order::CancelSwitchover => ControlOrder::CancelSwitchover { scheduled: None },
-            &Order::Failover { accept_data_loss, .. } => {
-                ControlOrder::Failover { to, accept_data_loss }
+            ClusterRequest::CancelSwitchover => {
+                ControlRequest::CancelSwitchover { scheduled: None }
             }
-            Order::Upgrade { max_pause, .. } => upgrade(to, *max_pause),
-            Order::CancelUpgrade => ControlOrder::CancelUpgrade,
-            Order::FinishUpdate => ControlOrder::FinishUpdate,
-            Order::UseNextLevel => set_parameter(Release::NEXT_SETTING, "on"),
-            Order::Pause => ControlOrder::Pause,
-            Order::Resume => ControlOrder::Resume,
-            Order::Add { node, witness } => self.add_member_order(*node, *witness).await?,
-            Order::Remove { .. } => ControlOrder::RemoveMember { node: to? },
-            Order::SetMode { mode } => change(SettingsChange { mode: Some(*mode), ..unchanged }),
-            Order::SetLease { lease } => {
+            &ClusterRequest::Failover { accept_data_loss, .. } => {
+                ControlRequest::Failover { to, accept_data_loss }
+            }
+            ClusterRequest::Upgrade { max_pause, .. } => upgrade(to, *max_pause),
+            ClusterRequest::CancelUpgrade => ControlRequest::CancelUpgrade,
+            ClusterRequest::FinalizeRelease => ControlRequest::FinalizeRelease,
+            ClusterRequest::UseNextLevel => set_parameter(Release::NEXT_SETTING, "on"),
+            ClusterRequest::Pause => ControlRequest::Pause,
+            ClusterRequest::Resume => ControlRequest::Resume,
+            ClusterRequest::Add { node, witness } => {
+                self.add_member_request(*node, *witness).await?
+            }
+            ClusterRequest::Remove { .. } => ControlRequest::RemoveMember { node: to? },
+            ClusterRequest::SetMode { mode } => {
+                change(SettingsChange { mode: Some(*mode), ..unchanged })
+            }
+            ClusterRequest::SetLease { lease } => {
                 let mut timing = self.oracle.newest().settings.timing.clone();
                 timing.lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
                 change(SettingsChange { timing: Some(timing), ..unchanged })
             }
-            Order::SetMaxLag { max_lag: bytes } => {
+            ClusterRequest::SetMaxLag { max_lag: bytes } => {
                 change(SettingsChange { max_lag_bytes: Some(*bytes), ..unchanged })
             }
-            Order::SetRepository { repository } => {
+            ClusterRequest::SetRepository { repository } => {
                 let backup = [("repository".into(), Some(repository.clone()))].into();
                 change(SettingsChange { backup, ..unchanged })
             }
-            Order::SetParameter { parameter, value } => set_parameter(parameter, value),
-            Order::Grant { holder } => {
+            ClusterRequest::SetParameter { parameter, value } => set_parameter(parameter, value),
+            ClusterRequest::Grant { holder } => {
                 let grant = Grant { role: AccessRole::Operator, token_hash: None };
-                ControlOrder::Grant { name: holder.clone(), grant }
+                ControlRequest::Grant { name: holder.clone(), grant }
             }
-            Order::Revoke { holder } => ControlOrder::Revoke { name: holder.clone() },
-            &Order::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
+            ClusterRequest::Revoke { holder } => ControlRequest::Revoke { name: holder.clone() },
+            &ClusterRequest::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
                 let (priority, no_failover) = (Some(priority), Some(no_failover));
                 let unchanged = MemberChange::default();
                 let change =
                     MemberChange { priority, no_failover, no_sync, no_load_balance, ..unchanged };
-                ControlOrder::ChangeMember { node: to?, change }
+                ControlRequest::ChangeMember { node: to?, change }
             }
-            Order::SetVote { votes, .. } => {
+            ClusterRequest::SetVote { votes, .. } => {
                 let change = MemberChange { no_vote: Some(!votes), ..MemberChange::default() };
-                ControlOrder::ChangeMember { node: to?, change }
+                ControlRequest::ChangeMember { node: to?, change }
             }
-            Order::Recover { lost } => {
+            ClusterRequest::ForceQuorum { lost } => {
                 let (lost, by) = (lost.clone(), "the operator".into());
-                let request = RecoverRequest { lost, is_preview: false, by };
+                let request = ForceQuorumRequest { lost, is_preview: false, by };
                 let decider = request.decider(&self.oracle.newest())?;
-                return Some(Delivery::Direct(decider, Request::Recover(request)));
+                return Some(Delivery::Direct(decider, Request::ForceQuorum(request)));
             }
-            Order::Request { request, .. } => {
-                return Some(Delivery::Direct(to?, Request::MemberOrder(*request)));
+            ClusterRequest::Member { request, .. } => {
+                return Some(Delivery::Direct(to?, Request::MemberRequest(*request)));
             }
         }))
     }
@@ -276,13 +293,13 @@ impl World {
         wall_time(WALL_START, *lock(&self.began))
     }
 
-    async fn add_member_order(&self, node: NodeId, witness: bool) -> Option<ControlOrder> {
+    async fn add_member_request(&self, node: NodeId, witness: bool) -> Option<ControlRequest> {
         let member = AddMember { witness, ..new_host(node) }.member(self.ask_store_id(node).await?);
-        Some(ControlOrder::AddMember { node, member })
+        Some(ControlRequest::AddMember { node, member })
     }
 
     async fn ask_store_id(&self, node: NodeId) -> Option<StoreId> {
-        let limit = true_now() + Self::ORDER_LIMIT;
+        let limit = true_now() + Self::REQUEST_LIMIT;
         while true_now() < limit {
             let hello =
                 self.exchange.operator_call(Endpoint::Operator, node, Request::Hello, ASK_DEADLINE);
@@ -301,12 +318,17 @@ fn new_host(node: NodeId) -> AddMember {
     AddMember { address, postgres, priority: Some(1), ..AddMember::default() }
 }
 
-fn set_parameter(name: &str, value: &str) -> ControlOrder {
+fn set_parameter(name: &str, value: &str) -> ControlRequest {
     let parameters = [(name.into(), Some(value.into()))].into();
-    ControlOrder::Configure(SettingsChange { parameters, ..SettingsChange::default() })
+    ControlRequest::Configure(SettingsChange { parameters, ..SettingsChange::default() })
 }
 
-fn upgrade(keep: Option<NodeId>, max_pause: Option<Duration>) -> ControlOrder {
+fn upgrade(keep: Option<NodeId>, max_pause: Option<Duration>) -> ControlRequest {
     let max_pause_seconds = max_pause.map_or(UpgradePlan::DEFAULT_PAUSE_S, |it| it.as_secs());
-    ControlOrder::Upgrade(UpgradePlan { to: 18, max_pause_seconds, keep, ..UpgradePlan::default() })
+    ControlRequest::Upgrade(UpgradePlan {
+        to: 18,
+        max_pause_seconds,
+        keep,
+        ..UpgradePlan::default()
+    })
 }

@@ -63,10 +63,10 @@ impl WorldFacts {
             Fact::ProcessEnded { server, side, by } => {
                 line(*server, format_args!("PostgreSQL ({side:?}) has stopped: {by}"));
             }
-            Fact::DirectoryReplaced { server, lost, moved_aside, .. } => line(
+            Fact::DirectoryReplaced { server, lost, retained, .. } => line(
                 *server,
                 format_args!(
-                    "data directory replaced, {} rows were only there; moved aside: {moved_aside}",
+                    "data directory replaced, {} rows were only there; retained: {retained}",
                     lost.len()
                 ),
             ),

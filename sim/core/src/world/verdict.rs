@@ -30,7 +30,8 @@ const VALID_FOR: Duration = Duration::from_millis(1_500);
 /// A member that has just started may not know yet, so the verdicts of the others count.
 const STARTUP: Duration = Duration::from_secs(3);
 /// Words of the commands that can lose rows.
-const DESTRUCTIVE: [&str; 5] = ["reinit", "purge n", "recover", "accept-data-loss", "mode=async"];
+const DESTRUCTIVE: [&str; 5] =
+    ["reinit", "purge n", "force-quorum", "accept-data-loss", "mode=async"];
 
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
 enum Contradiction {

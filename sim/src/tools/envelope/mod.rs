@@ -43,7 +43,7 @@ const AROUND_THE_CUT: (Duration, Duration) = (Duration::from_secs(6), Duration::
 
 #[derive(Args)]
 pub(super) struct EnvelopeArgs {
-    /// Write table.txt and figure.svg into this folder. Default: print the tables.
+    /// Write table.txt and figure.svg into this directory. Default: print the tables.
     #[arg(short)]
     out: Option<PathBuf>,
     /// Number of runs per pair of drift and freeze, each at another phase of the lease.
@@ -154,11 +154,11 @@ pub(super) fn envelope(runner: Runner, args: &EnvelopeArgs) -> Result<Outcome, B
     let tables = table::markdown(&measured, lease, args.phases);
     match &args.out {
         None => print!("{tables}"),
-        Some(folder) => {
-            write(folder, "table.txt", &tables)?;
+        Some(directory) => {
+            write(directory, "table.txt", &tables)?;
             let promised =
                 |case, cell| outside_guarantee(&plan(&base, case, cell, (0, 1))).is_none();
-            write(folder, "figure.svg", &figure::svg(&measured, lease, promised))?;
+            write(directory, "figure.svg", &figure::svg(&measured, lease, promised))?;
         }
     }
     if not_primary > 0 {
@@ -176,9 +176,9 @@ fn hit_other_primary(plan: &Plan, report: &RunReport) -> bool {
     primary.is_some_and(|(_, node)| *node != FIRST.0)
 }
 
-fn write(folder: &Path, name: &str, text: &str) -> Result<(), BadInput> {
-    let file = folder.join(name);
-    let written = fs::create_dir_all(folder).and_then(|()| fs::write(&file, text));
+fn write(directory: &Path, name: &str, text: &str) -> Result<(), BadInput> {
+    let file = directory.join(name);
+    let written = fs::create_dir_all(directory).and_then(|()| fs::write(&file, text));
     written.map_err(|error| tool_error(format!("cannot write {}: {error}", file.display())))?;
     println!("{}", file.display());
     Ok(())

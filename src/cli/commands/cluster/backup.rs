@@ -5,10 +5,10 @@ use std::time::Duration;
 use clap::Subcommand;
 use pg_replica_host::OsClock;
 use pg_replica_host::postgres::{BackupList, ListedBackup};
-use pg_replica_node::api::requests::MemberRequest;
+use pg_replica_node::api::requests::DirectRequest;
 use pg_replica_node::api::{Status, bytes_text};
 use pg_replica_node::env::Clock;
-use pg_replica_protocol::control::MemberOrder;
+use pg_replica_protocol::control::MemberRequest;
 use pg_replica_protocol::health::HealthCode;
 
 use crate::client::{ApiClient, ClientError};
@@ -47,8 +47,8 @@ async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
     let node = before.primary.clone().ok_or_else(no_primary)?;
     let state = |status: &Status| status.member(&node)?.details.backup.clone();
     let earlier = state(&before).unwrap_or_default().requests;
-    let request = if full { MemberOrder::FullBackup } else { MemberOrder::Backup };
-    client.send_order(MemberRequest { node: node.clone(), request }).await?;
+    let request = if full { MemberRequest::FullBackup } else { MemberRequest::Backup };
+    client.send_request(DirectRequest { node: node.clone(), request }).await?;
     let mut has_begun = false;
     loop {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;

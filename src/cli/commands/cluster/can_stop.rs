@@ -73,7 +73,7 @@ fn check(status: &Status, node: Option<&str>) -> Result<(), ClientError> {
         |name| ClientError::Usage(format!("{name} is no member; see `pg_replica status`"));
     let named = node.map(|name| status.member(name).ok_or_else(|| unknown(name))).transpose()?;
     let mut asked = status.members.iter().filter(|it| named.is_none_or(|named| named == *it));
-    let needed = asked.find_map(|it| Some((&it.node, it.stop_obstacle.as_ref()?)));
+    let needed = asked.find_map(|it| Some((&it.node, it.stop_blocker.as_ref()?)));
     needed.map_or(Ok(()), |(node, why)| {
         Err(ClientError::Refused(format!("{node} cannot stop now: {why}")))
     })

@@ -93,11 +93,11 @@ async fn send_confirmed<R: Into<ApiRequest>>(
     yes: bool,
     client: &ApiClient,
 ) -> Result<Value, ClientError> {
-    let response = client.send_order(request(settings.clone())).await;
+    let response = client.send_request(request(settings.clone())).await;
     let Err(ClientError::Unconfirmed(why)) = response else { return response };
     confirm(&format!("WARNING: {why}. Continue?"), yes)?;
     settings["confirm"] = true.into();
-    client.send_order(request(settings)).await
+    client.send_request(request(settings)).await
 }
 
 async fn apply(

@@ -14,7 +14,7 @@ pub(crate) struct FailoverArgs {
     #[arg(long, value_name = "NODE")]
     pub to: String,
     /// Accept the loss of all commits that the new primary does not have. The old primary's data
-    /// directory is moved aside, not deleted.
+    /// directory is retained, not deleted.
     #[arg(long)]
     pub accept_data_loss: bool,
     /// Skip the confirmation prompt.
@@ -29,7 +29,7 @@ pub(super) async fn run(args: &FailoverArgs, client: &ApiClient) -> Result<(), C
     warn_of_unlogged_tables(&status, "the failover");
     confirm(&question(args, &status), args.yes)?;
     let request = Failover { candidate: args.to.clone(), accept_data_loss: args.accept_data_loss };
-    client.order(request).await
+    client.request(request).await
 }
 
 pub(super) fn question(args: &FailoverArgs, status: &Status) -> String {

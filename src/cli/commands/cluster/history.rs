@@ -1,5 +1,5 @@
 //! `pg_replica history`: what happened to the cluster, how long clients could not write, and
-//! who ordered what.
+//! who requested what.
 
 use clap::Args;
 use itertools::Itertools;
@@ -12,7 +12,7 @@ use crate::screen::{cell, event_summary, headed_table, time, truncated};
 /// The arguments of `pg_replica history`.
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
-    /// Show the newest NUMBER events, outages and orders.
+    /// Show the newest NUMBER events, outages and requests.
     #[arg(long, value_name = "NUMBER", default_value_t = 20)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(super) limit: u32,
@@ -58,19 +58,24 @@ pub(super) fn text(history: &Value, is_full: bool) -> String {
         let primaries = format!("{} -> {next}", cell(&outage["former_primary"]));
         [time(&outage["began_at"]), span(&outage["ms"]), primaries, cell(&outage["reason"])]
     });
-    let orders =
-        part(&history["orders"], ["ORDERED AT (UTC)", "BY", "ORDER", "OUTCOME"], |order| {
-            let message = order["message"].as_str().filter(|text| !text.is_empty());
-            let outcome = cell(&order["outcome"]);
+    let requests =
+        part(&history["requests"], ["REQUESTED AT (UTC)", "BY", "REQUEST", "OUTCOME"], |request| {
+            let message = request["message"].as_str().filter(|text| !text.is_empty());
+            let outcome = cell(&request["outcome"]);
             let outcome =
                 message.map_or(outcome.clone(), |message| format!("{outcome}: {message}"));
-            [time(&order["given_at"]), cell(&order["ordered_by"]), cell(&order["order"]), outcome]
+            [
+                time(&request["requested_at"]),
+                cell(&request["requested_by"]),
+                cell(&request["request"]),
+                outcome,
+            ]
         });
     let events = part(&history["events"], ["HAPPENED AT (UTC)", "EPOCH", "EVENT"], |event| {
         [time(&event["happened_at"]), cell(&event["epoch"]), event_summary(event)]
     });
     if is_full {
-        return [months, outages, orders, events].into_iter().flatten().join("\n");
+        return [months, outages, requests, events].into_iter().flatten().join("\n");
     }
     let text = [months, outages, events].into_iter().flatten().join("\n");
     text.lines().map(truncated).join("\n")

@@ -179,7 +179,7 @@ async fn shown_name(client: &ApiClient, node: &str) -> Result<String, ClientErro
 
 async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> {
     let name = shown_name(client, &node).await?;
-    let response = client.send_order(RemoveMember(node)).await?;
+    let response = client.send_request(RemoveMember(node)).await?;
     await_end_of_vote(client, &name).await?;
     Ok(response)
 }
@@ -192,7 +192,7 @@ async fn add(args: AddArgs, client: &ApiClient) -> Result<Value, ClientError> {
         Err(_) => (number_of_node(&address, number).await?.to_string(), Some(node)),
     };
     let new = AddMember { node, name, address, postgres, witness, priority, no_failover, no_vote };
-    client.send_order(new).await
+    client.send_request(new).await
 }
 
 async fn tag(args: TagArgs, client: &ApiClient) -> Result<Value, ClientError> {
@@ -216,7 +216,7 @@ async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, Clie
     check_name(&request.node)?;
     let takes_vote = request.change.no_vote == Some(true);
     let node = request.change.name.clone().unwrap_or_else(|| request.node.clone());
-    let response = client.send_order(request).await?;
+    let response = client.send_request(request).await?;
     if takes_vote {
         await_end_of_vote(client, &shown_name(client, &node).await?).await?;
     }

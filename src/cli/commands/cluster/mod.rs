@@ -3,25 +3,25 @@
 //! They ask for confirmation where needed, send a request, and print the response: tables for
 //! people, JSON for programs. All decisions and explanations come from the node.
 
+mod access;
 mod backup;
 pub(super) mod can_stop;
 mod config;
 mod confirm;
 mod explain;
 mod failover;
+mod force_quorum;
 mod history;
-mod member_order;
+mod member_request;
 mod members;
-mod recover;
+mod release;
 mod replace;
 mod restart;
-mod rights;
 mod status;
 mod switchover;
 #[cfg(test)]
 mod tests;
 mod unlogged;
-mod update;
 mod upgrade;
 
 use clap::{Args, Subcommand};
@@ -43,7 +43,7 @@ pub(crate) enum ClusterCommand {
     Status(status::StatusArgs),
     /// Show what happened to the cluster.
     ///
-    /// Lists outages and their causes, orders and who gave them, the latest events, and the
+    /// Lists outages and their causes, requests and who gave them, the latest events, and the
     /// availability of each month.
     #[command(after_help = EPOCH)]
     History(history::HistoryArgs),
@@ -56,7 +56,7 @@ pub(crate) enum ClusterCommand {
     /// The remaining members keep their data, settings and history. Commits that only the lost
     /// members have are lost. Switch the lost hosts off first: if they run and reach no remaining
     /// member, there are two primaries.
-    Recover(recover::RecoverArgs),
+    ForceQuorum(force_quorum::ForceQuorumArgs),
     /// Switch off automatic failover.
     ///
     /// A primary that loses contact with the majority of the members is still stopped, so that
@@ -74,28 +74,28 @@ pub(crate) enum ClusterCommand {
     /// Restart PostgreSQL on one member, or on all members one at a time.
     Restart(restart::RestartArgs),
     /// Reload the configuration of PostgreSQL on a member.
-    Reload(member_order::MemberArgs),
+    Reload(member_request::MemberArgs),
     /// Replace the data of a standby with a new base backup.
     ///
     /// This is refused unless a primary is running, because the standby may have the best copy.
-    Reinit(member_order::MemberArgs),
-    /// Delete the data directories and WAL that a base backup or a rewind has moved aside.
+    Reinit(member_request::MemberArgs),
+    /// Delete the data directories and WAL that a base backup or a rewind has retained.
     ///
-    /// If nothing was moved aside, and a base backup is waiting for disk space, this deletes the
+    /// If nothing was retained, and a base backup is waiting for disk space, this deletes the
     /// standby's current data directory instead, to make room for the new copy.
-    Purge(member_order::MemberArgs),
+    Purge(member_request::MemberArgs),
     /// Show or change the settings that all members share.
     Config(WithSubcommand<config::ConfigCommand>),
     /// Show, add, replace, tag or remove members.
     Members(WithSubcommand<members::MembersCommand>),
     /// Show, grant or revoke the roles of people and tools.
-    #[command(after_help = rights::ROLES)]
-    Rights(WithSubcommand<rights::RightsCommand>),
-    /// Show which release of pg_replica each member runs, or finish an update.
+    #[command(after_help = access::ROLES)]
+    Access(WithSubcommand<access::AccessCommand>),
+    /// Show which release of pg_replica each member runs, or finalize a new release.
     ///
     /// Install a new release on one member after the other, as in docs/tasks/minor-update.md. Until
     /// you finish the update, each member can go back in the same way.
-    Update(update::UpdateArgs),
+    Release(WithSubcommand<release::ReleaseCommand>),
     /// Change to a newer major version of PostgreSQL, with a pause of seconds.
     ///
     /// The primary runs `pg_upgrade --link`, and the standbys keep their table files. If any step
@@ -122,19 +122,19 @@ pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
         ClusterCommand::History(args) => history::run(&args, &client(&args.api)).await,
         ClusterCommand::Switchover(args) => switchover::run(&args, &client(&args.api)).await,
         ClusterCommand::Failover(args) => failover::run(&args, &client(&args.api)).await,
-        ClusterCommand::Recover(args) => recover::run(&args, &client(&args.api)).await,
+        ClusterCommand::ForceQuorum(args) => force_quorum::run(&args, &client(&args.api)).await,
         ClusterCommand::Pause(api) => pause(true, &client(&api)).await,
         ClusterCommand::Resume(api) => pause(false, &client(&api)).await,
         ClusterCommand::CanStop(args) => can_stop::run(&args, &client(&args.api)).await,
         ClusterCommand::Backup(args) => backup::run(args.command, &client(&args.api)).await,
         ClusterCommand::Restart(args) => restart::run(&args, &client(&args.api)).await,
-        ClusterCommand::Reload(args) => member_order::reload(args).await,
-        ClusterCommand::Reinit(args) => member_order::reinitialise(args).await,
-        ClusterCommand::Purge(args) => member_order::purge(args).await,
+        ClusterCommand::Reload(args) => member_request::reload(args).await,
+        ClusterCommand::Reinit(args) => member_request::reinitialise(args).await,
+        ClusterCommand::Purge(args) => member_request::purge(args).await,
         ClusterCommand::Config(args) => config::run(args.command, &client(&args.api)).await,
         ClusterCommand::Members(args) => members::run(args.command, &client(&args.api)).await,
-        ClusterCommand::Rights(args) => rights::run(args.command, &client(&args.api)).await,
-        ClusterCommand::Update(args) => update::run(&args, &client(&args.api)).await,
+        ClusterCommand::Access(args) => access::run(args.command, &client(&args.api)).await,
+        ClusterCommand::Release(args) => release::run(args.command, &client(&args.api)).await,
         ClusterCommand::Upgrade(args) => upgrade::run(&args, &client(&args.api)).await,
         ClusterCommand::Explain(args) => explain::run(&args, &client(&args.api)).await,
     }
@@ -146,5 +146,5 @@ async fn pause(pause: bool, client: &ApiClient) -> Result<(), ClientError> {
     } else {
         "Automatic failover is on again."
     };
-    client.send_order(Pause(pause)).await.map(|response| client.print(&response, text))
+    client.send_request(Pause(pause)).await.map(|response| client.print(&response, text))
 }

@@ -58,9 +58,9 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
                 let rest = if is_copying { ", and is copying the database" } else { "" };
                 return Ok(json!({ "message": format!("{name} is now at {host}{rest}") }));
             }
-            ReplacementStep::Send(order) => {
-                let is_removal = order.method == "DELETE";
-                match client.send_order(order).await {
+            ReplacementStep::Send(request) => {
+                let is_removal = request.method == "DELETE";
+                match client.send_request(request).await {
                     // The outcome names the secrets that the old host still holds.
                     Ok(response) if is_removal => {
                         print_error(response["message"].as_str().unwrap_or_default());
@@ -93,7 +93,7 @@ fn news_of(status: &Status, new: &MemberStatus) -> Option<String> {
     blocker.map(ToString::to_string).or_else(|| new.in_progress.clone())
 }
 
-/// Checks what can be checked before the first order. Returns the member's name, too.
+/// Checks what can be checked before the first request. Returns the member's name, too.
 async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacement), ClientError> {
     // Numbers only grow, so an older member of that name is not the successor of another.
     let holder = status.member(&args.node).map(|it| it.number);

@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use itertools::Itertools;
 use pg_replica_host::OsClock;
-use pg_replica_node::api::requests::{MemberRequest, Switchover};
+use pg_replica_node::api::requests::{DirectRequest, Switchover};
 use pg_replica_node::api::{MemberRole, MemberStatus, PostgresState, Status};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::control::Mode;
-use pg_replica_protocol::ha::MemberOrder;
+use pg_replica_protocol::ha::MemberRequest;
 use pg_replica_protocol::health::HealthCode;
 
 use super::{can_stop, confirm, warn_of_unlogged_tables};
@@ -81,7 +81,7 @@ async fn wait_until_spare(client: &ApiClient, node: &str) -> Result<Status, Clie
 }
 
 async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
-    client.order(MemberRequest { node: node.into(), request: MemberOrder::Restart }).await?;
+    client.request(DirectRequest { node: node.into(), request: MemberRequest::Restart }).await?;
     wait_until_running(client, node).await
 }
 
@@ -94,7 +94,7 @@ async fn restart_all(yes: bool, force: bool, client: &ApiClient) -> Result<(), C
             silent.node
         )));
     }
-    let restart = RollingRestart { members: in_restart_order(servers()), force, is_stuck: false };
+    let restart = RollingRestart { members: in_restart_request(servers()), force, is_stuck: false };
     restart.run(yes, client).await
 }
 
@@ -143,10 +143,10 @@ impl RollingRestart {
                 }
                 let can_hand_over = status
                     .member(node)
-                    .is_some_and(|it| it.is_primary && it.stop_obstacle.is_none());
+                    .is_some_and(|it| it.is_primary && it.stop_blocker.is_none());
                 if can_hand_over && pending(&status).iter().all(|other| other == node) {
                     client
-                        .order(Switchover { leader: Some(node.clone()), ..Switchover::default() })
+                        .request(Switchover { leader: Some(node.clone()), ..Switchover::default() })
                         .await?;
                     wait_until_running(client, node).await?;
                 } else {
@@ -192,13 +192,13 @@ fn has_stuck_primary(status: &Status) -> bool {
 /// The members that need a restart. One that is down picks up the changes when it starts.
 fn pending(status: &Status) -> Vec<String> {
     let waiting = status.members.iter().filter(|member| member.details.needs_restart());
-    in_restart_order(waiting.filter(|member| member.state != PostgresState::Unknown))
+    in_restart_request(waiting.filter(|member| member.state != PostgresState::Unknown))
 }
 
 /// The primary goes last. A standby that is not needed goes first, because the others may be needed
 /// only while it is unfit.
-fn in_restart_order<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
-    let in_order = members.sorted_by_key(|it| (it.is_primary, it.stop_obstacle.is_some()));
+fn in_restart_request<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
+    let in_order = members.sorted_by_key(|it| (it.is_primary, it.stop_blocker.is_some()));
     in_order.map(|member| member.node.clone()).collect()
 }
 

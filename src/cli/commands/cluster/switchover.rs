@@ -44,7 +44,7 @@ pub(crate) struct SwitchoverArgs {
 
 pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(), ClientError> {
     if args.cancel {
-        return client.order(CancelSwitchover).await;
+        return client.request(CancelSwitchover).await;
     }
     let status = client.status().await?;
     let Some(primary) = &status.primary else {
@@ -63,8 +63,8 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
     );
     warn_of_unlogged_tables(&status, "the switchover");
     confirm(&question, args.yes)?;
-    let order = client.order(Switchover {
-        // The order is refused if another member has become the primary since the question.
+    let request = client.request(Switchover {
+        // The request is refused if another member has become the primary since the question.
         leader: Some(primary.clone()),
         candidate: args.to.clone(),
         scheduled_at: args.at.clone(),
@@ -72,13 +72,13 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
         lose_slots: args.lose_slots,
         wait: None,
     });
-    match select(pin!(order), pin!(show_progress(client))).await {
+    match select(pin!(request), pin!(show_progress(client))).await {
         Either::Left((ended, _)) => ended,
         Either::Right((never, _)) => match never {},
     }
 }
 
-/// Shows what the members do while the order is in progress, for example a long checkpoint.
+/// Shows what the members do while the request is in progress, for example a long checkpoint.
 async fn show_progress(client: &ApiClient) -> Infallible {
     let mut shown = Vec::new();
     loop {

@@ -59,7 +59,7 @@ pub(crate) struct UpgradeArgs {
 }
 
 pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let Some(version) = args.to else { return client.order(CancelUpgrade).await };
+    let Some(version) = args.to else { return client.request(CancelUpgrade).await };
     let before = client.status().await?;
     let way_back = args.keep.as_ref().map(|keep| format!("the directory that {keep} keeps"));
     let question = format!(
@@ -71,7 +71,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
     );
     super::warn_of_unlogged_tables(&before, "the upgrade");
     confirm(&question, args.yes || args.check)?;
-    let order = client.send_order(MajorUpgrade {
+    let request = client.send_request(MajorUpgrade {
         version,
         check: args.check,
         max_pause_seconds: Some(args.max_pause),
@@ -80,7 +80,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         trust_functions: args.trust_functions,
         archive_command: args.archive_command.clone(),
     });
-    let response = match select(pin!(order), pin!(show_steps(client))).await {
+    let response = match select(pin!(request), pin!(show_steps(client))).await {
         Either::Left((ended, _)) => ended?,
         Either::Right((never, _)) => match never {},
     };
@@ -106,7 +106,7 @@ async fn show_steps(client: &ApiClient) -> Infallible {
     let mut shown = String::new();
     loop {
         OsClock.sleep_until(OsClock.now() + ASK_INTERVAL).await;
-        let step = client.status().await.ok().and_then(|status| status.handover);
+        let step = client.status().await.ok().and_then(|status| status.switchover);
         if let Some(step) = step.filter(|step| *step != shown) {
             print_error(&step);
             shown = step;

@@ -8,11 +8,11 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use pg_replica_protocol::diagnostic::ToDiagnostic;
 
 use crate::guard::kill_postgres;
-use crate::postgres::configuration::instance::{PostgresInstance, make_folder, shell_word};
+use crate::postgres::configuration::instance::{PostgresInstance, make_directory, shell_word};
 use crate::postgres::configuration::{settings, user_files};
 use crate::postgres::data_directory::move_into_place;
 use crate::postgres::data_directory::restore::{Purpose, restore};
-use crate::postgres::data_directory::wal_folder::{new_wal_folder, remove_with_wal};
+use crate::postgres::data_directory::wal_directory::{new_wal_directory, remove_with_wal};
 use crate::postgres::files::{remove_file, replace_file};
 use crate::postgres::wal::completeness;
 
@@ -70,7 +70,7 @@ impl RestorePlan {
         revert_broken_parameters(work, &report).await.with_context(cannot_prepare)?;
         // The replay of `CREATE TABLESPACE` fails if its directory does not exist.
         for directory in &self.cluster.tablespaces {
-            make_folder(directory)
+            make_directory(directory)
                 .with_context(|| format!("cannot create {}", directory.display()))?;
         }
 
@@ -131,12 +131,12 @@ async fn copy(
     work: &PostgresInstance,
     report: impl Fn(&str),
 ) -> Result<()> {
-    let prepared = remove_leftovers(work).and_then(|()| make_folder(&work.data));
+    let prepared = remove_leftovers(work).and_then(|()| make_directory(&work.data));
     prepared.with_context(|| format!("cannot prepare {}", work.data.display()))?;
     // By default, pgBackRest refuses a backup that the newest timeline has abandoned.
     let mut command = repository.command(&["restore", "--target-timeline=current"]);
     command.arg(format!("--set={}", backup.label));
-    let wal = work.wal_parent.as_deref().map(new_wal_folder);
+    let wal = work.wal_parent.as_deref().map(new_wal_directory);
     command.args(wal.iter().map(|directory| format!("--link-map=pg_wal={}", directory.display())));
     let copied = repository.run(command).await;
     let output = copied.inspect_err(|_| drop(wal.map(fs::remove_dir_all)))?;

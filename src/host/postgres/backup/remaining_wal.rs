@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::postgres::OsPostgres;
 use crate::postgres::files::blocking;
-use crate::postgres::wal::archive::status_folder;
+use crate::postgres::wal::archive::status_directory;
 use crate::postgres::wal::records::{PAGE_BYTES, RecordReader, SegmentState};
 use crate::postgres::wal::timeline_history::{newest_with_wal, wal_files};
 
@@ -91,7 +91,7 @@ impl OsPostgres {
 
 /// The names under which the files have to be archived, oldest first.
 fn unarchived_files(data: &Path) -> io::Result<Vec<String>> {
-    let status = status_folder(data);
+    let status = status_directory(data);
     let mut names = Vec::new();
     for entry in fs::read_dir(&status)? {
         let name = entry?.file_name().to_string_lossy().into_owned();

@@ -142,7 +142,7 @@ impl Repository {
         let plan = BackupPlan::read(settings).map_err(anyhow::Error::msg)?;
         let plan = plan.context("backups are not configured; set backup.repository")?;
         // `restore --check` may run before the host has a state directory.
-        let own = instance.socket_folder();
+        let own = instance.socket_directory();
         let directory = if own.exists() { own } else { std::env::temp_dir() };
         let mut config = NamedTempFile::new_in(directory).context("cannot configure pgBackRest")?;
         let text = config_text(instance, &plan, stanza);
@@ -462,7 +462,7 @@ pub(super) fn config_text(instance: &PostgresInstance, plan: &BackupPlan, stanza
          [{stanza}]\npg1-path={}\npg1-socket-path={}\npg1-port={}\npg1-user={NODE_ROLE}\n\
          pg1-database={}\n",
         instance.data.display(),
-        instance.socket_folder().display(),
+        instance.socket_directory().display(),
         instance.port,
         event_log::DATABASE,
         own = instance.home.join("pgbackrest").display(),

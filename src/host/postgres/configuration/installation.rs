@@ -23,7 +23,7 @@ pub enum InstallationError {
          the package `postgresql`, or set postgres.bin_dir"
     )]
     Missing {
-        /// The folders that were searched.
+        /// The directories that were searched.
         looked: String,
     },
     /// Without the extension, the node could neither observe nor fence the server.
@@ -36,10 +36,10 @@ pub enum InstallationError {
         major: u32,
     },
     /// The configured one does not work.
-    #[error("cannot use PostgreSQL in {folder}: {why}")]
+    #[error("cannot use PostgreSQL in {directory}: {why}")]
     Unusable {
-        /// Its folder.
-        folder: String,
+        /// Its directory.
+        directory: String,
         /// The reason.
         why: String,
     },
@@ -48,7 +48,7 @@ pub enum InstallationError {
 /// The programs of one PostgreSQL version. After a major upgrade, all clones have the new ones.
 #[derive(Clone, Debug)]
 pub struct Installation {
-    /// Their folder, and the major version.
+    /// Their directory, and the major version.
     programs: Arc<Mutex<(PathBuf, u32)>>,
     /// Whether `postgres.bin_dir` names them, so that the node must use no others.
     is_configured: bool,
@@ -67,21 +67,22 @@ impl ToDiagnostic for Installation {
 }
 
 impl Installation {
-    /// Uses the programs in the folder `configured`. Without it, searches where Debian, PGDG's RPMs
-    /// and conda put them, in `PATH`, and in the folder that `pg_config` names. It prefers the
-    /// version that created the data directory `data`, then the newest that has the extension.
+    /// Uses the programs in the directory `configured`. Without it, searches where Debian, PGDG's
+    /// RPMs and conda put them, in `PATH`, and in the directory that `pg_config` names. It prefers
+    /// the version that created the data directory `data`, then the newest that has the extension.
     pub fn find(configured: Option<&Path>, data: Option<&Path>) -> Result<Self, InstallationError> {
-        if let Some(folder) = configured {
-            return Ok(Self { is_configured: true, ..Self::at(folder)? });
+        if let Some(directory) = configured {
+            return Ok(Self { is_configured: true, ..Self::at(directory)? });
         }
         let of_data = data.and_then(|data| major_version_of(data).ok());
         Self::all()
             .max_by_key(|it| (Some(it.major()) == of_data, it.has_extension(), it.major()))
             .ok_or_else(|| {
-                let mut folders = usual_folders();
+                let mut directories = usual_directories();
                 let patterns = ["/usr/lib/postgresql/*/bin", "/usr/pgsql-*/bin", "$PATH"];
-                folders.extend(patterns.map(PathBuf::from));
-                let looked: Vec<String> = folders.iter().map(|f| f.display().to_string()).collect();
+                directories.extend(patterns.map(PathBuf::from));
+                let looked: Vec<String> =
+                    directories.iter().map(|f| f.display().to_string()).collect();
                 InstallationError::Missing { looked: looked.join(", ") }
             })
     }
@@ -94,7 +95,7 @@ impl Installation {
     }
 
     fn all() -> impl Iterator<Item = Self> {
-        usual_folders().into_iter().filter_map(|folder| Self::at(&folder).ok())
+        usual_directories().into_iter().filter_map(|directory| Self::at(&directory).ok())
     }
 
     /// The programs of this major version, which may be the present ones.
@@ -124,15 +125,17 @@ impl Installation {
         *self.programs.lock() = programs;
     }
 
-    fn at(folder: &Path) -> Result<Self, InstallationError> {
-        let unusable =
-            |why: String| InstallationError::Unusable { folder: folder.display().to_string(), why };
-        let output = Command::new(folder.join("postgres"))
+    fn at(directory: &Path) -> Result<Self, InstallationError> {
+        let unusable = |why: String| InstallationError::Unusable {
+            directory: directory.display().to_string(),
+            why,
+        };
+        let output = Command::new(directory.join("postgres"))
             .arg("--version")
             .output()
             .map_err(|error| unusable(format!("`postgres --version` failed: {error}")))?;
         for program in ["initdb", "pg_basebackup", "pg_rewind", "pg_controldata", "pg_waldump"] {
-            if !folder.join(program).is_file() {
+            if !directory.join(program).is_file() {
                 return Err(unusable(format!("the program `{program}` is missing")));
             }
         }
@@ -146,7 +149,7 @@ impl Installation {
             )));
         }
         Ok(Self {
-            programs: Arc::new(Mutex::new((folder.to_owned(), major))),
+            programs: Arc::new(Mutex::new((directory.to_owned(), major))),
             is_configured: false,
         })
     }
@@ -160,40 +163,43 @@ impl Installation {
     /// Whether the extension `pg_replica`, which contains the commit fence, is installed.
     #[must_use]
     pub fn has_extension(&self) -> bool {
-        self.library_folders().iter().any(|folder| folder.join("pg_replica.so").exists())
+        self.library_directories().iter().any(|directory| directory.join("pg_replica.so").exists())
     }
 
     /// Fails with the name of the package to install if the extension is missing.
     pub fn require_extension(&self) -> Result<(), InstallationError> {
         // In an unusual layout, PostgreSQL itself reports the missing library.
-        if self.has_extension() || self.library_folder().is_none() {
+        if self.has_extension() || self.library_directory().is_none() {
             return Ok(());
         }
         Err(InstallationError::NoExtension { major: self.major() })
     }
 
     /// PostgreSQL's `$libdir`; `None` if this installation has it in an unusual place.
-    pub(crate) fn library_folder(&self) -> Option<PathBuf> {
-        self.library_folders().into_iter().find(|folder| folder.join("plpgsql.so").exists())
+    pub(crate) fn library_directory(&self) -> Option<PathBuf> {
+        self.library_directories()
+            .into_iter()
+            .find(|directory| directory.join("plpgsql.so").exists())
     }
 
-    /// The folder with `extension` and `tsearch_data`; `None` if it is in an unusual place.
-    pub(crate) fn share_folder(&self) -> Option<PathBuf> {
+    /// The directory with `extension` and `tsearch_data`; `None` if it is in an unusual place.
+    pub(crate) fn share_directory(&self) -> Option<PathBuf> {
         let of_debian = format!("../../../share/postgresql/{}", self.major());
-        let folders = self.below_prefix(&["share", "share/postgresql", "share/pgsql", &of_debian]);
-        folders.iter().find(|it| it.join("postgres.bki").exists())?.canonicalize().ok()
+        let directories =
+            self.below_prefix(&["share", "share/postgresql", "share/pgsql", &of_debian]);
+        directories.iter().find(|it| it.join("postgres.bki").exists())?.canonicalize().ok()
     }
 
     /// The places in which installations keep their libraries.
-    fn library_folders(&self) -> Vec<PathBuf> {
+    fn library_directories(&self) -> Vec<PathBuf> {
         self.below_prefix(&["lib", "lib/postgresql", "lib64/pgsql"])
     }
 
     /// PostgreSQL looks for its files relative to its program, which may be a link.
-    fn below_prefix(&self, folders: &[&str]) -> Vec<PathBuf> {
+    fn below_prefix(&self, directories: &[&str]) -> Vec<PathBuf> {
         let Ok(program) = fs::canonicalize(self.program("postgres")) else { return Vec::new() };
         let prefix = program.ancestors().nth(2).unwrap_or(Path::new("/"));
-        folders.iter().map(|it| prefix.join(it)).collect()
+        directories.iter().map(|it| prefix.join(it)).collect()
     }
 
     /// The major version. These programs work with data directories of this version only.
@@ -215,25 +221,26 @@ pub(crate) fn major_version_of(data: &Path) -> io::Result<u32> {
     major.map_err(|_| io::Error::other(format!("`{}` is not a version", text.trim())))
 }
 
-/// Of two folders with the same version, the later one counts.
-fn usual_folders() -> Vec<PathBuf> {
+/// Of two directories with the same version, the later one counts.
+fn usual_directories() -> Vec<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut folders: Vec<_> = std::env::split_paths(&path).filter(|it| has_server(it)).collect();
-    folders.reverse();
-    folders.extend(std::env::var_os("CONDA_PREFIX").map(|it| Path::new(&it).join("bin")));
-    folders.extend(packaged_folders(Path::new("/usr")));
-    folders.extend(pg_config_bindir());
-    folders
+    let mut directories: Vec<_> =
+        std::env::split_paths(&path).filter(|it| has_server(it)).collect();
+    directories.reverse();
+    directories.extend(std::env::var_os("CONDA_PREFIX").map(|it| Path::new(&it).join("bin")));
+    directories.extend(packaged_directories(Path::new("/usr")));
+    directories.extend(pg_config_bindir());
+    directories
 }
 
-/// A relative folder would depend on the working directory.
-fn has_server(folder: &Path) -> bool {
-    folder.is_absolute() && folder.join("initdb").is_file()
+/// A relative directory would depend on the working directory.
+fn has_server(directory: &Path) -> bool {
+    directory.is_absolute() && directory.join("initdb").is_file()
 }
 
-/// The folders of Debian's packages, and of PGDG's RPMs.
-fn packaged_folders(usr: &Path) -> Vec<PathBuf> {
-    let below = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+/// The directories of Debian's packages, and of PGDG's RPMs.
+fn packaged_directories(usr: &Path) -> Vec<PathBuf> {
+    let below = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
     let is_of_pgdg = |it: &fs::DirEntry| it.file_name().to_string_lossy().starts_with("pgsql-");
     let all = below(usr.into()).filter(is_of_pgdg).chain(below(usr.join("lib/postgresql")));
     all.map(|entry| entry.path().join("bin")).collect()
@@ -241,8 +248,8 @@ fn packaged_folders(usr: &Path) -> Vec<PathBuf> {
 
 fn pg_config_bindir() -> Option<PathBuf> {
     let output = Command::new("pg_config").arg("--bindir").output().ok()?;
-    let folder = String::from_utf8(output.stdout).ok()?;
-    (!folder.trim().is_empty()).then(|| folder.trim().into())
+    let directory = String::from_utf8(output.stdout).ok()?;
+    (!directory.trim().is_empty()).then(|| directory.trim().into())
 }
 
 /// The major version in `postgres (PostgreSQL) 15.18 (Debian …)`.
@@ -263,19 +270,20 @@ mod tests {
     }
 
     #[test]
-    fn the_folders_of_debian_and_of_pgdg_are_searched() {
+    fn the_directories_of_debian_and_of_pgdg_are_searched() {
         let usr = std::env::temp_dir().join(format!("pg_replica-usr-{}", std::process::id()));
-        let expected = ["pgsql-17/bin", "lib/postgresql/15/bin"].map(|folder| usr.join(folder));
-        for folder in expected.iter().chain([&usr.join("local/bin")]) {
-            fs::create_dir_all(folder).unwrap();
+        let expected =
+            ["pgsql-17/bin", "lib/postgresql/15/bin"].map(|directory| usr.join(directory));
+        for directory in expected.iter().chain([&usr.join("local/bin")]) {
+            fs::create_dir_all(directory).unwrap();
         }
-        let found = packaged_folders(&usr);
+        let found = packaged_directories(&usr);
         fs::remove_dir_all(&usr).unwrap();
         assert_eq!(found, expected);
     }
 
     #[test]
-    fn the_error_names_a_configured_folder_without_postgresql() {
+    fn the_error_names_a_configured_directory_without_postgresql() {
         let error = Installation::find(Some(Path::new("/nowhere")), None).unwrap_err().to_string();
         assert!(error.starts_with("cannot use PostgreSQL in /nowhere"), "{error}");
     }

@@ -33,20 +33,21 @@ pub struct PostgresInstance {
     pub cluster: String,
     /// PostgreSQL's programs.
     pub installation: Installation,
-    /// The data directory. The node also writes to its parent folder: base backups are made there.
+    /// The data directory. The node also writes to its parent directory: base backups are made
+    /// there.
     pub data: PathBuf,
     /// Where new data directories keep their WAL; `None`: inside of them.
     pub wal_parent: Option<PathBuf>,
     /// The disks that have to be mounted before a data directory is created.
     pub disks: Disks,
-    /// The folder for the socket, the certificates, the server log, and what was moved aside.
+    /// The directory for the socket, the certificates, the server log, and what was retained.
     pub home: PathBuf,
     /// `listen_addresses`.
     pub listen: String,
     /// The port.
     pub port: u16,
-    /// The folder for a second socket, where programs on this host look for the server.
-    pub public_socket_folder: Option<PathBuf>,
+    /// The directory for a second socket, where programs on this host look for the server.
+    pub public_socket_directory: Option<PathBuf>,
     /// The name of the Linux user who runs the node and PostgreSQL.
     pub user: String,
     /// The certificates.
@@ -57,9 +58,9 @@ pub struct PostgresInstance {
     pub initdb_options: Vec<String>,
     /// Lines for `pg_hba.conf` that precede those of the data directory.
     pub hba: Vec<String>,
-    /// How long data directories and WAL that were moved aside are kept; `None` if only an operator
+    /// How long data directories and WAL that were retained are kept; `None` if only an operator
     /// deletes them.
-    pub keep_moved_aside: Option<Duration>,
+    pub keep_retained: Option<Duration>,
     /// Server parameters that apply until the cluster has set its own.
     pub parameters: BTreeMap<String, String>,
     /// Whether the parameters that run programs keep these values, whatever the cluster sets.
@@ -67,7 +68,7 @@ pub struct PostgresInstance {
 }
 
 impl PostgresInstance {
-    /// Creates the folders and files that PostgreSQL needs outside of its data directory.
+    /// Creates the directories and files that PostgreSQL needs outside of its data directory.
     pub(crate) fn prepare(&self) -> io::Result<()> {
         let socket = self.socket_file();
         if socket.as_os_str().len() > SOCKET_PATH_MAX {
@@ -77,37 +78,37 @@ impl PostgresInstance {
                 socket.display()
             )));
         }
-        for folder in [self.home.clone(), self.socket_folder(), self.moved_aside_folder()] {
-            make_folder(&folder)?;
+        for directory in [self.home.clone(), self.socket_directory(), self.retained_directory()] {
+            make_directory(&directory)?;
         }
         if let Some(parent) = self.data.parent().filter(|parent| !parent.exists()) {
-            make_folder(parent)?;
+            make_directory(parent)?;
         }
         self.write_tls_files().map(drop)
     }
 
-    /// The folder of the server's Unix socket.
+    /// The directory of the server's Unix socket.
     #[must_use]
-    pub fn socket_folder(&self) -> PathBuf {
+    pub fn socket_directory(&self) -> PathBuf {
         self.home.join("socket")
     }
 
     /// The server's Unix socket.
     pub(crate) fn socket_file(&self) -> PathBuf {
-        self.socket_folder().join(format!(".s.PGSQL.{}", self.port))
+        self.socket_directory().join(format!(".s.PGSQL.{}", self.port))
     }
 
     /// The node's own Unix socket, for the SQL functions of the extension.
     pub(crate) fn api_socket(&self) -> PathBuf {
-        self.socket_folder().join("api.sock")
+        self.socket_directory().join("api.sock")
     }
 
     /// The Unix socket of the extension's observer.
     pub(crate) fn observer_socket(&self) -> PathBuf {
-        self.socket_folder().join("state.sock")
+        self.socket_directory().join("state.sock")
     }
 
-    /// Listens on [`Self::api_socket`]. Only the node's own account can enter its folder.
+    /// Listens on [`Self::api_socket`]. Only the node's own account can enter its directory.
     pub fn listen_for_sql_functions(&self) -> io::Result<UnixListener> {
         let socket = self.api_socket();
         remove_file(&socket)?;
@@ -116,7 +117,7 @@ impl PostgresInstance {
 
     /// The file that the server reads in the place of `postgresql.conf`.
     pub(crate) fn config_file(&self) -> PathBuf {
-        self.data.join(user_files::FOLDER).join("server.conf")
+        self.data.join(user_files::DIRECTORY).join("server.conf")
     }
 
     /// The `pg_hba.conf` that the node writes.
@@ -156,10 +157,10 @@ impl PostgresInstance {
         self.home.join("log")
     }
 
-    /// The folder for WAL that was moved aside before a rewind.
+    /// The directory for WAL that was retained before a rewind.
     #[must_use]
-    pub fn moved_aside_folder(&self) -> PathBuf {
-        self.home.join("aside")
+    pub fn retained_directory(&self) -> PathBuf {
+        self.home.join("retained")
     }
 
     /// Reads a file of the user. A missing file is empty: the node must be able to detach and
@@ -244,6 +245,6 @@ pub(crate) fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-pub(crate) fn make_folder(folder: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)
+pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }

@@ -68,7 +68,7 @@ pub(super) fn load_adopted(instance: &PostgresInstance) -> BTreeMap<String, Stri
 
 /// It is in the data directory, so that base backups copy it.
 pub(crate) fn adopted_file(instance: &PostgresInstance) -> PathBuf {
-    instance.data.join(user_files::FOLDER).join("adopted.json")
+    instance.data.join(user_files::DIRECTORY).join("adopted.json")
 }
 
 fn read(instance: &PostgresInstance, name: &str) -> io::Result<Option<BTreeMap<String, String>>> {
@@ -121,14 +121,14 @@ pub(crate) async fn check(
         return Ok(());
     }
     // In a file, because every user of the host can read a command line.
-    let folder = tempfile::tempdir_in(instance.socket_folder()).map_err(transient)?;
+    let directory = tempfile::tempdir_in(instance.socket_directory()).map_err(transient)?;
     let lines = parameters.iter().map(|(name, value)| format!("{name} = {}\n", quoted(value)));
-    let file = folder.path().join("postgresql.conf");
+    let file = directory.path().join("postgresql.conf");
     fs::write(file, lines.collect::<String>()).map_err(transient)?;
     // PostgreSQL would log that it is missing.
-    fs::write(folder.path().join("postgresql.auto.conf"), "").map_err(transient)?;
+    fs::write(directory.path().join("postgresql.auto.conf"), "").map_err(transient)?;
     let mut command = instance.command("postgres");
-    command.arg("-D").arg(folder.path()).args(["-C", "cluster_name"]);
+    command.arg("-D").arg(directory.path()).args(["-C", "cluster_name"]);
     let mut reasons = Vec::new();
     let note_reason = |line: &str| {
         let reason = ["LOG:  ", "DETAIL:  ", "HINT:  "].iter().find_map(|it| line.split_once(it));
@@ -217,7 +217,7 @@ async fn missing_libraries(
     let preloads = |name: &str| name.to_ascii_lowercase().ends_with("_preload_libraries");
     for (name, list) in parameters.iter().filter(|(name, _)| preloads(name)) {
         // Where the node cannot tell how PostgreSQL searches, it refuses nothing.
-        let Some(libdir) = instance.installation.library_folder() else { break };
+        let Some(libdir) = instance.installation.library_directory() else { break };
         let Ok(configured) = run(instance.server_command(&["-C", SEARCH_PATH])).await else {
             break;
         };
@@ -229,12 +229,12 @@ async fn missing_libraries(
         let libraries = list.split(',').map(library_name);
         for library in libraries.filter(|library| !library.is_empty()) {
             // A name with a slash is a path, and may be relative to the data directory.
-            let folders = if library.contains('/') { "" } else { path };
-            let exists = |folder: &str| {
-                let folder = instance.data.join(expand(folder));
-                ["", ".so"].iter().any(|ending| folder.join(expand(library) + ending).is_file())
+            let directories = if library.contains('/') { "" } else { path };
+            let exists = |directory: &str| {
+                let directory = instance.data.join(expand(directory));
+                ["", ".so"].iter().any(|ending| directory.join(expand(library) + ending).is_file())
             };
-            if !folders.split(':').any(exists) {
+            if !directories.split(':').any(exists) {
                 missing.push(MissingLibrary { parameter: name.clone(), library: library.into() });
             }
         }

@@ -211,15 +211,15 @@ impl PostgresInstance {
         Ok(level.is_some_and(|level| level.eq_ignore_ascii_case("logical")))
     }
 
-    /// The folders of the logical slots. A slot's state begins with four numbers and its name. Then
-    /// follows the ID of its database, which is 0 for a physical slot.
+    /// The directories of the logical slots. A slot's state begins with four numbers and its name.
+    /// Then follows the ID of its database, which is 0 for a physical slot.
     pub(crate) fn logical_slots(&self) -> io::Result<Vec<PathBuf>> {
-        let is_logical = |folder: &PathBuf| {
-            let state = fs::read(folder.join("state")).unwrap_or_default();
+        let is_logical = |directory: &PathBuf| {
+            let state = fs::read(directory.join("state")).unwrap_or_default();
             state.get(80..84).is_some_and(|database| database != [0; 4])
         };
-        let folders = fs::read_dir(self.data.join("pg_replslot"))?.flatten();
-        Ok(folders.map(|entry| entry.path()).filter(is_logical).collect())
+        let directories = fs::read_dir(self.data.join("pg_replslot"))?.flatten();
+        Ok(directories.map(|entry| entry.path()).filter(is_logical).collect())
     }
 
     /// The value that `ALTER SYSTEM` has given to this parameter, if any.

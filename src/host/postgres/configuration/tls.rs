@@ -12,7 +12,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use crate::postgres::files::replace_file;
 
 use super::distrust::Distrust;
-use super::instance::{PostgresInstance, make_folder};
+use super::instance::{PostgresInstance, make_directory};
 
 /// The certificates of a member with data.
 #[derive(Clone, Debug)]
@@ -63,7 +63,7 @@ impl PostgresInstance {
         let mut has_written = false;
         for (file, text) in files.iter().zip(texts) {
             if !fs::read(file).is_ok_and(|present| present == text) {
-                make_folder(&self.home.join("tls"))?;
+                make_directory(&self.home.join("tls"))?;
                 replace_file(file, &text)?;
                 has_written = true;
             }

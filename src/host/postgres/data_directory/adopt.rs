@@ -28,8 +28,8 @@ use crate::postgres::wal::waldump::WalReader;
 use super::roles::create_roles;
 use super::{check_startable, unneeded_file};
 
-/// Where Debian keeps `postgresql.conf`, in a folder per version and cluster.
-const DEBIAN_FOLDER: &str = "/etc/postgresql";
+/// Where Debian keeps `postgresql.conf`, in a directory per version and cluster.
+const DEBIAN_DIRECTORY: &str = "/etc/postgresql";
 /// Parameters with paths of this host. Members copy the configuration together with the data
 /// directory, and PostgreSQL finds these files without the parameters.
 const PATH_PARAMETERS: [&str; 4] =
@@ -50,9 +50,10 @@ pub struct Adopted {
     pub kept: BTreeMap<String, String>,
 }
 
-/// Prepares the instance's data directory, whose server must be stopped. `config_dir` is the folder
-/// of `postgresql.conf`; without it, the data directory and Debian's folder are searched. With
-/// `accept_data_loss`, a standby may become the first primary although it may lack commits.
+/// Prepares the instance's data directory, whose server must be stopped. `config_dir` is the
+/// directory of `postgresql.conf`; without it, the data directory and Debian's directory are
+/// searched. With `accept_data_loss`, a standby may become the first primary although it may lack
+/// commits.
 pub async fn adopt(
     instance: &PostgresInstance,
     config_dir: Option<&Path>,
@@ -226,12 +227,12 @@ fn copy_configuration(
     if instance.data.join("postgresql.conf").exists() {
         return Ok(());
     }
-    let folder = match config_dir {
-        Some(folder) => folder.to_owned(),
+    let directory = match config_dir {
+        Some(directory) => directory.to_owned(),
         None => debian_config_dir(instance).ok_or_else(|| {
             format!(
-                "postgresql.conf was not found: it is not in {}, and no file in {DEBIAN_FOLDER} \
-                 has this data_directory; name its folder with --config-dir",
+                "postgresql.conf was not found: it is not in {}, and no file in {DEBIAN_DIRECTORY} \
+                 has this data_directory; name its directory with --config-dir",
                 instance.data.display()
             )
         })?,
@@ -239,13 +240,13 @@ fn copy_configuration(
     let cannot_copy =
         |file: &Path, why: io::Error| format!("cannot copy {}: {why}", file.display());
     for name in ["pg_hba.conf", "pg_ident.conf"] {
-        let file = folder.join(name);
+        let file = directory.join(name);
         let bytes = fs::read(&file).map_err(|why| cannot_copy(&file, why))?;
         replace_file(&instance.data.join(name), &bytes).map_err(|why| cannot_copy(&file, why))?;
     }
-    copy_conf_d(instance, &folder).map_err(|why| cannot_copy(&folder.join("conf.d"), why))?;
+    copy_conf_d(instance, &directory).map_err(|why| cannot_copy(&directory.join("conf.d"), why))?;
     // This file comes last: if it exists, all others were copied.
-    let file = folder.join("postgresql.conf");
+    let file = directory.join("postgresql.conf");
     let text = fs::read_to_string(&file).map_err(|why| cannot_copy(&file, why))?;
     let text = without_path_parameters(&text);
     let copy = instance.data.join("postgresql.conf");
@@ -253,13 +254,13 @@ fn copy_configuration(
 }
 
 fn copy_conf_d(instance: &PostgresInstance, config_dir: &Path) -> io::Result<()> {
-    let folder = config_dir.join("conf.d");
-    if !folder.is_dir() {
+    let directory = config_dir.join("conf.d");
+    if !directory.is_dir() {
         return Ok(());
     }
     let copy = instance.data.join("conf.d");
     fs::create_dir_all(&copy)?;
-    for entry in fs::read_dir(&folder)? {
+    for entry in fs::read_dir(&directory)? {
         let entry = entry?;
         if entry.path().extension().is_some_and(|extension| extension == "conf") {
             replace_file(&copy.join(entry.file_name()), &fs::read(entry.path())?)?;
@@ -268,10 +269,10 @@ fn copy_conf_d(instance: &PostgresInstance, config_dir: &Path) -> io::Result<()>
     Ok(())
 }
 
-/// Debian's folder with the configuration of this data directory.
+/// Debian's directory with the configuration of this data directory.
 fn debian_config_dir(instance: &PostgresInstance) -> Option<PathBuf> {
-    let version = Path::new(DEBIAN_FOLDER).join(instance.installation.major().to_string());
-    let mut folders = fs::read_dir(version).ok()?.flatten().map(|entry| entry.path());
+    let version = Path::new(DEBIAN_DIRECTORY).join(instance.installation.major().to_string());
+    let mut directories = fs::read_dir(version).ok()?.flatten().map(|entry| entry.path());
     let is_ours = |text: &str| {
         text.lines().any(|line| {
             let Some((key, value)) = line.split_once('=') else { return false };
@@ -279,8 +280,8 @@ fn debian_config_dir(instance: &PostgresInstance) -> Option<PathBuf> {
             key.trim() == "data_directory" && Path::new(value) == instance.data
         })
     };
-    folders.find(|folder| {
-        fs::read_to_string(folder.join("postgresql.conf")).is_ok_and(|text| is_ours(&text))
+    directories.find(|directory| {
+        fs::read_to_string(directory.join("postgresql.conf")).is_ok_and(|text| is_ours(&text))
     })
 }
 

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use super::relfilenode_of;
 use super::unlogged::{INIT, database_directories, file_names, unlogged_bytes};
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{remove_file, replace_file, sync_folder};
+use crate::postgres::files::{remove_file, replace_file, sync_directory};
 use crate::postgres::wal::control_file::ControlFile;
 
 /// Exists from step 1 to step 3, and contains the checkpoint to which the saved files belong.
@@ -166,7 +166,7 @@ fn in_each_database(
     }
     for directory in database_directories(data)? {
         change(&directory, &file_names(&directory)?)?;
-        sync_folder(&directory)?;
+        sync_directory(&directory)?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::blocking;
 
-use super::moved_aside;
+use super::retained;
 use super::tablespaces::Shortage;
 
 /// How often a rewind may fail although its source answers. The pauses between these attempts add
@@ -40,14 +40,14 @@ struct Failures {
     copies: usize,
     /// Why `pg_basebackup` last failed, and when.
     last_copy: Option<(PostgresError, Epoch, Instant)>,
-    /// The beginning and the end of the WAL that was moved aside for a rewind.
+    /// The beginning and the end of the WAL that was retained for a rewind.
     saved_wal: Option<(Lsn, Lsn)>,
     /// How many free bytes were too few for a base backup, and when.
     no_space: Option<(u64, Instant)>,
     /// When the operator was last told that a purge would delete the data directory.
     purge_offered: Option<Instant>,
-    /// When the operator ordered that purge.
-    purge_ordered: Option<Instant>,
+    /// When the operator requested that purge.
+    purge_requested: Option<Instant>,
 }
 
 impl Attempts {
@@ -99,31 +99,31 @@ impl Attempts {
         let ((too_few, at), free) = (self.0.lock().no_space?, instance.free_bytes());
         let needed = too_few + too_few / 8;
         let is_short = at.elapsed() <= NO_SPACE_PAUSE && free <= needed;
-        is_short.then(|| Shortage { folder: instance.data.clone(), needed, free })
+        is_short.then(|| Shortage { directory: instance.data.clone(), needed, free })
     }
 
-    /// An operator has ordered a purge.
+    /// An operator has requested a purge.
     pub(crate) fn note_purge(&self) {
         let mut failures = self.0.lock();
-        failures.purge_ordered = take_recent(&mut failures.purge_offered).then(Instant::now);
+        failures.purge_requested = take_recent(&mut failures.purge_offered).then(Instant::now);
     }
 
     /// Returns why the base backup cannot begin, and what helps. I7: the old data directory makes
-    /// room only on an operator's order, and only if nothing else is left to delete.
+    /// room only on an operator's request, and only if nothing else is left to delete.
     pub(super) async fn make_room(
         &self,
         instance: &PostgresInstance,
         shortage: Shortage,
     ) -> io::Result<String> {
-        let (Shortage { folder, needed, free }, node) = (shortage, instance.node);
+        let (Shortage { directory, needed, free }, node) = (shortage, instance.node);
         let (data, instance) = (instance.data.clone(), instance.clone());
-        let next = if !moved_aside::list(&instance)?.is_empty() {
+        let next = if !retained::list(&instance)?.is_empty() {
             format!("enlarge the disk, or delete older copies with `pg_replica purge {node}`")
-        } else if free + blocking(move || moved_aside::size_of(&data)).await? < needed {
+        } else if free + blocking(move || retained::size_of(&data)).await? < needed {
             "enlarge the disk".into()
-        } else if take_recent(&mut self.0.lock().purge_ordered) {
-            blocking(move || moved_aside::delete_data(&instance)).await?;
-            "the old data directory is now deleted, as the operator has ordered".into()
+        } else if take_recent(&mut self.0.lock().purge_requested) {
+            blocking(move || retained::delete_data(&instance)).await?;
+            "the old data directory is now deleted, as the operator has requested".into()
         } else {
             self.0.lock().purge_offered = Some(Instant::now());
             format!(
@@ -131,8 +131,8 @@ impl Attempts {
                  `pg_replica purge {node}`"
             )
         };
-        let (folder, needed, free) = (folder.display(), needed >> 20, free >> 20);
-        Ok(format!("the copy needs {needed} MB in {folder}, and {free} MB are free; {next}"))
+        let (directory, needed, free) = (directory.display(), needed >> 20, free >> 20);
+        Ok(format!("the copy needs {needed} MB in {directory}, and {free} MB are free; {next}"))
     }
 
     /// Notes the result of a base backup, after what a failed one has copied was removed.

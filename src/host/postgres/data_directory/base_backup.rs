@@ -16,7 +16,7 @@ use crate::postgres::configuration::conninfo::conninfo;
 use crate::postgres::configuration::installation::Installation;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{
-    is_empty, remove_file, replace_file, sibling, sync_file_system, sync_folder, transient,
+    is_empty, remove_file, replace_file, sibling, sync_directory, sync_file_system, transient,
 };
 use crate::postgres::process::POLL_INTERVAL;
 use crate::postgres::process::session::{Session, SessionError, connect_for_copy, session_options};
@@ -26,9 +26,9 @@ use crate::postgres::wal::completeness;
 use super::attempts::Attempts;
 use super::copy_progress::CopyProgress;
 use super::tablespaces::{self, CopiedTablespace};
-use super::wal_folder::{new_wal_option, remove_with_wal};
+use super::wal_directory::{new_wal_option, remove_with_wal};
 use super::{
-    QUERY_TIMEOUT, SIZE_TIMEOUT, end_leftover_programs, move_into_place, moved_aside,
+    QUERY_TIMEOUT, SIZE_TIMEOUT, end_leftover_programs, move_into_place, retained,
     unfinished_rewind, unneeded_file, volumes,
 };
 
@@ -42,7 +42,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Copies the source. The present data directory stays in place until the copy is complete, and is
-/// then moved aside.
+/// then retained.
 pub(crate) async fn base_backup(
     instance: &PostgresInstance,
     sources: &[Upstream],
@@ -102,15 +102,15 @@ pub(crate) async fn base_backup(
     }
     volumes::forget(&copy).map_err(transient)?;
     replace_file(&copy.join("standby.signal"), b"").map_err(transient)?;
-    let folders = [copy.clone(), copy.join("pg_wal")].into_iter();
-    for folder in folders.chain(tablespaces.into_iter().map(|it| it.to)) {
-        sync_file_system(folder).await.map_err(transient)?;
+    let directories = [copy.clone(), copy.join("pg_wal")].into_iter();
+    for directory in directories.chain(tablespaces.into_iter().map(|it| it.to)) {
+        sync_file_system(directory).await.map_err(transient)?;
     }
     if is_empty(&instance.data).map_err(transient)? {
         move_into_place(&copy, &instance.data).map_err(transient)?;
     } else {
-        moved_aside::replace_data(instance, &copy)?;
-        sync_folder(instance.data.parent().unwrap_or(Path::new("/"))).map_err(transient)?;
+        retained::replace_data(instance, &copy)?;
+        sync_directory(instance.data.parent().unwrap_or(Path::new("/"))).map_err(transient)?;
     }
     present.installation.change_to(&instance.installation);
     tablespaces::keep(instance).map_err(transient)?;
@@ -144,12 +144,12 @@ async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
     let (copy, of_instance) = (sibling(&instance.data, "copy"), instance.clone());
     // A leftover pg_rewind has the home as its working directory. It would go on writing to the
     // path of the data directory, where the copy will be.
-    let folders = vec![copy.clone(), instance.home.clone()];
+    let directories = vec![copy.clone(), instance.home.clone()];
     let clear = move || {
         remove_with_wal(&of_instance, &copy)?;
         tablespaces::remove_leftovers(&of_instance)
     };
-    end_leftover_programs(folders, clear).await
+    end_leftover_programs(directories, clear).await
 }
 
 /// A killed server leaves files in `/dev/shm`, which only a server on the same directory removes.
@@ -194,7 +194,7 @@ async fn can_be_copied(standby: &Session, primary: &Session) -> Result<bool, Ses
     if !standby.row(STREAMS, QUERY_TIMEOUT).await?.is_true(0) {
         return Ok(false);
     }
-    // The folders of the copy are planned from those of the primary.
+    // The directories of the copy are planned from those of the primary.
     if tablespaces::locations(standby).await? != tablespaces::locations(primary).await? {
         return Ok(false);
     }
@@ -228,8 +228,8 @@ impl Drop for RunningBackup<'_> {
     fn drop(&mut self) {
         // A program that waits for the disk cannot die, and the node must not wait for it. The next
         // copy does.
-        let folder = self.0.to_owned();
-        drop(std::thread::spawn(move || kill_copy_tools(&folder)));
+        let directory = self.0.to_owned();
+        drop(std::thread::spawn(move || kill_copy_tools(&directory)));
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::postgres::files::blocking;
 use crate::postgres::programs::{Printed, run_with};
 
-use super::moved_aside;
+use super::retained;
 
 /// How often a growing directory is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,15 +49,15 @@ impl CopyProgress {
 
     /// Does work that reports no progress, such as `initdb`. The size of the directory that it
     /// fills tells instead.
-    pub(super) async fn watch<T>(&self, folder: &Path, work: impl Future<Output = T>) -> T {
+    pub(super) async fn watch<T>(&self, directory: &Path, work: impl Future<Output = T>) -> T {
         let _running = Running(self);
         let mut work = pin!(work);
         loop {
             if let Ok(result) = timeout(MEASURE_INTERVAL, &mut work).await {
                 return result;
             }
-            let folder = folder.to_owned();
-            let size = blocking(move || moved_aside::size_of(&folder)).await.ok();
+            let directory = directory.to_owned();
+            let size = blocking(move || retained::size_of(&directory)).await.ok();
             self.set(size.map(|done_bytes| Progress {
                 done_bytes,
                 total_bytes: None,

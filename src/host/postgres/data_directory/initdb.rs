@@ -15,7 +15,7 @@ use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 
 use super::copy_progress::CopyProgress;
 use super::roles::create_roles;
-use super::wal_folder::{check_no_old_wal, new_wal_option, remove_with_wal};
+use super::wal_directory::{check_no_old_wal, new_wal_option, remove_with_wal};
 use super::{end_leftover_programs, move_into_place};
 
 /// Creates a database cluster for `cluster`, whose first timeline belongs to `epoch`.
@@ -61,8 +61,8 @@ pub(crate) async fn initdb(
     let new_instance = PostgresInstance { data: new.clone(), ..instance.clone() };
     settings::write(&new_instance, &ServerSettings::default()).map_err(transient)?;
     let system_id = ControlFile::read(&new_instance).await?.system_id;
-    for folder in [new.clone(), new.join("pg_wal")] {
-        sync_file_system(folder).await.map_err(transient)?;
+    for directory in [new.clone(), new.join("pg_wal")] {
+        sync_file_system(directory).await.map_err(transient)?;
     }
     move_into_place(&new, &instance.data).map_err(transient)?;
     Ok(system_id)

@@ -3,7 +3,7 @@
 //! `initdb` and base backups work in a new directory beside the present one and take its place when
 //! they are complete, so an interrupted attempt changes nothing. A rewind works in place; if it is
 //! interrupted while it copies, only a base backup repairs the directory. What a replaced or
-//! rewound directory alone had is moved aside, never deleted (I7).
+//! rewound directory alone had is retained, never deleted (I7).
 
 pub(super) mod adopt;
 pub(super) mod adopted_unlogged;
@@ -11,15 +11,15 @@ pub(super) mod attempts;
 pub(super) mod base_backup;
 pub(super) mod copy_progress;
 pub(super) mod initdb;
-pub(super) mod moved_aside;
 pub(super) mod restore;
+pub(super) mod retained;
 pub(super) mod rewind;
 pub(super) mod roles;
 pub(super) mod tablespaces;
 pub(super) mod unfinished_rewind;
 pub(super) mod unlogged;
 pub(super) mod volumes;
-pub(super) mod wal_folder;
+pub(super) mod wal_directory;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -165,15 +165,15 @@ pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills what an earlier node process began in these folders (`initdb`, `pg_basebackup`,
+/// Kills what an earlier node process began in these directories (`initdb`, `pg_basebackup`,
 /// `pg_rewind`) and that outlived it. Then does `next`, which may block.
 async fn end_leftover_programs(
-    folders: Vec<PathBuf>,
+    directories: Vec<PathBuf>,
     next: impl FnOnce() -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
     let work = move || {
-        for folder in folders {
-            kill_copy_tools(&folder);
+        for directory in directories {
+            kill_copy_tools(&directory);
         }
         next()
     };

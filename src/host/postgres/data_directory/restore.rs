@@ -227,7 +227,7 @@ fn arguments(
     settings.sort_by_key(|(_, value)| !value.is_empty());
     let own = [
         ("port", instance.port.to_string()),
-        ("unix_socket_directories", instance.socket_folder().display().to_string()),
+        ("unix_socket_directories", instance.socket_directory().display().to_string()),
         ("hba_file", instance.hba_file().display().to_string()),
     ];
     let overrides = OVERRIDES.map(|(name, value)| (name, value.to_owned()));

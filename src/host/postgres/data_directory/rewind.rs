@@ -12,7 +12,7 @@ use tokio::process::Command;
 use crate::postgres::configuration::conninfo::conninfo;
 use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
 use crate::postgres::files::{
-    blocking, remove_file, remove_folder, replace_file, sync_folder, transient,
+    blocking, remove_directory, remove_file, replace_file, sync_directory, transient,
 };
 use crate::postgres::process::postmaster::is_running;
 use crate::postgres::process::session::{Session, connect_for_copy, session_options};
@@ -26,7 +26,7 @@ use crate::postgres::wal::{archive, completeness, parse_lsn};
 use super::attempts::Attempts;
 use super::copy_progress::CopyProgress;
 use super::{
-    QUERY_TIMEOUT, check_startable, end_leftover_programs, moved_aside, unfinished_rewind, volumes,
+    QUERY_TIMEOUT, check_startable, end_leftover_programs, retained, unfinished_rewind, volumes,
 };
 
 /// A rewind copies at least the WAL files since the last common checkpoint.
@@ -86,7 +86,7 @@ pub(crate) async fn rewind(
     completeness::set_inconsistent(&instance.data).map_err(transient)?;
     // It may begin after the point where the histories diverged.
     let archive_slot = instance.data.join("pg_replslot").join(archive::SLOT);
-    remove_folder(&archive_slot).map_err(transient)?;
+    remove_directory(&archive_slot).map_err(transient)?;
     replace_file(&signal, b"").map_err(transient)?;
     unfinished_rewind::remove(&instance.data).map_err(transient)?;
     let diverged_at = printed.lines().find_map(|line| {
@@ -98,12 +98,12 @@ pub(crate) async fn rewind(
 
 /// A rewind that stops halfway leaves a directory that only a base backup can mend.
 fn check_free_space(data: &Path) -> Result<(), PostgresError> {
-    for folder in [data.to_owned(), data.join("pg_wal")] {
-        let free = free_bytes(&folder);
+    for directory in [data.to_owned(), data.join("pg_wal")] {
+        let free = free_bytes(&directory);
         if free < FREE_BYTES_MIN {
             return Err(PostgresError::Transient(diagnostic!(
                 "{} has only {} MB free, and a rewind needs at least {} MB; make room there",
-                folder.display(),
+                directory.display(),
                 free >> 20,
                 FREE_BYTES_MIN >> 20
             )));
@@ -245,14 +245,14 @@ fn save_wal(
         start < to && from.0 < start.0 + segment_bytes
     });
     let bytes = files.clone().count() as u64 * segment_bytes;
-    let (partial, saved) = moved_aside::wal_paths(instance, bytes)?;
+    let (partial, saved) = retained::wal_paths(instance, bytes)?;
     let copied = copy_files(files, &partial);
     if copied.is_err() {
-        remove_folder(&partial)?;
+        remove_directory(&partial)?;
     }
     copied?;
     fs::rename(&partial, &saved)?;
-    sync_folder(&saved.join(".."))?;
+    sync_directory(&saved.join(".."))?;
     Ok(saved)
 }
 

@@ -1,8 +1,8 @@
-//! The folders of tablespaces in a base backup.
+//! The directories of tablespaces in a base backup.
 //!
 //! A tablespace lies outside of the data directory, at the same path on every member.
-//! `pg_basebackup` needs an empty folder there. If the old data directory still uses that one, the
-//! copy gets another one inside of it.
+//! `pg_basebackup` needs an empty directory there. If the old data directory still uses that one,
+//! the copy gets another one inside of it.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -13,38 +13,38 @@ use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
 use crate::postgres::files::{
-    is_empty, remove_file, remove_folder, replace_file, sync_folder, transient,
+    is_empty, remove_directory, remove_file, replace_file, sync_directory, transient,
 };
 use crate::postgres::process::session::{Session, SessionError};
 
 use super::{QUERY_TIMEOUT, SIZE_TIMEOUT};
 
-/// What the name of a folder begins with, before a number, if the usual folder was in use.
+/// What the name of a directory begins with, before a number, if the usual directory was in use.
 const COPY: &str = "copy-";
 
 /// A tablespace of the source.
 pub(super) struct SourceTablespace {
-    /// Its folder; empty for the one in the data directory.
+    /// Its directory; empty for the one in the data directory.
     location: String,
     bytes: u64,
 }
 
 /// A tablespace of the copy.
 pub(super) struct CopiedTablespace {
-    /// The folder on the source.
+    /// The directory on the source.
     pub(super) from: String,
-    /// The folder on this host.
+    /// The directory on this host.
     pub(super) to: PathBuf,
 }
 
-/// A folder that has too few free bytes for the copy.
+/// A directory that has too few free bytes for the copy.
 pub(super) struct Shortage {
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
     pub(super) needed: u64,
     pub(super) free: u64,
 }
 
-/// The file that lists the folders which an unfinished copy may have filled.
+/// The file that lists the directories which an unfinished copy may have filled.
 fn unfinished_file(instance: &PostgresInstance) -> PathBuf {
     instance.home.join("unfinished_tablespaces")
 }
@@ -61,7 +61,8 @@ pub(super) async fn of_source(client: &Session) -> Result<Vec<SourceTablespace>,
     Ok(tablespaces.collect())
 }
 
-/// The folders of a server's tablespaces, as one text. Members differ if one of them has a copy.
+/// The directories of a server's tablespaces, as one text. Members differ if one of them has a
+/// copy.
 pub(super) async fn locations(client: &Session) -> Result<String, SessionError> {
     const ALL: &str =
         "select array_agg(pg_tablespace_location(oid) order by oid)::text from pg_tablespace";
@@ -72,49 +73,49 @@ pub(super) async fn locations(client: &Session) -> Result<String, SessionError> 
 /// writes to it, for example this node.
 pub(super) fn shortage(data: &Path, source: &[SourceTablespace]) -> Option<Shortage> {
     source.iter().find_map(|SourceTablespace { location, bytes }| {
-        let folder = if location.is_empty() { data } else { Path::new(location) };
-        let free = free_bytes(folder.ancestors().find(|folder| folder.exists())?);
-        (*bytes > free).then(|| Shortage { folder: folder.into(), needed: *bytes, free })
+        let directory = if location.is_empty() { data } else { Path::new(location) };
+        let free = free_bytes(directory.ancestors().find(|directory| directory.exists())?);
+        (*bytes > free).then(|| Shortage { directory: directory.into(), needed: *bytes, free })
     })
 }
 
-/// Chooses a folder for each tablespace.
+/// Chooses a directory for each tablespace.
 pub(super) fn plan(source: Vec<SourceTablespace>) -> io::Result<Vec<CopiedTablespace>> {
     let outside = source.into_iter().map(|it| it.location).filter(|it| !it.is_empty());
-    outside.map(|from| Ok(CopiedTablespace { to: free_folder(&from)?, from })).collect()
+    outside.map(|from| Ok(CopiedTablespace { to: free_directory(&from)?, from })).collect()
 }
 
-/// Empties the folders that an interrupted copy has filled.
+/// Empties the directories that an interrupted copy has filled.
 pub(super) fn remove_leftovers(instance: &PostgresInstance) -> io::Result<()> {
     // After a power failure the list may be back although the copy was completed.
     let in_use = used_by(&instance.data).unwrap_or_default();
-    for folder in unfinished(instance).iter().filter(|folder| !in_use.contains(folder)) {
-        delete(folder)?;
+    for directory in unfinished(instance).iter().filter(|directory| !in_use.contains(directory)) {
+        delete(directory)?;
     }
     remove_file(&unfinished_file(instance))
 }
 
-/// The folders that an unfinished copy may have filled.
+/// The directories that an unfinished copy may have filled.
 fn unfinished(instance: &PostgresInstance) -> Vec<PathBuf> {
     let text = fs::read_to_string(unfinished_file(instance)).unwrap_or_default();
     text.lines().map(PathBuf::from).collect()
 }
 
-/// Whether the data directory or a copy in progress uses this folder.
-pub(super) fn is_in_use(instance: &PostgresInstance, folder: &Path) -> bool {
+/// Whether the data directory or a copy in progress uses this directory.
+pub(super) fn is_in_use(instance: &PostgresInstance, directory: &Path) -> bool {
     // In this order, because a completed copy is removed from the list after it is in place.
     let mut in_use = unfinished(instance);
     in_use.extend(used_by(&instance.data).unwrap_or_default());
-    in_use.iter().any(|used| used == folder)
+    in_use.iter().any(|used| used == directory)
 }
 
-/// The copy is complete, and its folders are in use.
+/// The copy is complete, and its directories are in use.
 pub(super) fn keep(instance: &PostgresInstance) -> io::Result<()> {
     remove_file(&unfinished_file(instance))?;
-    sync_folder(&instance.home)
+    sync_directory(&instance.home)
 }
 
-/// Creates the folders.
+/// Creates the directories.
 pub(super) fn create(
     instance: &PostgresInstance,
     planned: &[CopiedTablespace],
@@ -134,9 +135,9 @@ pub(super) fn create(
     Ok(())
 }
 
-/// The usual folder if it is free, otherwise one inside of it: the server's account may not be able
-/// to create folders elsewhere.
-fn free_folder(location: &str) -> io::Result<PathBuf> {
+/// The usual directory if it is free, otherwise one inside of it: the server's account may not be
+/// able to create directories elsewhere.
+fn free_directory(location: &str) -> io::Result<PathBuf> {
     let usual = match location.rsplit_once('/') {
         Some((usual, last)) if last.starts_with(COPY) => usual,
         _ => location,
@@ -146,15 +147,15 @@ fn free_folder(location: &str) -> io::Result<PathBuf> {
     }
     let mut number = 1;
     loop {
-        let folder = PathBuf::from(format!("{usual}/{COPY}{number}"));
-        if is_empty(&folder)? {
-            return Ok(folder);
+        let directory = PathBuf::from(format!("{usual}/{COPY}{number}"));
+        if is_empty(&directory)? {
+            return Ok(directory);
         }
         number += 1;
     }
 }
 
-/// What a tablespace has in its folder. PostgreSQL keeps everything in folders such as
+/// What a tablespace has in its directory. PostgreSQL keeps everything in directories such as
 /// `PG_15_202209061`. A newer copy of the tablespace may be beside them.
 pub(crate) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(tablespace) {
@@ -172,18 +173,18 @@ pub(crate) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Deletes a tablespace, and its folder, unless that is a mount point or has something else.
-pub(super) fn delete(folder: &Path) -> io::Result<()> {
-    for path in contents(folder)? {
-        remove_folder(&path)?;
+/// Deletes a tablespace, and its directory, unless that is a mount point or has something else.
+pub(super) fn delete(directory: &Path) -> io::Result<()> {
+    for path in contents(directory)? {
+        remove_directory(&path)?;
     }
-    super::volumes::forget(folder)?;
-    // It fails if the folder is still needed.
-    let _ = fs::remove_dir(folder);
+    super::volumes::forget(directory)?;
+    // It fails if the directory is still needed.
+    let _ = fs::remove_dir(directory);
     Ok(())
 }
 
-/// The folders that the links in `pg_tblspc` lead to.
+/// The directories that the links in `pg_tblspc` lead to.
 pub(crate) fn used_by(data: &Path) -> io::Result<Vec<PathBuf>> {
     let links = fs::read_dir(data.join("pg_tblspc"))?;
     links.map(|link| fs::read_link(link?.path())).collect()

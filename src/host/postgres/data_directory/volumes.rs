@@ -43,9 +43,9 @@ pub(crate) fn advance(data: &Path, has_started: bool) -> Result<(), PostgresErro
     write(data, &format!("{count}\n{}\n", volumes.join("\n")))
 }
 
-/// The files in this folder were copied from elsewhere, so its count means nothing here.
-pub(crate) fn forget(folder: &Path) -> io::Result<()> {
-    remove_file(&folder.join(FILE))
+/// The files in this directory were copied from elsewhere, so its count means nothing here.
+pub(crate) fn forget(directory: &Path) -> io::Result<()> {
+    remove_file(&directory.join(FILE))
 }
 
 /// Returns the count of the data directory; `None` if no count is recorded there.
@@ -55,17 +55,17 @@ fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError>
     let Some(count) = count_in(&record) else { return Ok(None) };
     for volume in volumes_of(data).iter().filter(|it| record.lines().any(|line| line == *it)) {
         let link = data.join(volume);
-        let folder = data.join(fs::read_link(&link).unwrap_or(link));
-        let (older, newer) = match count_in(&read(&folder)?).map(|it| it.saturating_sub(count)) {
+        let directory = data.join(fs::read_link(&link).unwrap_or(link));
+        let (older, newer) = match count_in(&read(&directory)?).map(|it| it.saturating_sub(count)) {
             Some(0 | 1) => continue,
-            Some(2..) => (data, &*folder),
-            Some(..0) => (&*folder, data),
+            Some(2..) => (data, &*directory),
+            Some(..0) => (&*directory, data),
             // Only the count was deleted, and the same job may have done that on every host.
-            None if has_started && has_files_of_postgres(&folder) => continue,
+            None if has_started && has_files_of_postgres(&directory) => continue,
             None => {
-                let disks = Disks { folders: vec![folder.clone()], ..Disks::default() };
+                let disks = Disks { directories: vec![directory.clone()], ..Disks::default() };
                 disks.check().map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
-                (&*folder, data)
+                (&*directory, data)
             }
         };
         let [older, newer] = [older, newer].map(Path::display);
@@ -88,22 +88,22 @@ fn volumes_of(data: &Path) -> Vec<String> {
     links.chain(["pg_wal".into()]).filter(leads_away).collect()
 }
 
-fn has_files_of_postgres(folder: &Path) -> bool {
-    folder.join("archive_status").exists()
-        || super::tablespaces::contents(folder).is_ok_and(|found| !found.is_empty())
+fn has_files_of_postgres(directory: &Path) -> bool {
+    directory.join("archive_status").exists()
+        || super::tablespaces::contents(directory).is_ok_and(|found| !found.is_empty())
 }
 
-fn read(folder: &Path) -> Result<String, PostgresError> {
-    match fs::read(folder.join(FILE)) {
+fn read(directory: &Path) -> Result<String, PostgresError> {
+    match fs::read(directory.join(FILE)) {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(why) => Err(PostgresError::Transient(diagnostic!("{}: {}", folder.display(), why))),
+        Err(why) => Err(PostgresError::Transient(diagnostic!("{}: {}", directory.display(), why))),
     }
 }
 
 /// In place if possible: that takes only one sync, and works on a full disk.
-fn write(folder: &Path, text: &str) -> Result<(), PostgresError> {
-    let path = folder.join(FILE);
+fn write(directory: &Path, text: &str) -> Result<(), PostgresError> {
+    let path = directory.join(FILE);
     let written = match fs::OpenOptions::new().write(true).open(&path) {
         Ok(file) if file.metadata().is_ok_and(|it| it.len() == text.len() as u64) => {
             file.write_all_at(text.as_bytes(), 0).and_then(|()| file.sync_data())
@@ -124,12 +124,12 @@ mod tests {
         fs::create_dir(&data).unwrap();
         fs::create_dir_all(wal.join("archive_status")).unwrap();
         std::os::unix::fs::symlink(&wal, data.join("pg_wal")).unwrap();
-        let goes_back = |folder: &Path, counts| {
+        let goes_back = |directory: &Path, counts| {
             forget(&data).unwrap();
             advance(&data, false).unwrap();
-            let snapshot = read(folder).unwrap();
+            let snapshot = read(directory).unwrap();
             (0..counts).for_each(|_| advance(&data, true).unwrap());
-            write(folder, &snapshot).unwrap();
+            write(directory, &snapshot).unwrap();
             advance(&data, false).map_err(|why| why.to_string())
         };
         assert!(goes_back(&wal, 1).unwrap_err().contains("/wal is older"));

@@ -10,7 +10,7 @@ use pg_replica_protocol::ids::{Lsn, NodeId};
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::names::slot_name;
-use crate::postgres::data_directory::moved_aside;
+use crate::postgres::data_directory::retained;
 use crate::postgres::files::{blocking, transient};
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect_to_host};
@@ -32,10 +32,10 @@ impl OsPostgres {
             state.observer.count_cancelled_waits(&state.instance);
             let current = newest_with_wal(&state.instance.data);
             write_missing_before(&state.instance.data, current, current)?;
-            if let Some(keep_for) = state.instance.keep_moved_aside {
-                moved_aside::delete(&state.instance, keep_for)?;
+            if let Some(keep_for) = state.instance.keep_retained {
+                retained::delete(&state.instance, keep_for)?;
             }
-            state.moved_aside.update(&state.instance)?;
+            state.retained.update(&state.instance)?;
             state.upgrade.sweep(&state.instance)
         };
         let read = blocking(read_files).await.map_err(transient);
@@ -90,17 +90,17 @@ impl OsPostgres {
         connect_to_host(self.instance(), address).await.map(Some)
     }
 
-    /// Deletes what was moved aside, in the background: that may be terabytes.
+    /// Deletes what was retained, in the background: that may be terabytes.
     pub(in crate::postgres) fn begin_purge(&self) {
         self.0.attempts.note_purge();
         let state = self.0.clone();
         let purge = move || {
-            moved_aside::delete(&state.instance, Duration::ZERO)?;
-            state.moved_aside.update(&state.instance)
+            retained::delete(&state.instance, Duration::ZERO)?;
+            state.retained.update(&state.instance)
         };
         drop(tokio::spawn(async move {
             if let Err(why) = blocking(purge).await {
-                tracing::warn!("cannot delete what was moved aside: {why}");
+                tracing::warn!("cannot delete what was retained: {why}");
             }
         }));
     }

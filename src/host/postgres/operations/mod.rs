@@ -57,7 +57,7 @@ use super::configuration::user_files::BrokenFile;
 use super::data_directory::adopted_unlogged::UnloggedStep;
 use super::data_directory::attempts::Attempts;
 use super::data_directory::copy_progress::CopyProgress;
-use super::data_directory::moved_aside::MovedAside;
+use super::data_directory::retained::Retained;
 use super::files::{blocking, briefly_blocking, transient};
 use super::observe::ServerObserver;
 use super::process::lease_file::LeaseFile;
@@ -116,7 +116,7 @@ struct Managed {
     attempts: Attempts,
     /// Held while the counts on the volumes advance.
     counting: Mutex<()>,
-    moved_aside: MovedAside,
+    retained: Retained,
     promotion_time: PromotionTime,
     unlogged_size: UnloggedSize,
     /// What the primary had yet to archive when it was last maintained.
@@ -180,7 +180,7 @@ impl OsPostgres {
             disk_check: DiskCheck::default(),
             attempts: Attempts::default(),
             counting: Mutex::default(),
-            moved_aside: MovedAside::default(),
+            retained: Retained::default(),
             promotion_time: PromotionTime::default(),
             unlogged_size: UnloggedSize::default(),
             archive: Mutex::default(),
@@ -240,7 +240,7 @@ impl OsPostgres {
         let is_locked = |name: &&String| self.instance().locks_programs && runs_programs(name);
         if let Some(name) = changes.keys().find(is_locked) {
             return Err(diagnostic!(
-                "{} can run programs, and this host has postgres.lock_programs; set it in the \
+                "{} can run programs, and this host has postgres.restrict_commands; set it in the \
                  configuration file of each host",
                 Diagnostic::public(name)
             ));
@@ -365,7 +365,7 @@ impl OsPostgres {
             pending_restart: pending_restart.unwrap_or_default(),
             broken_file: self.0.broken_files.lock().first().map(BrokenFile::sentence),
             cancelled_waits: self.0.observer.cancelled_waits(),
-            moved_aside_bytes: self.0.moved_aside.total_bytes(),
+            retained_bytes: self.0.retained.total_bytes(),
             promotion_ms: self.0.promotion_time.ms(),
             unlogged_bytes: self.0.unlogged_size.bytes(),
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),

@@ -1,7 +1,8 @@
 //! How long a promotion would take after its replay, for the forecast of `status`.
 //!
-//! A promotion reads the folders of all databases, and creates and syncs a file for each unlogged
-//! table and index. So the node counts those, and measures a few such syncs on the same disk.
+//! A promotion reads the directories of all databases, and creates and syncs a file for each
+//! unlogged table and index. So the node counts those, and measures a few such syncs on the same
+//! disk.
 
 use std::fs;
 use std::io::{self, Write};
@@ -87,8 +88,8 @@ impl SyncCount {
     }
 }
 
-fn entries(folder: PathBuf) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+fn entries(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 fn unlogged_in(tablespace: &Path) -> usize {
@@ -97,11 +98,11 @@ fn unlogged_in(tablespace: &Path) -> usize {
 }
 
 /// The median of three, so that one slow sync does not count for thousands.
-fn sync_time(folder: &Path) -> io::Result<Duration> {
+fn sync_time(directory: &Path) -> io::Result<Duration> {
     let mut times = [Duration::ZERO; 3];
     for time in &mut times {
         let began = Instant::now();
-        let mut file = tempfile::tempfile_in(folder)?;
+        let mut file = tempfile::tempfile_in(directory)?;
         file.write_all(&[0; 8192])?;
         file.sync_all()?;
         *time = began.elapsed();

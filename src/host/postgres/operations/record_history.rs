@@ -51,8 +51,8 @@ const READ: &str = "select jsonb_build_object( \
              round(extract(epoch from coalesce(ended_at, now()) - began_at) * 1000)) \
              order by began_at), '[]') from \
          (select * from replica.outages order by began_at desc limit LIMIT) as o), \
-     'orders', (select coalesce(jsonb_agg(o order by id), '[]') from \
-         (select * from replica.orders order by id desc limit LIMIT) as o), \
+     'requests', (select coalesce(jsonb_agg(o order by id), '[]') from \
+         (select * from replica.requests order by id desc limit LIMIT) as o), \
      'availability', (select coalesce(jsonb_agg(to_jsonb(a) - 'without_writes' || \
          jsonb_build_object( \
              'ms_without_writes', round(extract(epoch from without_writes) * 1000)) \

@@ -93,7 +93,7 @@ impl OsPostgres {
 
     async fn query_pending_restart(&self, client: &Session) -> Result<Vec<String>, PostgresError> {
         // The libraries are set on the command line, so PostgreSQL does not notice a change. So
-        // are the socket folders, and another value in a file never takes effect.
+        // are the socket directories, and another value in a file never takes effect.
         let libraries = literal(&parameters::libraries(self.instance()).await?);
         let pending = format!(
             "select name from pg_show_all_settings() where pending_restart \

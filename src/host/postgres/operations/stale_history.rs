@@ -28,7 +28,7 @@ use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side, StartMode};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{remove_file, sync_folder, transient};
+use crate::postgres::files::{remove_file, sync_directory, transient};
 use crate::postgres::process::server;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_history::{
@@ -98,7 +98,7 @@ fn remove_newer_than(data: &Path, current: Timeline) -> io::Result<()> {
         .chain(histories.map(|timeline| history_file(data, timeline)))
         .collect();
     newer.iter().try_for_each(|file| remove_file(file))?;
-    if newer.is_empty() { Ok(()) } else { sync_folder(&data.join("pg_wal")) }
+    if newer.is_empty() { Ok(()) } else { sync_directory(&data.join("pg_wal")) }
 }
 
 /// I3: fails if this standby has WAL that is not in the upstream's history. PostgreSQL would stream

@@ -35,7 +35,7 @@ fn replaced_binary(instance: &PostgresInstance) -> Option<String> {
     let mut files = deleted.filter_map(|line| Some(Path::new(&line[line.find('/')?..])));
     // The libraries of the operating system are left to tools such as needrestart.
     let is_of_postgres = |file: &&Path| {
-        let libraries = instance.installation.library_folder();
+        let libraries = instance.installation.library_directory();
         file.ends_with("postgres") || libraries.is_some_and(|it| file.starts_with(it))
     };
     files.find(is_of_postgres).map(|file| file.display().to_string())

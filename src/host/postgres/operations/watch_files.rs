@@ -103,9 +103,11 @@ impl OsPostgres {
     /// Fails if this host cannot use these rules in the cluster's setting `hba`.
     pub async fn check_rules(&self, rules: &[String]) -> Result<(), Diagnostic> {
         if self.instance().locks_programs && !rules.is_empty() {
-            return Err("this host has postgres.lock_programs; write the rules into postgres.hba \
+            return Err(
+                "this host has postgres.restrict_commands; write the rules into postgres.hba \
                         in the configuration file of each host"
-                .into());
+                    .into(),
+            );
         }
         user_files::check_rules(self.instance(), rules).await
     }

@@ -23,7 +23,7 @@ use super::postmaster::Postmaster;
 /// The parameter with the path of the lease file.
 pub(crate) const PARAMETER: &str = "pg_replica.lease_file";
 
-const FOLDER: &str = "/dev/shm";
+const DIRECTORY: &str = "/dev/shm";
 const PREFIX: &str = "pg_replica-lease-";
 
 /// The server maps one page. If the file were shorter, reading it could crash the server.
@@ -85,7 +85,7 @@ impl LeaseFile {
     /// Creates the file for the next start of the server, without a lease. `epoch` is the one in
     /// which the server will be the primary; `None` for a standby.
     pub(crate) fn create(&self, epoch: Option<Epoch>) -> io::Result<PathBuf> {
-        let path = Path::new(FOLDER).join(format!("{PREFIX}{:016x}", OsEntropy.next_u64()));
+        let path = Path::new(DIRECTORY).join(format!("{PREFIX}{:016x}", OsEntropy.next_u64()));
         let create = || {
             let mut options = OpenOptions::new();
             let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
@@ -153,7 +153,7 @@ pub(super) fn as_input(path: &Path) -> io::Result<File> {
 fn remove_unused() {
     // An empty file is about to be locked.
     let is_own = |it: fs::Metadata| it.uid() == rustix::process::geteuid().as_raw() && it.len() > 0;
-    for entry in fs::read_dir(FOLDER).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(PREFIX)
             && entry.metadata().is_ok_and(is_own)
             && File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok())

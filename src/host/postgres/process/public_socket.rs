@@ -1,6 +1,6 @@
 //! The Unix socket where `psql` and other programs on this host look for PostgreSQL.
 //!
-//! The node uses another socket, in a folder that only it and PostgreSQL can open. So a problem
+//! The node uses another socket, in a directory that only it and PostgreSQL can open. So a problem
 //! with this one must not keep the server from starting.
 
 use std::fs::{self, DirBuilder};
@@ -14,11 +14,11 @@ use rustix::process::{Pid, test_kill_process};
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::remove_file;
 
-/// The value of `unix_socket_directories`: the node's own folder and, if the server can use it, the
-/// public one.
-pub(super) fn socket_folders(instance: &PostgresInstance) -> String {
-    let own = instance.socket_folder().display().to_string();
-    let Some(public) = &instance.public_socket_folder else { return own };
+/// The value of `unix_socket_directories`: the node's own directory and, if the server can use it,
+/// the public one.
+pub(super) fn socket_directories(instance: &PostgresInstance) -> String {
+    let own = instance.socket_directory().display().to_string();
+    let Some(public) = &instance.public_socket_directory else { return own };
     match prepare(instance, public) {
         Ok(()) => format!("{own},{}", public.display()),
         Err(why) => {
@@ -33,18 +33,18 @@ pub(super) fn socket_folders(instance: &PostgresInstance) -> String {
     }
 }
 
-/// Creates the folder, and removes the lock of a server that was killed. An error says why the
+/// Creates the directory, and removes the lock of a server that was killed. An error says why the
 /// server cannot have a socket there.
-fn prepare(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
-    match DirBuilder::new().mode(0o755).create(folder) {
+fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o755).create(directory) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
     }
-    if access(folder, Access::WRITE_OK | Access::EXEC_OK).is_err() {
+    if access(directory, Access::WRITE_OK | Access::EXEC_OK).is_err() {
         return Err(io::Error::other("the user that runs PostgreSQL may not write there"));
     }
-    let lock = folder.join(format!(".s.PGSQL.{}.lock", instance.port));
+    let lock = directory.join(format!(".s.PGSQL.{}.lock", instance.port));
     let text = match fs::read_to_string(&lock) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

@@ -21,7 +21,7 @@ use crate::postgres::wal::completeness::{Missing, missing, set_inconsistent};
 use crate::priority::make_program_usual;
 
 use super::postmaster::{PostmasterStatus, is_running, kill_orphaned_loggers, postmaster};
-use super::public_socket::socket_folders;
+use super::public_socket::socket_directories;
 use super::server_messages::{self, StartMessages};
 use super::{POLL_INTERVAL, lease_file, poll_pause, server_log};
 
@@ -55,7 +55,7 @@ pub(crate) async fn start(
         .args(["-c", &format!("ident_file={}", instance.ident_file().display())])
         .args(["-c", &format!("{}={}", lease_file::PARAMETER, lease_file.display())])
         .args(["-c", &format!("pg_replica.api_socket={}", instance.api_socket().display())])
-        .args(["-c", &format!("unix_socket_directories={}", socket_folders(instance))])
+        .args(["-c", &format!("unix_socket_directories={}", socket_directories(instance))])
         .args(settings::fixed(instance).map(|(name, value)| format!("--{name}={value}")))
         .arg(format!("--pg_replica.message_file={}", server_messages::path(instance).display()))
         .arg(format!("--pg_replica.observer_socket={}", instance.observer_socket().display()))

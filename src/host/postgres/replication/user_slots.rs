@@ -22,7 +22,7 @@ use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{remove_folder, replace_file, sync_folder, transient};
+use crate::postgres::files::{remove_directory, replace_file, sync_directory, transient};
 use crate::postgres::process::session::{
     LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session, SessionError, connect_to_database, literal,
 };
@@ -33,8 +33,8 @@ use crate::postgres::wal::parse_lsn;
 /// promotion, this may be the last copy, so it stays.
 const KNOWN: &str = "user_slots";
 
-/// The folder of the data directory in which every slot has a folder with its state.
-const FOLDER: &str = "pg_replslot";
+/// The directory of the data directory in which every slot has a directory with its state.
+const DIRECTORY: &str = "pg_replslot";
 const STATE: &str = "state";
 
 /// To advance a logical slot, PostgreSQL reads all WAL in between. If the node gave up, the next
@@ -225,33 +225,33 @@ pub(crate) async fn load(
 }
 
 fn write_state(instance: &PostgresInstance, name: &str, state: &[u8]) -> io::Result<()> {
-    let slots = instance.data.join(FOLDER);
-    // PostgreSQL deletes a folder with this ending when it starts.
+    let slots = instance.data.join(DIRECTORY);
+    // PostgreSQL deletes a directory with this ending when it starts.
     let new = slots.join(format!("{name}.tmp"));
-    remove_folder(&new)?;
+    remove_directory(&new)?;
     DirBuilder::new().mode(0o700).create(&new)?;
     replace_file(&new.join(STATE), state)?;
-    let folder = slots.join(name);
-    remove_folder(&folder)?;
-    fs::rename(&new, &folder)?;
-    sync_folder(&slots)
+    let directory = slots.join(name);
+    remove_directory(&directory)?;
+    fs::rename(&new, &directory)?;
+    sync_directory(&slots)
 }
 
 /// Removes the copies of logical slots from a standby whose `wal_level` is too low for them: it
 /// would not start.
 pub(crate) fn remove_unusable(instance: &PostgresInstance) -> io::Result<()> {
-    for folder in unusable(instance)? {
+    for directory in unusable(instance)? {
         tracing::info!(
             "removing the logical replication slot in {} on this standby: PostgreSQL would not \
              start, because wal_level is not logical",
-            folder.display()
+            directory.display()
         );
-        remove_folder(&folder)?;
+        remove_directory(&directory)?;
     }
     Ok(())
 }
 
-/// The folders of the slots with which PostgreSQL would not start.
+/// The directories of the slots with which PostgreSQL would not start.
 pub(crate) fn unusable(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
     if instance.is_logical()? { Ok(Vec::new()) } else { instance.logical_slots() }
 }

@@ -17,15 +17,15 @@ use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use serde::{Deserialize, Serialize};
 
 use crate::postgres::configuration::installation::major_version_of;
-use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
-use crate::postgres::data_directory::wal_folder::new_wal_folder;
+use crate::postgres::configuration::instance::{PostgresInstance, make_directory};
+use crate::postgres::data_directory::wal_directory::new_wal_directory;
 use crate::postgres::files::{beside_other_tasks, damaged, remove_file, transient};
 use crate::postgres::process::session::{Session, connect_for_copy};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs;
 
 use super::relation_files::{RelationFiles, is_catalog, relation_of};
-use super::{entries, folder_of_version, name_of, require};
+use super::{directory_of_version, entries, name_of, require};
 
 /// Its two files in the data directory. Backups and rewinds leave out names that begin like this.
 const LIST: &str = "pgsql_tmp.upgrade.json";
@@ -37,7 +37,7 @@ const PIECE_BYTES: usize = 2 << 20;
 const PIECE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The parts of a data directory that are the same on all members. The version comes first, because
-/// it tells which folders of the tablespaces an interrupted attempt has filled.
+/// it tells which directories of the tablespaces an interrupted attempt has filled.
 #[rustfmt::skip]
 pub(super) const CONTENT: [&str; 19] = [
     "PG_VERSION", "base", "global", "pg_commit_ts", "pg_dynshmem", "pg_logical", "pg_multixact",
@@ -51,13 +51,13 @@ struct BundleList {
     old: (SystemId, Timeline, Lsn),
     page_format: BTreeMap<String, String>,
     new: SystemId,
-    /// Paths in the new directory, each folder before its content.
+    /// Paths in the new directory, each directory before its content.
     parts: Vec<(PathBuf, Part)>,
 }
 
 #[derive(Serialize, Deserialize)]
 enum Part {
-    Folder,
+    Directory,
     /// It is in [`BYTES`], without the zeros at its end.
     File {
         stored: u64,
@@ -108,7 +108,7 @@ pub(super) fn pack(
     let mut parts = Vec::new();
     for (path, about) in new_files {
         let part = match old_paths.get(&inode(&about)) {
-            _ if about.is_dir() => Part::Folder,
+            _ if about.is_dir() => Part::Directory,
             Some(_) if name_of(&path).contains(['.', '_']) => continue,
             Some(old) => Part::Table { old: old.clone() },
             None => {
@@ -137,7 +137,7 @@ pub(super) fn walk(data: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
         };
         let inside = match about.is_dir() {
             _ if is_tablespace(&path) => {
-                Vec::from_iter(folder_of_version(&data.join(&path), major)?)
+                Vec::from_iter(directory_of_version(&data.join(&path), major)?)
             }
             true => entries(&data.join(&path))?,
             false => Vec::new(),
@@ -202,15 +202,15 @@ pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
     for (path, part) in read_list(new)?.parts {
         let to = inside(new, &path)?;
         match (part, old.wal_parent.as_deref().filter(|_| path == Path::new("pg_wal"))) {
-            (Part::Folder, Some(parent)) => {
-                symlink(new_wal_folder(parent), &to)?;
-                make_folder(&fs::read_link(&to)?)?;
+            (Part::Directory, Some(parent)) => {
+                symlink(new_wal_directory(parent), &to)?;
+                make_directory(&fs::read_link(&to)?)?;
             }
             // Each member has its own path.
-            (Part::Folder, _) if is_tablespace(&path) => {
+            (Part::Directory, _) if is_tablespace(&path) => {
                 symlink(fs::read_link(old.data.join(&path))?, to)?
             }
-            (Part::Folder, _) => make_folder(&to)?,
+            (Part::Directory, _) => make_directory(&to)?,
             (Part::Table { old: from }, _) => link_table(&inside(&old.data, &from)?, &to)?,
             (Part::File { stored, length }, _) => {
                 // Real zeros: a hole in a WAL file would need space at a commit.

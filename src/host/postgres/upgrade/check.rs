@@ -15,8 +15,8 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters;
 use crate::postgres::configuration::settings::{self, ServerSettings};
 use crate::postgres::configuration::user_files::{self, UserFile};
-use crate::postgres::data_directory::moved_aside;
-use crate::postgres::data_directory::wal_folder::new_wal_option;
+use crate::postgres::data_directory::retained;
+use crate::postgres::data_directory::wal_directory::new_wal_option;
 use crate::postgres::files::{remove_file, replace_file, transient};
 use crate::postgres::process::session::{REMOTE_TIMEOUT, Row};
 use crate::postgres::programs::run;
@@ -72,7 +72,7 @@ impl OsPostgres {
         let superuser = facts.text("superuser").unwrap_or_default();
         let is_plain = !superuser.contains(['"', '\n', '\r']) && !superuser.starts_with('/');
         require(is_plain, "pg_hba.conf cannot name the first superuser; rename that role")?;
-        pg_upgrade::prepare_folder(old, superuser).map_err(transient)?;
+        pg_upgrade::prepare_directory(old, superuser).map_err(transient)?;
         create_database(&new, superuser, &facts).await?;
         self.check_configuration(&new).await?;
         databases::check(old, &new, plan.trust_functions).await?;
@@ -199,7 +199,7 @@ async fn create_database(
     facts: &Row,
 ) -> Result<(), PostgresError> {
     let mut command = new.command("initdb");
-    command.current_dir(pg_upgrade::folder(new)).arg("-D").arg(&new.data);
+    command.current_dir(pg_upgrade::directory(new)).arg("-D").arg(&new.data);
     // `pg_upgrade` sets the encoding and the locale.
     command.args(["-U", superuser, "--no-sync", "--no-locale", "--auth=reject"]);
     command.args(["--wal-segsize", facts.text("segment_mb").unwrap_or_default()]);
@@ -226,7 +226,7 @@ fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
         || exchange(probe()?.path(), probe()?.path()).is_err()
     {
         return refuse(format!(
-            "cannot exchange {data} with another folder; it must be a plain, local folder"
+            "cannot exchange {data} with another directory; it must be a plain, local directory"
         ));
     }
     if is_mount_point(&wal) && !wal.is_symlink() || wal.is_symlink() && old.wal_parent.is_none() {
@@ -236,15 +236,15 @@ fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
     // In the new directory, in the bundle, and in the WAL.
     let mut needed = 3 * catalogs.map(|it| it.1.len()).sum::<u64>() + SPARE_BYTES;
     if copies {
-        needed += moved_aside::size_of(&old.data.join("base"))?;
+        needed += retained::size_of(&old.data.join("base"))?;
     }
-    for (folder, needed, free) in
+    for (directory, needed, free) in
         [(&old.data, needed, old.free_bytes()), (&wal, SPARE_BYTES, old.free_wal_bytes())]
     {
-        let (folder, needed, free) = (folder.display(), needed >> 20, free >> 20);
+        let (directory, needed, free) = (directory.display(), needed >> 20, free >> 20);
         if free < needed {
             return refuse(format!(
-                "the disk of {folder} needs {needed} MB free and has {free} MB; enlarge it"
+                "the disk of {directory} needs {needed} MB free and has {free} MB; enlarge it"
             ));
         }
     }

@@ -47,7 +47,7 @@ pub(super) async fn check(
         let setting = [(name, value)].into();
         require(accepts(new, &setting).await || !accepts(old, &setting).await, why)?;
     }
-    let shares = old.installation.share_folder().zip(version.share_folder());
+    let shares = old.installation.share_directory().zip(version.share_directory());
     let mut untrusted = Vec::new();
     for database in names(&session).await? {
         let session = connect_to_database(old, &database).await?;

@@ -30,13 +30,13 @@ use crate::guard::{kill_postgres, kill_upgrade_tools};
 
 use super::OsPostgres;
 use super::configuration::installation::major_version_of;
-use super::configuration::instance::{PostgresInstance, make_folder};
+use super::configuration::instance::{PostgresInstance, make_directory};
 use super::configuration::user_files::UserFile;
-use super::data_directory::wal_folder::remove_with_wal;
+use super::data_directory::wal_directory::remove_with_wal;
 use super::data_directory::{CONTROL_FILE, check_version, tablespaces, volumes};
 use super::files::{
-    beside_other_tasks, blocking, remove_file, remove_folder, replace_file, sibling,
-    sync_file_system, sync_folder, transient,
+    beside_other_tasks, blocking, remove_directory, remove_file, replace_file, sibling,
+    sync_directory, sync_file_system, transient,
 };
 use super::programs::run;
 use super::wal::archive::unarchived_file;
@@ -72,7 +72,7 @@ pub(super) struct UpgradeMemory {
 }
 
 struct RunningCheck {
-    order: CommandId,
+    request: CommandId,
     task: AbortOnDropHandle<()>,
     result: Option<Result<(), Diagnostic>>,
 }
@@ -97,7 +97,7 @@ fn second_of_version(old: &PostgresInstance, major: u32) -> io::Result<PostgresI
 impl OsPostgres {
     pub(super) fn second_directory(&self) -> io::Result<Option<SecondDirectory>> {
         if let Some(check) = &*self.upgrade_memory().check.lock() {
-            return Ok(Some(SecondDirectory::Empty(check.order, check.result.clone())));
+            return Ok(Some(SecondDirectory::Empty(check.request, check.result.clone())));
         }
         let (second, data) = (second(self.instance()), &self.instance().data);
         if !second.try_exists()? {
@@ -123,7 +123,7 @@ impl OsPostgres {
                         check.result = Some(result.map_err(|why| why.to_diagnostic()));
                     }
                 }));
-                *check = Some(RunningCheck { order: id, task, result: None });
+                *check = Some(RunningCheck { request: id, task, result: None });
                 Ok(())
             }
             UpgradeWork::Convert { cluster, plan, needs_standbys } => {
@@ -224,8 +224,8 @@ impl OsPostgres {
             fs::write(new.join("standby.signal"), "")?;
             Ok([tablespaces::used_by(&new)?, vec![new.join("pg_wal"), new]].concat())
         };
-        for folder in self.on_files(finish).await? {
-            sync_file_system(folder).await.map_err(transient)?;
+        for directory in self.on_files(finish).await? {
+            sync_file_system(directory).await.map_err(transient)?;
         }
         self.exchange()
     }
@@ -233,7 +233,7 @@ impl OsPostgres {
     async fn keep_old(&self) -> Result<(), PostgresError> {
         if self.second_directory().map_err(transient)? == Some(SecondDirectory::Old) {
             // The new directory has counted on the same tablespaces.
-            self.on_files(|new| volumes::forget(&second(new)).and(sync_folder(&second(new))))
+            self.on_files(|new| volumes::forget(&second(new)).and(sync_directory(&second(new))))
                 .await?;
             self.exchange()?;
         }
@@ -247,7 +247,7 @@ impl OsPostgres {
         beside_other_tasks(|| {
             exchange(data, &second(instance)).map_err(transient)?;
             check_version(instance)?;
-            sync_folder(data.parent().unwrap_or(data)).map_err(transient)
+            sync_directory(data.parent().unwrap_or(data)).map_err(transient)
         })
     }
 
@@ -259,7 +259,8 @@ impl OsPostgres {
     async fn make_empty_second(&self) -> Result<(), PostgresError> {
         self.discard_second().await?;
         let own = self.clone();
-        self.on_files(move |it| own.upgrade_memory().sweep(it).and(make_folder(&second(it)))).await
+        self.on_files(move |it| own.upgrade_memory().sweep(it).and(make_directory(&second(it))))
+            .await
     }
 
     async fn on_files<T: Send + 'static>(
@@ -279,14 +280,14 @@ impl UpgradeMemory {
     /// Makes the second directory unusable for good. That is quick, because an election waits.
     fn discard(&self, instance: &PostgresInstance) -> io::Result<()> {
         let (second, discarded) = (second(instance), sibling(&instance.data, "discarded"));
-        kill_upgrade_tools(&pg_upgrade::folder(instance));
+        kill_upgrade_tools(&pg_upgrade::directory(instance));
         if !second.try_exists()? {
             return Ok(());
         }
         kill_postgres(&second);
         self.sweep(instance)?;
         fs::rename(&second, &discarded)?;
-        sync_folder(second.parent().unwrap_or(&second))?;
+        sync_directory(second.parent().unwrap_or(&second))?;
         remove_file(&discarded.join(CONTROL_FILE))
     }
 
@@ -297,9 +298,10 @@ impl UpgradeMemory {
             (major_version_of(&discarded), major_version_of(&instance.data))
             && lost != used
         {
-            // Both versions have a folder in each tablespace.
+            // Both versions have a directory in each tablespace.
             for tablespace in tablespaces::used_by(&instance.data)? {
-                folder_of_version(&tablespace, lost)?.map_or(Ok(()), |it| remove_folder(&it))?;
+                directory_of_version(&tablespace, lost)?
+                    .map_or(Ok(()), |it| remove_directory(&it))?;
             }
         }
         remove_with_wal(instance, &discarded)?;
@@ -333,7 +335,7 @@ fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
     if !marker.try_exists()? {
         return Ok(());
     }
-    kill_upgrade_tools(&pg_upgrade::folder(old));
+    kill_upgrade_tools(&pg_upgrade::directory(old));
     kill_postgres(&old.data);
     if !control.try_exists()? {
         let renamed = sibling(&control, "old");
@@ -347,17 +349,17 @@ fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
             ),
         }
     }
-    sync_folder(&old.data.join("global"))?;
+    sync_directory(&old.data.join("global"))?;
     remove_file(&marker)?;
-    sync_folder(&old.data)
+    sync_directory(&old.data)
 }
 
 fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
 }
 
-/// A folder such as `PG_15_202209061`.
-fn folder_of_version(tablespace: &Path, major: u32) -> io::Result<Option<PathBuf>> {
+/// A directory such as `PG_15_202209061`.
+fn directory_of_version(tablespace: &Path, major: u32) -> io::Result<Option<PathBuf>> {
     let is_of_version = |it: &PathBuf| name_of(it).starts_with(&format!("PG_{major}_"));
     Ok(tablespaces::contents(tablespace)?.into_iter().find(is_of_version))
 }
@@ -366,8 +368,8 @@ fn name_of(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-fn entries(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
+fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
 }
 
 /// Gives the new directory this host's configuration, and whatever else its user keeps there.
@@ -381,12 +383,13 @@ fn carry_over_files(old: &Path, new: &Path) -> io::Result<()> {
     entries(old)?.into_iter().filter(is_of_user).try_for_each(|path| link_into(new, &path))
 }
 
-fn link_into(folder: &Path, from: &Path) -> io::Result<()> {
-    let to = folder.join(from.file_name().unwrap_or_default());
+fn link_into(directory: &Path, from: &Path) -> io::Result<()> {
+    let to = directory.join(from.file_name().unwrap_or_default());
     let linked = if from.is_symlink() {
         remove_file(&to).and_then(|()| symlink(fs::read_link(from)?, &to))
     } else if from.is_dir() {
-        make_folder(&to).and_then(|()| entries(from)?.iter().try_for_each(|it| link_into(&to, it)))
+        make_directory(&to)
+            .and_then(|()| entries(from)?.iter().try_for_each(|it| link_into(&to, it)))
     } else {
         // Only its owner may link a file.
         remove_file(&to)?;

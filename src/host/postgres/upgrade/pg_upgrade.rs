@@ -11,15 +11,16 @@ use pg_replica_protocol::postgres::PostgresError;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
+use crate::postgres::configuration::instance::{PostgresInstance, make_directory};
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
-use crate::postgres::files::{remove_folder, transient};
+use crate::postgres::files::{remove_directory, transient};
 use crate::postgres::process::session::{Session, SessionError, connect_to_temporary_server};
 use crate::priority::make_program_usual;
 
 use super::{entries, name_of};
 
-/// Files in [`folder`]: the rules for logins, and the name of the role that `initdb` has created.
+/// Files in [`directory`]: the rules for logins, and the name of the role that `initdb` has
+/// created.
 const HBA: &str = "hba.conf";
 const SUPERUSER: &str = "superuser";
 /// An error goes into the control state, so it has to be short.
@@ -48,17 +49,20 @@ const OF_SESSIONS_FROM_17: &str = " -c transaction_timeout=0 -c event_triggers=o
 const OLD_PORT: &str = "2";
 
 /// Its working directory, with its sockets. If the node is killed, the next one finds it there.
-pub(super) fn folder(instance: &PostgresInstance) -> PathBuf {
+pub(super) fn directory(instance: &PostgresInstance) -> PathBuf {
     instance.home.join("upgrade")
 }
 
-pub(super) fn prepare_folder(instance: &PostgresInstance, superuser: &str) -> std::io::Result<()> {
-    let folder = folder(instance);
-    remove_folder(&folder)?;
-    make_folder(&folder)?;
-    // Only the node's own account can enter the folder.
-    fs::write(folder.join(HBA), "local all all trust\n")?;
-    fs::write(folder.join(SUPERUSER), superuser)
+pub(super) fn prepare_directory(
+    instance: &PostgresInstance,
+    superuser: &str,
+) -> std::io::Result<()> {
+    let directory = directory(instance);
+    remove_directory(&directory)?;
+    make_directory(&directory)?;
+    // Only the node's own account can enter the directory.
+    fs::write(directory.join(HBA), "local all all trust\n")?;
+    fs::write(directory.join(SUPERUSER), superuser)
 }
 
 /// `pg_upgrade --check`, beside the running server.
@@ -87,8 +91,8 @@ pub(super) async fn convert(
 /// The old version's server, configured as `pg_upgrade` would start it.
 pub(super) async fn old_server(old: &PostgresInstance) -> Result<Command, PostgresError> {
     let mut command = old.command("postgres");
-    command.current_dir(folder(old)).arg("-D").arg(&old.data);
-    command.args(["-b", "--listen_addresses=", "-p", OLD_PORT, "-k"]).arg(folder(old));
+    command.current_dir(directory(old)).arg("-D").arg(&old.data);
+    command.args(["-b", "--listen_addresses=", "-p", OLD_PORT, "-k"]).arg(directory(old));
     command.args(old_settings(old).await?.iter().map(|setting| format!("--{setting}")));
     Ok(command)
 }
@@ -97,19 +101,19 @@ pub(super) async fn connect_to_old_server(
     old: &PostgresInstance,
     database: &str,
 ) -> Result<Session, SessionError> {
-    let superuser = fs::read_to_string(folder(old).join(SUPERUSER));
+    let superuser = fs::read_to_string(directory(old).join(SUPERUSER));
     let superuser = superuser.map_err(|why| SessionError::Failed(why.to_diagnostic()))?;
-    let socket = folder(old).join(format!(".s.PGSQL.{OLD_PORT}"));
+    let socket = directory(old).join(format!(".s.PGSQL.{OLD_PORT}"));
     connect_to_temporary_server(old, &socket, &superuser, database).await
 }
 
 async fn command(old: &PostgresInstance, new: &PostgresInstance) -> Result<Command, PostgresError> {
-    let superuser = fs::read_to_string(folder(old).join(SUPERUSER)).map_err(transient)?;
+    let superuser = fs::read_to_string(directory(old).join(SUPERUSER)).map_err(transient)?;
     let jobs = std::thread::available_parallelism().map_or(1, usize::from).min(8);
     let mut command = new.command("pg_upgrade");
     let newer = if old.installation.major() >= 17 { OF_SESSIONS_FROM_17 } else { "" };
     let of_sessions = OF_SESSIONS.to_owned() + newer;
-    command.current_dir(folder(old)).env("PGOPTIONS", of_sessions).env_remove("PGSERVICE");
+    command.current_dir(directory(old)).env("PGOPTIONS", of_sessions).env_remove("PGSERVICE");
     command
         .arg("--old-datadir")
         .arg(&old.data)
@@ -132,8 +136,8 @@ async fn settings(
     let paths = [
         ("data_directory", instance.data.clone()),
         ("config_file", instance.config_file()),
-        ("hba_file", folder(instance).join(HBA)),
-        ("external_pid_file", folder(instance).join("pid")),
+        ("hba_file", directory(instance).join(HBA)),
+        ("external_pid_file", directory(instance).join("pid")),
         ("ident_file", instance.ident_file()),
     ];
     let mut all = paths.map(|(name, path)| format!("{name}={}", path.display())).to_vec();

@@ -95,5 +95,5 @@ fn is_relation_file((path, file): &(PathBuf, fs::Metadata)) -> bool {
 }
 
 fn saved_state(old: &PostgresInstance) -> PathBuf {
-    pg_upgrade::folder(old).join("relation-files.json")
+    pg_upgrade::directory(old).join("relation-files.json")
 }

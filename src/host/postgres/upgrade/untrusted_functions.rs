@@ -141,5 +141,5 @@ async fn first_session(
 }
 
 fn log_file(old: &PostgresInstance) -> PathBuf {
-    pg_upgrade::folder(old).join("server.log")
+    pg_upgrade::directory(old).join("server.log")
 }

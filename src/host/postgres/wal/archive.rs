@@ -14,7 +14,7 @@ use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::ArchiveState;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 
-use crate::postgres::files::{replace_file, sync_folder};
+use crate::postgres::files::{replace_file, sync_directory};
 
 use super::timeline_history::{TimelineHistory, history_file, timelines_with_history, wal_files};
 
@@ -24,7 +24,7 @@ pub(crate) const SLOT: &str = "pg_replica_archive";
 /// After so long, a file that the archive refuses and no restore needs is given up.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 
-pub(crate) fn status_folder(data: &Path) -> PathBuf {
+pub(crate) fn status_directory(data: &Path) -> PathBuf {
     data.join("pg_wal/archive_status")
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn state(
 ) -> io::Result<(ArchiveState, Lsn)> {
     let mut state = ArchiveState::default();
     let mut archived_to = Lsn(flush_lsn.0 - flush_lsn.0 % segment_bytes);
-    for entry in fs::read_dir(status_folder(data))? {
+    for entry in fs::read_dir(status_directory(data))? {
         let entry = entry?;
         let name = entry.file_name();
         let Some(name) = name.to_str().and_then(|name| name.strip_suffix(".ready")) else {
@@ -98,7 +98,7 @@ pub(crate) fn state(
 
 /// A file that is waiting for the archive and that a restore would need, if there is one.
 pub(crate) fn unarchived_file(data: &Path) -> io::Result<Option<String>> {
-    for entry in fs::read_dir(status_folder(data))? {
+    for entry in fs::read_dir(status_directory(data))? {
         if let Some(name) = name_of(&entry?.path()).strip_suffix(".ready")
             && data.join("pg_wal").join(name).try_exists()?
             && !may_be_given_up(data, name)?
@@ -120,7 +120,7 @@ fn give_up(data: &Path, name: &str) -> io::Result<bool> {
     if !may_be_given_up(data, name)? {
         return Ok(false);
     }
-    let status = |suffix: &str| status_folder(data).join(format!("{name}.{suffix}"));
+    let status = |suffix: &str| status_directory(data).join(format!("{name}.{suffix}"));
     fs::rename(status("ready"), status("done"))?;
     tracing::info!("the archive refuses {name}, which no restore needs: it is skipped");
     Ok(true)
@@ -141,7 +141,7 @@ fn may_be_given_up(data: &Path, name: &str) -> io::Result<bool> {
 fn mark_placeholders(data: &Path) -> io::Result<()> {
     for timeline in timelines_with_history(data)? {
         if TimelineHistory::read(data, timeline)?.is_placeholder() {
-            mark(&status_folder(data), &name_of(&history_file(data, timeline)))?;
+            mark(&status_directory(data), &name_of(&history_file(data, timeline)))?;
         }
     }
     Ok(())
@@ -151,7 +151,7 @@ fn mark_placeholders(data: &Path) -> io::Result<()> {
 /// time before `archive_mode` was on, and those that the node has written. Without them, a restore
 /// does not find the newest timeline, or uses a number for the second time.
 pub(crate) fn mark_histories(data: &Path) -> io::Result<()> {
-    let status = status_folder(data);
+    let status = status_directory(data);
     for timeline in timelines_with_history(data)? {
         let name = name_of(&history_file(data, timeline));
         if !status.join(format!("{name}.done")).exists() {
@@ -197,19 +197,19 @@ pub(crate) fn mark_ready(
     }
     let mut marked = 0;
     for name in names {
-        marked += usize::from(mark(&status_folder(data), &name)?);
+        marked += usize::from(mark(&status_directory(data), &name)?);
     }
-    sync_folder(&status_folder(data))?;
+    sync_directory(&status_directory(data))?;
     Ok(marked)
 }
 
 /// Returns whether the file was not marked before.
-fn mark(folder: &Path, name: &str) -> io::Result<bool> {
-    let ready = folder.join(format!("{name}.ready"));
+fn mark(directory: &Path, name: &str) -> io::Result<bool> {
+    let ready = directory.join(format!("{name}.ready"));
     if ready.exists() {
         return Ok(false);
     }
-    match fs::rename(folder.join(format!("{name}.done")), &ready) {
+    match fs::rename(directory.join(format!("{name}.done")), &ready) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => replace_file(&ready, b"")?,
         renamed => renamed?,
     }
@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn a_standby_marks_the_complete_files_of_its_history_that_are_not_archived() {
         let data = std::env::temp_dir().join(format!("pg_replica-archive-{}", std::process::id()));
-        let status = status_folder(&data);
+        let status = status_directory(&data);
         fs::create_dir_all(&status).unwrap();
         for (timeline, number) in [(1, 2), (1, 3), (1, 4), (2, 4), (2, 5), (2, 6), (3, 5)] {
             let name = format!("{timeline:08X}00000000{number:08X}");

@@ -94,9 +94,9 @@ mod tests {
 
     #[test]
     fn a_restored_standby_needs_what_the_primary_had_when_they_connected() {
-        let folder = std::env::temp_dir().join(format!("pg_replica-wal-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        let data = folder.join("data");
+        let directory = std::env::temp_dir().join(format!("pg_replica-wal-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        let data = directory.join("data");
         let lsn = |number| Some(Lsn(number));
         set_restored(&data).unwrap();
         let before = note_consistent(&data, lsn(50), None).unwrap();
@@ -105,7 +105,7 @@ mod tests {
         let caught_up = note_consistent(&data, lsn(100), lsn(300)).unwrap();
         set_inconsistent(&data).unwrap();
         let rewound = (missing(&data), note_consistent(&data, None, None).unwrap());
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(&directory).unwrap();
         assert_eq!([before, connected, behind], [Missing::RecentCommits; 3]);
         assert_eq!(caught_up, Missing::Nothing);
         assert_eq!(rewound, (Missing::WalOfRewind, Missing::Nothing));

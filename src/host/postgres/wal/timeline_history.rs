@@ -13,7 +13,7 @@ use std::{fs, io};
 use pg_replica_protocol::ids::{Lsn, Timeline};
 
 use crate::postgres::files::{
-    damaged, remove_file, replace_file, replace_file_unsynced, sync_folder,
+    damaged, remove_file, replace_file, replace_file_unsynced, sync_directory,
 };
 
 /// The content of a history file that only takes up a timeline number.
@@ -165,7 +165,7 @@ pub(crate) fn write_missing_before(
             None => replace_file_unsynced(&file, PLACEHOLDER.as_bytes())?,
         }
     }
-    if newest.is_some() { sync_folder(&data.join("pg_wal")) } else { Ok(()) }
+    if newest.is_some() { sync_directory(&data.join("pg_wal")) } else { Ok(()) }
 }
 
 /// Removes the placeholders after timeline `current`, which an unfinished promotion has written.

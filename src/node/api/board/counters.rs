@@ -39,8 +39,8 @@ pub struct Counters {
     pub renewals_failed: u64,
     /// Heartbeats without an answer.
     pub unanswered: u64,
-    /// Orders that were sent through this member, by outcome.
-    pub orders: BTreeMap<&'static str, u64>,
+    /// Requests that were sent through this member, by outcome.
+    pub requests: BTreeMap<&'static str, u64>,
     /// The index of the last Raft log entry that this member applied.
     pub applied_index: u64,
     /// How often this member installed a snapshot of the control state.
@@ -50,8 +50,8 @@ pub struct Counters {
 }
 
 impl Counters {
-    pub(super) fn order_ended(&mut self, outcome: &'static str) {
-        *self.orders.entry(outcome).or_default() += 1;
+    pub(super) fn request_ended(&mut self, outcome: &'static str) {
+        *self.requests.entry(outcome).or_default() += 1;
     }
 
     pub(super) fn role_changed(&mut self, to: Role) {
@@ -74,7 +74,7 @@ impl Counters {
             | Event::Wake
             | Event::Raft(_)
             | Event::LeadershipReady { .. }
-            | Event::MemberOrder { .. }
+            | Event::MemberRequest { .. }
             | Event::Observed { .. }
             | Event::Heartbeat { .. }
             | Event::ReadConfirmed { .. }
@@ -120,8 +120,8 @@ impl Counters {
             | Command::AdvanceUpgrade { .. }
             | Command::CommitUpgrade { .. }
             | Command::AbortUpgrade { .. }
-            | Command::EndHandover { .. }
-            | Command::EndUpdate { .. }
+            | Command::EndSwitchover { .. }
+            | Command::EndFinalization { .. }
             | Command::EndRemoval { .. } => {}
         }
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use pg_replica_protocol::control::MemberOrder::{Backup, FullBackup};
+use pg_replica_protocol::control::MemberRequest::{Backup, FullBackup};
 use pg_replica_protocol::control::{Applied, Command, ControlState, EndReason};
 use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
 use pg_replica_protocol::health::{Finding, HealthCode};
@@ -234,9 +234,9 @@ impl StatusBoard {
         }
     }
 
-    /// Counts an order that was sent through this member, by its outcome.
-    pub fn count_order(&self, outcome: &'static str) {
-        self.state.lock().counters.order_ended(outcome);
+    /// Counts a request that was sent through this member, by its outcome.
+    pub fn count_request(&self, outcome: &'static str) {
+        self.state.lock().counters.request_ended(outcome);
     }
 
     /// Most failovers are over before a health check is logged, so they get a warning of their own.
@@ -387,7 +387,7 @@ impl Snapshot {
             Event::HeartbeatAnswered { answer: Some(answer), .. } if answer.heard => {
                 next.leader_answered_at = Some(now);
             }
-            Event::MemberOrder { member_order: request @ (Backup | FullBackup), .. } => {
+            Event::MemberRequest { member_request: request @ (Backup | FullBackup), .. } => {
                 next.requested_backups.0 += 1;
                 next.requested_backups.1 += u64::from(*request == FullBackup);
             }
@@ -400,7 +400,7 @@ impl Snapshot {
             | Event::PostgresEnded
             | Event::GuardArmed { .. }
             | Event::ReadConfirmed { .. }
-            | Event::MemberOrder { .. }
+            | Event::MemberRequest { .. }
             | Event::Proposed { .. } => {}
         }
         next

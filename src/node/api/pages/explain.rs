@@ -39,11 +39,11 @@ impl MemberFacts<'_> {
                 all.extend(self.standby_waits_for(report));
             }
         }
-        if let Some(handover) = &self.control.handover
-            && handover.to.is_none_or(|to| to == self.node)
+        if let Some(switchover) = &self.control.switchover
+            && switchover.to.is_none_or(|to| to == self.node)
             && !self.is_elected()
         {
-            all.push(format!("the handover of order {}", handover.id.0));
+            all.push(format!("the switchover of request {}", switchover.id.0));
         }
         all
     }

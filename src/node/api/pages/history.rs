@@ -17,7 +17,7 @@ use crate::api::Shared;
 use crate::api::cluster_client::Backend;
 use crate::api::response::{ApiError, ErrorCode, json_response};
 
-/// How many events, outages and orders a page shows unless it is asked for more.
+/// How many events, outages and requests a page shows unless it is asked for more.
 const LIMIT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;
 
@@ -83,7 +83,7 @@ pub(in crate::api) async fn events(
 }
 
 /// `GET /audit`: the events, and what follows from them: who was primary, when clients could not
-/// write, what operators ordered, and the availability of each month.
+/// write, what operators requested, and the availability of each month.
 pub(in crate::api) async fn audit(
     State(api): State<Shared>,
     Extension(audience): Extension<Audience>,

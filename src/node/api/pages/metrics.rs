@@ -249,9 +249,9 @@ impl MetricsPage<'_> {
         let help = "How many standbys must confirm a commit.";
         out.gauge("pg_replica_confirmations_required", help, control.confirmations());
         out.gauge("pg_replica_members", "The number of members.", control.members.len());
-        let handover = control.handover.is_some();
-        let help = "1 while a switchover or failover that an operator ordered is in progress.";
-        out.flag("pg_replica_handover_in_progress", help, handover);
+        let switchover = control.switchover.is_some();
+        let help = "1 while a switchover or failover that an operator requested is in progress.";
+        out.flag("pg_replica_switchover_in_progress", help, switchover);
     }
 
     fn health(&self, out: &mut MetricsWriter) {
@@ -279,7 +279,7 @@ impl MetricsPage<'_> {
         out.flag("pg_replica_outage", "1 while the verdict is NO WRITES.", is_outage);
         let forecast = forecast(&view).unwrap_or_default();
         let help = "1 if writes would go on within seconds if the primary failed now; see /status.";
-        out.flag("pg_replica_failover_ready", help, forecast.writes_go_on);
+        out.flag("pg_replica_failover_ready", help, forecast.writes_continue);
         let help = "After about how many seconds writes would go on if the primary failed now.";
         out.optional(
             "pg_replica_failover_expected_seconds",
@@ -364,8 +364,8 @@ impl MetricsPage<'_> {
         let help =
             "Commits whose clients cancelled the wait for a standby. A failover can lose them.";
         out.counter("pg_replica_cancelled_waits_total", help, details.cancelled_waits);
-        let help = "The size of the data directories and WAL that were moved aside.";
-        out.gauge("pg_replica_moved_aside_bytes", help, details.moved_aside_bytes);
+        let help = "The size of the data directories and WAL that were retained.";
+        out.gauge("pg_replica_retained_bytes", help, details.retained_bytes);
         let archive = details.archive.as_ref();
         let help = "How many WAL files the primary has yet to archive.";
         let waiting = archive.map(|archive| archive.waiting_files);
@@ -383,9 +383,9 @@ impl MetricsPage<'_> {
         for ((operation, outcome), count) in &counters.operations {
             out.sample(name, &[("operation", operation), ("outcome", outcome)], count);
         }
-        let name = "pg_replica_orders_total";
-        out.header(name, "counter", "Orders sent through this node, by outcome.");
-        for (outcome, count) in &counters.orders {
+        let name = "pg_replica_requests_total";
+        out.header(name, "counter", "Requests sent through this node, by outcome.");
+        for (outcome, count) in &counters.requests {
             out.sample(name, &[("outcome", outcome)], count);
         }
         let help = "Raft snapshots that this node installed.";

@@ -19,7 +19,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use pg_replica_protocol::diagnostic::Audience;
 
-use super::orders::{self, settings};
+use super::changes::{self, settings};
 use super::response::{ApiError, ErrorCode, json_response, response};
 use super::{ApiState, Shared};
 
@@ -87,11 +87,11 @@ pub(super) async fn history_page(State(api): State<Shared>) -> Response {
     json_response(StatusCode::OK, &patroni::history(&api.control()))
 }
 
-pub(super) async fn orders_page(
+pub(super) async fn requests_page(
     State(api): State<Shared>,
     Extension(audience): Extension<Audience>,
 ) -> Response {
-    json_response(StatusCode::OK, &orders::page(&api.control(), audience))
+    json_response(StatusCode::OK, &changes::page(&api.control(), audience))
 }
 
 pub(super) async fn config_page(

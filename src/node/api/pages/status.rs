@@ -66,8 +66,8 @@ pub struct Status {
     pub synchronous_standbys: String,
     /// Whether automatic failover is switched off.
     pub paused: bool,
-    /// The switchover or failover that an operator ordered and that is still in progress.
-    pub handover: Option<String>,
+    /// The switchover or failover that an operator requested and that is still in progress.
+    pub switchover: Option<String>,
     /// The switchover that begins at a set time, such as `to n2 at 2026-12-24 02:00:00+00:00`.
     pub scheduled_switchover: Option<String>,
     /// What would happen if the primary failed now; `None` unless one is known to be running.
@@ -83,7 +83,7 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_window: Option<RecoveryWindow>,
     /// How often a majority was declared lost.
-    pub recoveries: u64,
+    pub forced_quorums: u64,
     /// Why this node reaches no Raft leader that has a majority. If it is set, the data about other
     /// members may be outdated.
     pub raft_leader_unreachable: Option<String>,
@@ -111,7 +111,7 @@ impl Status {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverForecast {
     /// Whether writes would go on by themselves, within seconds.
-    pub writes_go_on: bool,
+    pub writes_continue: bool,
     /// After about how long; `None` if they might not go on.
     pub expected_ms: Option<u64>,
     /// The answer as one sentence.
@@ -126,7 +126,7 @@ pub struct ZoneStatus {
     /// Its members.
     pub members: Vec<String>,
     /// Whether writes would go on by themselves.
-    pub writes_go_on: bool,
+    pub writes_continue: bool,
     /// The answer as one sentence.
     pub summary: String,
 }
@@ -165,7 +165,7 @@ pub struct MemberStatus {
     /// Whether it could replace the primary now; `None` for the primary, and if that is unknown.
     pub can_take_over: Option<bool>,
     /// Why writes would stop if its node stopped now; `None` if they would go on.
-    pub stop_obstacle: Option<String>,
+    pub stop_blocker: Option<String>,
     /// What it is waiting for.
     pub waiting_for: Vec<String>,
     /// The space on its disks. Empty if it is down.
@@ -310,14 +310,14 @@ pub(super) fn status(
         quorum_sync_after_copy: control.quorum_sync_after_copy,
         synchronous_standbys: synchronous_standbys(control),
         paused: control.settings.paused,
-        handover: handover(control).or(control.upgrade.as_ref().map(ToString::to_string)),
+        switchover: switchover(control).or(control.upgrade.as_ref().map(ToString::to_string)),
         scheduled_switchover: control.scheduled_switchover.as_ref().map(ToString::to_string),
         failover: forecast(&view),
         zones: zones(&view),
         backup_age_ms: backups.max().map(|at| wall_ms.saturating_sub(at.0)),
         backups_configured: control.backup_stanza.is_some(),
         recovery_window: recovery_window(&members),
-        recoveries: control.recoveries(),
+        forced_quorums: control.forced_quorums(),
         raft_leader_unreachable: view.why_stale,
         members,
         next_number: next_number(control),
@@ -333,16 +333,16 @@ fn recovery_window(members: &[MemberStatus]) -> Option<RecoveryWindow> {
 pub(super) fn forecast(view: &ClusterView<'_>) -> Option<FailoverForecast> {
     let primary = view.running_primary()?.node;
     Some(match view.forecaster().forecast(view.voters) {
-        Forecast::WritesGoOn(after) => FailoverForecast {
-            writes_go_on: true,
+        Forecast::WritesContinue(after) => FailoverForecast {
+            writes_continue: true,
             expected_ms: Some(millis(after)),
             summary: format!(
                 "If {primary} failed now, writes would go on in about {:.0} s",
                 after.as_secs_f64().max(1.0)
             ),
         },
-        Forecast::Obstacles(_) => FailoverForecast {
-            writes_go_on: false,
+        Forecast::Blockers(_) => FailoverForecast {
+            writes_continue: false,
             expected_ms: None,
             summary: format!("If {primary} failed now, writes might not go on"),
         },
@@ -355,16 +355,18 @@ fn zones(view: &ClusterView<'_>) -> Vec<ZoneStatus> {
     }
     let forecaster = view.forecaster();
     let status = |(zone, members): (&str, BTreeSet<NodeId>)| {
-        let (writes_go_on, what) = match forecaster.loss_of(&members, view.voters) {
+        let (writes_continue, what) = match forecaster.loss_of(&members, view.voters) {
             ZoneLoss::NothingLost => (true, "nothing would be lost, and writes would go on"),
             ZoneLoss::LastCommitsLost => (true, "writes would go on without the last commits"),
             ZoneLoss::WritesWait => (false, "writes would wait for it, or for an operator"),
-            ZoneLoss::NeedsRecover => (false, "the cluster would need `pg_replica recover`"),
+            ZoneLoss::NeedsForceQuorum => {
+                (false, "the cluster would need `pg_replica force-quorum`")
+            }
             ZoneLoss::EverythingLost => (false, "only a backup would be left"),
         };
         let members: Vec<String> = members.iter().map(ToString::to_string).collect();
         let summary = format!("If zone {zone} ({}) failed now, {what}", members.join(", "));
-        ZoneStatus { zone: zone.to_owned(), members, writes_go_on, summary }
+        ZoneStatus { zone: zone.to_owned(), members, writes_continue, summary }
     };
     view.control.zones().into_iter().map(status).collect()
 }
@@ -381,11 +383,11 @@ fn synchronous_standbys(control: &ControlState) -> String {
     format!("{target}{pending}")
 }
 
-fn handover(control: &ControlState) -> Option<String> {
-    let handover = control.handover.as_ref()?;
+fn switchover(control: &ControlState) -> Option<String> {
+    let switchover = control.switchover.as_ref()?;
     let to =
-        handover.to.map_or_else(|| "the standby with the most WAL".into(), |to| to.to_string());
-    Some(format!("{} to {to} (order {})", handover.kind, handover.id.0))
+        switchover.to.map_or_else(|| "the standby with the most WAL".into(), |to| to.to_string());
+    Some(format!("{} to {to} (request {})", switchover.kind, switchover.id.0))
 }
 
 /// All members, in the order of their numbers.
@@ -454,7 +456,7 @@ fn member(
         is_joining: control.joining.contains(&node),
         accepts_clients: valid.is_some_and(|report| report.accepts_clients),
         can_take_over: can_take_over(view, node),
-        stop_obstacle: forecaster.why_needed(node, &snapshot.raft.voters),
+        stop_blocker: forecaster.why_needed(node, &snapshot.raft.voters),
         waiting_for,
         disks: valid.map(|report| report.disks.clone()).unwrap_or_default(),
         in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
@@ -476,7 +478,7 @@ fn can_take_over(view: &ClusterView<'_>, node: NodeId) -> Option<bool> {
     if view.running_primary()?.node == node {
         return None;
     }
-    let is_ready = |report| view.forecaster().obstacles_of(report).is_empty();
+    let is_ready = |report| view.forecaster().blockers_of(report).is_empty();
     Some(view.control.is_candidate(node) && view.report_of(node).is_some_and(is_ready))
 }
 

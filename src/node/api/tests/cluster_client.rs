@@ -1,15 +1,15 @@
-//! Orders over a network that loses requests, repeats them or refuses them.
+//! Requests over a network that loses requests, repeats them or refuses them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Applied, Order, OrderOutcome, OrderRecord};
+use pg_replica_protocol::control::{Applied, ClusterRequest, RequestOutcome, RequestRecord};
 use pg_replica_protocol::ha::{Event, RaftView};
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId};
 
 use crate::api::WaitUntil::{Accepted, Ended};
-use crate::api::{Backend, ClusterClient, OrderEnd, StatusBoard};
+use crate::api::{Backend, ClusterClient, RequestEnd, StatusBoard};
 use crate::env::{Clock, Entropy, Incoming, Network, NetworkError, Peer};
 use crate::runtime::wire::{Request, Response};
 
@@ -17,7 +17,7 @@ use crate::api::fixtures::{TestNode, cluster};
 
 type Answer = Result<Response, NetworkError>;
 
-const SWITCH: Order = Order::Switchover { to: None };
+const SWITCH: ClusterRequest = ClusterRequest::Switchover { to: None };
 const ID: CommandId = CommandId(5);
 
 /// A clock that jumps forward instead of sleeping.
@@ -96,11 +96,16 @@ fn setup(script: impl Fn(usize, &Peer, &Request) -> Answer + Send + Sync + 'stat
     Setup { node, network, client }
 }
 
-/// The node applies a control state in which the order has this outcome.
-fn apply_outcome(node: &mut TestNode, outcome: OrderOutcome) {
+/// The node applies a control state in which the request has this outcome.
+fn apply_outcome(node: &mut TestNode, outcome: RequestOutcome) {
     let mut control = cluster();
     control.version += 1;
-    control.orders.push_back(OrderRecord { id: ID, order: Order::Pause, by: None, outcome });
+    control.requests.push_back(RequestRecord {
+        id: ID,
+        request: ClusterRequest::Pause,
+        by: None,
+        outcome,
+    });
     node.step(1_100, Event::Control(Arc::new(control)));
 }
 
@@ -108,33 +113,33 @@ fn proposed(applied: Applied) -> Answer {
     Ok(Response::Proposed(applied))
 }
 
-fn repeated(outcome: OrderOutcome) -> Answer {
+fn repeated(outcome: RequestOutcome) -> Answer {
     proposed(Applied::Repeated(outcome))
 }
 
 #[tokio::test]
-async fn an_order_goes_to_the_raft_leader_and_its_outcome_is_read_from_the_own_control_state() {
+async fn a_request_goes_to_the_raft_leader_and_its_outcome_is_read_from_the_own_control_state() {
     let mut setup = setup(|_, peer, request| {
         assert_eq!((peer.node, peer.store_id), (NodeId(3), StoreId(3)));
         assert!(matches!(request, Request::Propose(_)));
         proposed(Applied::Done)
     });
-    apply_outcome(&mut setup.node, OrderOutcome::Done("n2 is primary of e2".into()));
-    let end = setup.client.send_order(ID, SWITCH, None, Ended).await;
-    assert_eq!(end, OrderEnd::Done("n2 is primary of e2".into()));
+    apply_outcome(&mut setup.node, RequestOutcome::Done("n2 is primary of e2".into()));
+    let end = setup.client.send_request(ID, SWITCH, None, Ended).await;
+    assert_eq!(end, RequestEnd::Done("n2 is primary of e2".into()));
     assert_eq!(setup.network.asked.lock().unwrap().len(), 1);
-    assert_eq!(setup.node.board.counters().orders.get("done"), Some(&1));
+    assert_eq!(setup.node.board.counters().requests.get("done"), Some(&1));
 }
 
 #[tokio::test]
-async fn if_the_own_control_state_lags_the_order_is_sent_again_under_the_same_id() {
+async fn if_the_own_control_state_lags_the_request_is_sent_again_under_the_same_id() {
     let setup = setup(|turn, _, _| match turn {
         1 => proposed(Applied::Done),
-        2 | 3 => repeated(OrderOutcome::Pending),
-        _ => repeated(OrderOutcome::Refused("no standby was ready in time".into())),
+        2 | 3 => repeated(RequestOutcome::Pending),
+        _ => repeated(RequestOutcome::Refused("no standby was ready in time".into())),
     });
-    let end = setup.client.send_order(ID, SWITCH, None, Ended).await;
-    assert_eq!(end, OrderEnd::Refused("no standby was ready in time".into()));
+    let end = setup.client.send_request(ID, SWITCH, None, Ended).await;
+    assert_eq!(end, RequestEnd::Refused("no standby was ready in time".into()));
     assert_eq!(setup.network.asked.lock().unwrap().len(), 4);
 }
 
@@ -148,68 +153,68 @@ async fn a_member_learns_the_outcome_of_its_own_removal() {
         while network.asked.lock().unwrap().len() < 2 {
             tokio::task::yield_now().await;
         }
-        apply_outcome(&mut node, OrderOutcome::Done("removed".into()));
+        apply_outcome(&mut node, RequestOutcome::Done("removed".into()));
     };
-    let (end, ()) = tokio::join!(client.send_order(ID, SWITCH, None, Ended), removal);
-    assert_eq!(end, OrderEnd::Done("removed".into()));
+    let (end, ()) = tokio::join!(client.send_request(ID, SWITCH, None, Ended), removal);
+    assert_eq!(end, RequestEnd::Done("removed".into()));
 }
 
 #[tokio::test]
 async fn a_refusal_is_final_at_once() {
     let setup = setup(|_, _, _| proposed(Applied::Refused("paused already".into())));
-    let end = setup.client.send_order(ID, Order::Pause, None, Ended).await;
-    assert_eq!(end, OrderEnd::Refused("paused already".into()));
+    let end = setup.client.send_request(ID, ClusterRequest::Pause, None, Ended).await;
+    assert_eq!(end, RequestEnd::Refused("paused already".into()));
     assert_eq!(setup.network.asked.lock().unwrap().len(), 1);
 }
 
 #[tokio::test]
 async fn after_a_lost_response_the_outcome_is_found_out_or_reported_as_unknown() {
     let silent = setup(|_, peer, _| Err(NetworkError::TimedOut(peer.node)));
-    let end = silent.client.send_order(ID, SWITCH, None, Ended).await;
-    let OrderEnd::Unknown(why) = end else { panic!("{end:?}") };
-    assert!(why.contains("order 5") && why.contains("same id"), "{why}");
+    let end = silent.client.send_request(ID, SWITCH, None, Ended).await;
+    let RequestEnd::Unknown(why) = end else { panic!("{end:?}") };
+    assert!(why.contains("request 5") && why.contains("same id"), "{why}");
     let recovers = setup(|turn, peer, _| match turn {
         1 => Err(NetworkError::TimedOut(peer.node)),
-        _ => repeated(OrderOutcome::Done("n2 is primary of e2".into())),
+        _ => repeated(RequestOutcome::Done("n2 is primary of e2".into())),
     });
-    let end = recovers.client.send_order(ID, SWITCH, None, Ended).await;
-    assert_eq!(end, OrderEnd::Done("n2 is primary of e2".into()));
+    let end = recovers.client.send_request(ID, SWITCH, None, Ended).await;
+    assert_eq!(end, RequestEnd::Done("n2 is primary of e2".into()));
 }
 
 #[tokio::test]
-async fn an_order_that_no_leader_accepted_is_refused_and_not_unknown() {
+async fn a_request_that_no_leader_accepted_is_refused_and_not_unknown() {
     let unreachable = setup(|_, peer, _| Err(NetworkError::Unreachable(peer.node)));
-    let end = unreachable.client.send_order(ID, SWITCH, None, Ended).await;
-    let OrderEnd::NotAccepted(why) = end else { panic!("{end:?}") };
-    assert!(why.starts_with("no Raft leader accepted the order: "), "{why}");
+    let end = unreachable.client.send_request(ID, SWITCH, None, Ended).await;
+    let RequestEnd::NotAccepted(why) = end else { panic!("{end:?}") };
+    assert!(why.starts_with("no Raft leader accepted the request: "), "{why}");
     let mut leaderless = setup(|_, _, _| panic!("there is no leader to send a request to"));
     leaderless.node.step(1_100, Event::Raft(RaftView::default()));
-    let end = leaderless.client.send_order(ID, SWITCH, None, Ended).await;
-    assert!(matches!(end, OrderEnd::NotAccepted(_)), "{end:?}");
+    let end = leaderless.client.send_request(ID, SWITCH, None, Ended).await;
+    assert!(matches!(end, RequestEnd::NotAccepted(_)), "{end:?}");
     let board = Arc::new(StatusBoard::new(NodeId(1), "test", Moment::default()));
     let no_member =
         ClusterClient::new(board, unreachable.network, JumpingClock::default(), FixedEntropy);
-    let end = no_member.send_order(ID, SWITCH, None, Ended).await;
-    let OrderEnd::NotAccepted(why) = end else { panic!("{end:?}") };
+    let end = no_member.send_request(ID, SWITCH, None, Ended).await;
+    let RequestEnd::NotAccepted(why) = end else { panic!("{end:?}") };
     assert!(why.contains("not a member of a running cluster yet"), "{why}");
 }
 
 #[tokio::test]
-async fn a_client_can_leave_as_soon_as_the_cluster_has_accepted_the_order() {
+async fn a_client_can_leave_as_soon_as_the_cluster_has_accepted_the_request() {
     let setup = setup(|_, _, _| Ok(Response::Proposed(Applied::Done)));
-    assert_eq!(setup.client.send_order(ID, SWITCH, None, Accepted).await, OrderEnd::InProgress);
+    assert_eq!(setup.client.send_request(ID, SWITCH, None, Accepted).await, RequestEnd::InProgress);
 }
 
 #[tokio::test]
-async fn an_order_follows_a_new_raft_leader() {
+async fn a_request_follows_a_new_raft_leader() {
     let setup = setup(|turn, peer, _| match turn {
         1 => Err(NetworkError::Unreachable(peer.node)),
-        _ if peer.node == NodeId(2) => repeated(OrderOutcome::Done(String::new())),
+        _ if peer.node == NodeId(2) => repeated(RequestOutcome::Done(String::new())),
         _ => Ok(Response::Refused("this member is not the Raft leader".into())),
     });
     let board = setup.node.board.clone();
     let mut node = setup.node;
-    let order = setup.client.send_order(ID, SWITCH, None, Ended);
+    let request = setup.client.send_request(ID, SWITCH, None, Ended);
     let elects = async {
         for _ in 0..10 {
             tokio::task::yield_now().await;
@@ -217,8 +222,8 @@ async fn an_order_follows_a_new_raft_leader() {
         let view = RaftView { leader: Some(NodeId(2)), ..RaftView::default() };
         node.step(1_200, Event::Raft(view));
     };
-    let (end, ()) = futures_util::future::join(order, elects).await;
-    assert_eq!(end, OrderEnd::Done(String::new()));
+    let (end, ()) = futures_util::future::join(request, elects).await;
+    assert_eq!(end, RequestEnd::Done(String::new()));
     assert_eq!(board.snapshot().raft.leader, Some(NodeId(2)));
 }
 
@@ -226,7 +231,7 @@ async fn an_order_follows_a_new_raft_leader() {
 async fn requests_for_reports_and_store_ids_return_a_result_or_a_reason() {
     let setup = setup(|turn, peer, request| match (turn, request) {
         (1, Request::Reports) => {
-            Ok(Response::Reports { heard: Vec::new(), obstacle: Some("paused".into()) })
+            Ok(Response::Reports { heard: Vec::new(), blocker: Some("paused".into()) })
         }
         (_, Request::Hello) => Err(NetworkError::Unreachable(peer.node)),
         _ => Ok(Response::Refused("this member is not the Raft leader".into())),
@@ -235,5 +240,5 @@ async fn requests_for_reports_and_store_ids_return_a_result_or_a_reason() {
     assert_eq!(setup.client.reports().await.unwrap_err(), "n3: this member is not the Raft leader");
     let why = setup.client.store_id_at(NodeId(4), "10.0.0.4:7400".into()).await.unwrap_err();
     assert!(why.contains("n4") && why.contains("start it first"), "{why}");
-    assert!(setup.client.new_order_id().0 < 1 << 53);
+    assert!(setup.client.new_request_id().0 < 1 << 53);
 }

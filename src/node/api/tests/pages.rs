@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode, Version};
-use pg_replica_protocol::control::{Command, Member, MemberKind, Order};
+use pg_replica_protocol::control::{ClusterRequest, Command, Member, MemberKind};
 use pg_replica_protocol::ha::{Event, FailedCheck, Report};
 use pg_replica_protocol::health::HealthCode;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
@@ -233,8 +233,8 @@ async fn the_cluster_page_has_no_witnesses_and_no_lag_without_a_timeline() {
         store_id: StoreId(4),
         ..control.members[&NodeId(3)].clone()
     };
-    let order = Order::AddMember { node: NodeId(4), member };
-    apply(&mut control, &Command::Operate { id: CommandId(1), order, by: None });
+    let request = ClusterRequest::AddMember { node: NodeId(4), member };
+    apply(&mut control, &Command::Operate { id: CommandId(1), request, by: None });
     node.step(1_050, Event::Control(Arc::new(control)));
     let empty = Report { origin: None, ..report(3, &standby(250)) };
     node.leads(1_100, vec![report(1, &primary(1_000)), empty]);
@@ -413,7 +413,7 @@ async fn a_standby_is_ready_only_with_contact_in_both_directions_and_after_catch
 }
 
 #[tokio::test]
-async fn pages_and_orders_use_the_names_of_the_members() {
+async fn pages_and_requests_use_the_names_of_the_members() {
     let (mut node, mut control) = (TestNode::standby(), cluster());
     for (number, member) in &mut control.members {
         member.name = Some(format!("db-{}", number.0 - 1));
@@ -429,7 +429,7 @@ async fn pages_and_orders_use_the_names_of_the_members() {
     assert!(String::from_utf8(metrics).unwrap().contains("name=\"db-1\""));
     assert!(!api.get("/config").await.1.to_string().contains("db-0"));
     api.post("/switchover", r#"{"to": "db-2"}"#).await;
-    assert_eq!(api.backend.ordered(), [Order::Switchover { to: Some(NodeId(3)) }]);
+    assert_eq!(api.backend.requested(), [ClusterRequest::Switchover { to: Some(NodeId(3)) }]);
     let unknown = api.post("/switchover", r#"{"to": "db-3"}"#).await.1;
     assert_eq!(unknown["error"], "\"db-3\" is not a member; the members are db-0, db-1, db-2");
 }

@@ -1,25 +1,25 @@
 //! The node understands the requests that clients build, and they understand its responses.
 
-use pg_replica_protocol::control::{MemberChange, Mode, Order, SettingsChange};
-use pg_replica_protocol::ha::MemberOrder;
+use pg_replica_protocol::control::{ClusterRequest, MemberChange, Mode, SettingsChange};
+use pg_replica_protocol::ha::MemberRequest;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use serde_json::json;
 
-use crate::api::OrderEnd;
+use crate::api::RequestEnd;
 use crate::api::requests::{
-    AddMember, ApiRequest, CancelSwitchover, ChangeMember, Configure, Failover, MemberRequest,
-    Pause, RemoveMember, Switchover, order_end,
+    AddMember, ApiRequest, CancelSwitchover, ChangeMember, Configure, DirectRequest, Failover,
+    Pause, RemoveMember, Switchover, request_end,
 };
 
 use crate::api::fixtures::{TestApi, TestNode};
 
 const ID: CommandId = CommandId(99);
 
-async fn send(api: &TestApi, request: impl Into<ApiRequest>) -> OrderEnd {
+async fn send(api: &TestApi, request: impl Into<ApiRequest>) -> RequestEnd {
     let request = request.into();
     let body = String::from_utf8(request.body(ID)).unwrap();
     let (status, response) = api.request(request.method, &request.path, &body).await;
-    order_end(status.as_u16(), response.to_string().as_bytes())
+    request_end(status.as_u16(), response.to_string().as_bytes())
 }
 
 fn add(address: &str) -> AddMember {
@@ -27,7 +27,7 @@ fn add(address: &str) -> AddMember {
 }
 
 #[tokio::test]
-async fn every_request_becomes_its_order() {
+async fn every_call_becomes_its_cluster_request() {
     let (n2, node) = (|| String::from("n2"), NodeId(2));
     let (to, at) = (Some(node), UnixTime(1_893_456_000_123));
     let now =
@@ -35,62 +35,62 @@ async fn every_request_becomes_its_order() {
     let later = Switchover { scheduled_at: Some(at.to_string()), ..now.clone() };
     let change = MemberChange { no_sync: Some(true), ..MemberChange::default() };
     let mode = SettingsChange { mode: Some(Mode::Async), ..SettingsChange::default() };
-    let all: [(ApiRequest, Order); 9] = [
-        (now.into(), Order::Switchover { to }),
-        (later.into(), Order::ScheduleSwitchover { at, from: Some(NodeId(1)), to }),
-        (CancelSwitchover.into(), Order::CancelSwitchover { scheduled: None }),
+    let all: [(ApiRequest, ClusterRequest); 9] = [
+        (now.into(), ClusterRequest::Switchover { to }),
+        (later.into(), ClusterRequest::ScheduleSwitchover { at, from: Some(NodeId(1)), to }),
+        (CancelSwitchover.into(), ClusterRequest::CancelSwitchover { scheduled: None }),
         (
             Failover { candidate: n2(), accept_data_loss: true }.into(),
-            Order::Failover { to, accept_data_loss: true },
+            ClusterRequest::Failover { to, accept_data_loss: true },
         ),
-        (Pause(true).into(), Order::Pause),
-        (Pause(false).into(), Order::Resume),
-        (Configure(json!({ "mode": "async" })).into(), Order::Configure(mode)),
+        (Pause(true).into(), ClusterRequest::Pause),
+        (Pause(false).into(), ClusterRequest::Resume),
+        (Configure(json!({ "mode": "async" })).into(), ClusterRequest::Configure(mode)),
         (
             ChangeMember { node: n2(), change: change.clone(), force: false }.into(),
-            Order::ChangeMember { node, change },
+            ClusterRequest::ChangeMember { node, change },
         ),
-        (RemoveMember(n2()).into(), Order::RemoveMember { node }),
+        (RemoveMember(n2()).into(), ClusterRequest::RemoveMember { node }),
     ];
-    for (request, order) in all {
+    for (call, request) in all {
         let api = TestApi::new(&TestNode::primary(), 1_001);
-        assert!(request.may_repeat, "{order}");
-        assert_eq!(send(&api, request).await, OrderEnd::Done("executed".into()), "{order}");
-        assert_eq!(*api.backend.orders.lock().unwrap(), [(ID, order)]);
+        assert!(call.may_repeat, "{request}");
+        assert_eq!(send(&api, call).await, RequestEnd::Done("executed".into()), "{request}");
+        assert_eq!(*api.backend.requests.lock().unwrap(), [(ID, request)]);
     }
     let api = TestApi::new(&TestNode::primary(), 1_001);
     send(&api, add("10.0.0.4:7400")).await;
-    assert_eq!(api.backend.ordered()[0].to_string(), "add witness n4 at 10.0.0.4:7400");
+    assert_eq!(api.backend.requested()[0].to_string(), "add witness n4 at 10.0.0.4:7400");
 }
 
 #[tokio::test]
 async fn a_request_to_one_member_reaches_it_and_must_not_be_repeated() {
-    use MemberOrder::{Purge, Reinitialise, Reload, Restart};
+    use MemberRequest::{Purge, Reinitialise, Reload, Restart};
     let api = TestApi::new(&TestNode::primary(), 1_001);
     api.backend.report_primary();
     for request in [Restart, Reload, Reinitialise, Purge] {
-        let sent = ApiRequest::from(MemberRequest { node: "n2".into(), request });
+        let sent = ApiRequest::from(DirectRequest { node: "n2".into(), request });
         assert!(!sent.may_repeat);
-        assert_eq!(send(&api, sent).await, OrderEnd::Done(format!("{request} of n2")));
+        assert_eq!(send(&api, sent).await, RequestEnd::Done(format!("{request} of n2")));
     }
 }
 
 #[tokio::test]
-async fn the_client_learns_how_an_order_ended_whatever_the_message_says() {
+async fn the_client_learns_how_a_request_ended_whatever_the_message_says() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
-    let refused = |why: String| OrderEnd::Refused(why.into());
-    for end in [OrderEnd::Done, refused, OrderEnd::NotAccepted, OrderEnd::Unknown] {
+    let refused = |why: String| RequestEnd::Refused(why.into());
+    for end in [RequestEnd::Done, refused, RequestEnd::NotAccepted, RequestEnd::Unknown] {
         let end = end("the same words".into());
         *api.backend.end.lock().unwrap() = Some(end.clone());
         assert_eq!(send(&api, Pause(true)).await, end);
     }
     let no_wait = Switchover { wait: Some(false), ..Switchover::default() };
-    assert_eq!(send(&api, no_wait).await, OrderEnd::InProgress);
-    assert!(matches!(send(&api, add("1.2.3.4:7400")).await, OrderEnd::NotAccepted(_)));
-    assert!(matches!(send(&api, RemoveMember("two".into())).await, OrderEnd::Refused(_)));
+    assert_eq!(send(&api, no_wait).await, RequestEnd::InProgress);
+    assert!(matches!(send(&api, add("1.2.3.4:7400")).await, RequestEnd::NotAccepted(_)));
+    assert!(matches!(send(&api, RemoveMember("two".into())).await, RequestEnd::Refused(_)));
 }
 
 #[test]
 fn a_timeout_of_a_proxy_leaves_the_outcome_unknown() {
-    assert!(matches!(order_end(504, b"<html>Gateway Timeout</html>"), OrderEnd::Unknown(_)));
+    assert!(matches!(request_end(504, b"<html>Gateway Timeout</html>"), RequestEnd::Unknown(_)));
 }

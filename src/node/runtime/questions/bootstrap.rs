@@ -215,7 +215,7 @@ pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
         members: members.collect(),
         settings: context.config.settings.clone(),
         adopts: context.config.adopts,
-        waits_for_first_copy: context.config.waits_for_first_copy,
+        waits_for_first_standby: context.config.waits_for_first_standby,
         grants: context.config.grants.clone(),
         removed_members: context.config.removed_members.clone(),
         release: releases.min_by_key(|it| it.level).unwrap_or_default(),

@@ -17,7 +17,7 @@ use crate::runtime::NodeEnv;
 use crate::runtime::context::NodeContext;
 use crate::runtime::wire::{Request, Response};
 
-use super::recoveries::call;
+use super::forced_quorums::call;
 
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -22,7 +22,7 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::raft::{FILE, RaftProgress, RecallStage};
 use crate::runtime::wire::{Request, Response};
 
-use super::recoveries;
+use super::forced_quorums;
 
 /// How long the others are asked if only the node has restarted, and not its host.
 const SHORT_LIMIT: Duration = Duration::from_millis(100);
@@ -114,7 +114,7 @@ fn standing(
 /// The voters for which this member has just waited as long as an election would.
 pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
     let (now, awaited) = (context.env.clock().now(), context.awaited.lock().clone());
-    let just_over = |until: Moment| until <= now && now.since(until) < context.raft.gather_limit();
+    let just_over = |until: Moment| until <= now && now.since(until) < context.raft.election_wait();
     awaited.filter(|it| just_over(it.until)).map(|it| it.silent).unwrap_or_default()
 }
 
@@ -138,7 +138,7 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
     let (asked_all, has_asked_all) = oneshot::channel();
     let asker = context.clone();
     context.spawn(async move {
-        recoveries::ask_all(&asker).await;
+        forced_quorums::ask_all(&asker).await;
         let _ = asked_all.send(());
     });
     let mut silent = raft.control().voters();
@@ -157,7 +157,7 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
             (needed, others) = (needed - 1, others.furthest(progress));
         }
         if has_booted && (answer.is_some() || raft.was_called()) {
-            let (silent, limit) = (silent.clone(), raft.gather_limit());
+            let (silent, limit) = (silent.clone(), raft.election_wait());
             let until = *until.get_or_insert(clock.now() + limit);
             *context.awaited.lock() =
                 (needed > 0).then_some(AwaitedVoters { silent, limit, until });
@@ -166,7 +166,7 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
     if has_booted {
         let _ = has_asked_all.await;
     }
-    raft.end_asking(others, raft.gather_limit()).await;
+    raft.end_asking(others, raft.election_wait()).await;
 }
 
 /// So many answers include another member of every majority that this one was a part of.

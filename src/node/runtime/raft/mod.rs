@@ -1,4 +1,4 @@
-//! Raft, by means of the openraft library. Outside this folder, only tests use the library.
+//! Raft, by means of the openraft library. Outside this directory, only tests use the library.
 //!
 //! `handle` is what the rest of the node uses. `store` keeps the Raft log and the vote on disk, and
 //! `state_machine` the control state. `network` sends Raft's `messages`, and `membership` changes

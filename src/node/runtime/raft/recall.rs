@@ -157,7 +157,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Another member has seen this one further than it is.
     pub fn note_went_back(&self) {
         let now = self.0.clock.now();
-        let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.gather_limit());
+        let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.election_wait());
         if is_news {
             tracing::warn!(
                 node = %self.0.config.node,
@@ -192,8 +192,8 @@ impl<E: NodeEnv> RaftHandle<E> {
 
     /// How long a member waits for all others.
     #[must_use]
-    pub fn gather_limit(&self) -> Duration {
-        Duration::from_millis(self.control().settings.timing.gather_ms)
+    pub fn election_wait(&self) -> Duration {
+        Duration::from_millis(self.control().settings.timing.election_wait_ms)
     }
 
     /// The Raft leader has counted on an entry that this member lacks.
@@ -201,7 +201,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         if self.0.config.rules.recall_before_voting() {
             let known =
                 RaftProgress { last: last.max(committed), committed, ..RaftProgress::default() };
-            let patient_until = self.0.clock.now() + self.gather_limit();
+            let patient_until = self.0.clock.now() + self.election_wait();
             self.change_recall(|recall| {
                 *recall =
                     Recall { others: recall.others.furthest(known), patient_until, ..*recall };

@@ -18,7 +18,7 @@ const TERM_STEP_MAX: u64 = 1 << 32;
 /// What the sender is to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerKind {
-    /// A member with data, or this node itself. It passes on the orders of operators.
+    /// A member with data, or this node itself. It passes on the requests of operators.
     Trusted,
     /// A witness, or a node that is in Raft while the cluster starts or its removal is completed.
     RaftOnly,
@@ -66,7 +66,7 @@ impl PeerKind {
             // A node needs these before it is a member. They change nothing.
             Request::Hello | Request::Addresses | Request::HasSent(_) => Ok(()),
             // A lost member needs this one. The answer depends on who asks.
-            Request::LastRecovery { .. } => Ok(()),
+            Request::LastForcedQuorum { .. } => Ok(()),
             _ if self == Self::Outsider => Err("it is not a member of this cluster"),
             _ if self == Self::NotIntroduced => Err(
                 "the members in this node's configuration file have not confirmed it as a member; \
@@ -88,8 +88,8 @@ impl PeerKind {
             Request::Heartbeat { .. } | Request::Reports => Ok(()),
             Request::Propose(command) if matches!(**command, Command::MemberMoved { .. }) => Ok(()),
             Request::Propose(_)
-            | Request::MemberOrder(_)
-            | Request::Recover(_)
+            | Request::MemberRequest(_)
+            | Request::ForceQuorum(_)
             | Request::Survey { .. } => {
                 (self == Self::Trusted).then_some(()).ok_or("it is no member with data")
             }
@@ -99,7 +99,7 @@ impl PeerKind {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica_protocol::control::{MemberOrder, Order};
+    use pg_replica_protocol::control::{ClusterRequest, MemberRequest};
     use pg_replica_protocol::ids::CommandId;
 
     use super::PeerKind::{Outsider, PossibleLeader, RaftOnly, Trusted};
@@ -120,12 +120,13 @@ mod tests {
 
     #[test]
     fn each_sender_may_ask_only_what_it_needs() {
-        let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
-        let purge = Request::MemberOrder(MemberOrder::Purge);
+        let request =
+            Command::Operate { id: CommandId(1), request: ClusterRequest::Pause, by: None };
+        let purge = Request::MemberRequest(MemberRequest::Purge);
         assert_eq!(admitted(&Request::Hello), [true; 4]);
         assert_eq!(admitted(&vote(8, 2)), [true, true, true, false]);
         assert_eq!(admitted(&Request::Reports), [true, true, false, false]);
-        assert_eq!(admitted(&Request::Propose(Box::new(order))), [true, false, false, false]);
+        assert_eq!(admitted(&Request::Propose(Box::new(request))), [true, false, false, false]);
         assert_eq!(admitted(&purge), [true, false, false, false]);
     }
 

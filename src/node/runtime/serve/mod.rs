@@ -13,16 +13,16 @@ use std::time::Duration;
 
 use pg_replica_protocol::control::Command;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberOrder, Report};
+use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberRequest, Report};
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Clock, Incoming, Network, Postgres, ReplyTo};
 use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::execute::{promise_lease, submit_command};
-use crate::runtime::questions::recoveries;
+use crate::runtime::questions::forced_quorums;
 use crate::runtime::raft::{Proposal, RaftCall, RaftRequest};
 use crate::runtime::wire::{Request, Response};
-use crate::runtime::{NodeEnv, RunError, recover};
+use crate::runtime::{NodeEnv, RunError, force_quorum};
 
 pub use admission::PeerKind;
 use senders::Claim;
@@ -85,24 +85,25 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
             reply.send(Response::Addresses(own.cloned().unwrap_or_default()));
         }
         Request::Reports => context.send(NodeInput::Reports { reply }).await,
-        Request::MemberOrder(member_order) => {
-            if member_order == MemberOrder::Reload
+        Request::MemberRequest(member_request) => {
+            if member_request == MemberRequest::Reload
                 && let Some(postgres) = context.env.postgres()
                 && let Some(why) = postgres.broken_file().await
             {
                 return reply.send(Response::Refused(why));
             }
-            context.send(NodeInput::MemberOrder { member_order, reply }).await;
+            context.send(NodeInput::MemberRequest { member_request, reply }).await;
         }
-        Request::Recover(request) => {
-            let decided = recover::recover(&context, request).await.map_err(Diagnostic::public);
+        Request::ForceQuorum(request) => {
+            let decided =
+                force_quorum::force_quorum(&context, request).await.map_err(Diagnostic::public);
             reply.send(decided.map_or_else(Response::Refused, Response::Accepted));
         }
         Request::Survey { lost } => {
-            reply.send(Response::Survey(Box::new(recover::survey(&context, lost).await)));
+            reply.send(Response::Survey(Box::new(force_quorum::survey(&context, lost).await)));
         }
-        Request::LastRecovery { known } => {
-            reply.send(recoveries::last_recovery(&context, from, known));
+        Request::LastForcedQuorum { known } => {
+            reply.send(forced_quorums::last_forced_quorum(&context, from, known));
         }
         Request::Raft(request) => reply.send(raft(&context, request).await),
     }
@@ -165,11 +166,11 @@ async fn heartbeat<E: NodeEnv>(
     reply.send(Response::Heartbeat(answer));
 }
 
-/// Handles a proposed command. Other members know the leader and ask it directly. An order from
+/// Handles a proposed command. Other members know the leader and ask it directly. A request from
 /// this node's own host is passed on to the leader.
 async fn propose<E: NodeEnv>(context: &NodeContext<E>, from: NodeId, command: Command) -> Response {
-    let is_own_order = from == context.config.node && matches!(command, Command::Operate { .. });
-    if !is_own_order {
+    let is_own_request = from == context.config.node && matches!(command, Command::Operate { .. });
+    if !is_own_request {
         return match context.raft.propose(command).await {
             Proposal::Applied(applied) => Response::Proposed(applied),
             Proposal::NotLeader(_) => {
@@ -178,12 +179,12 @@ async fn propose<E: NodeEnv>(context: &NodeContext<E>, from: NodeId, command: Co
             Proposal::Unknown => Response::Refused("the outcome is unknown".into()),
         };
     }
-    if context.config.rules.answer_every_order()
+    if context.config.rules.answer_every_request()
         && let Some(applied) = submit_command(context, true, command).await
     {
         return Response::Proposed(applied);
     }
-    Response::Refused("the outcome is unknown; send the order again with the same ID".into())
+    Response::Refused("the outcome is unknown; send the request again with the same ID".into())
 }
 
 async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response {

@@ -316,10 +316,10 @@ pub(crate) fn speaks_for_member(request: &Request) -> bool {
         Request::Hello
         | Request::Addresses
         | Request::Reports
-        | Request::MemberOrder(_)
-        | Request::Recover(_)
+        | Request::MemberRequest(_)
+        | Request::ForceQuorum(_)
         | Request::Survey { .. }
-        | Request::LastRecovery { .. }
+        | Request::LastForcedQuorum { .. }
         | Request::HasSent(_) => false,
     }
 }

@@ -2,7 +2,8 @@
 
 use super::fixtures::*;
 use crate::control::{
-    Applied, Command, ControlState, Member, MemberChange, Mode, Order, OrderOutcome, SettingsChange,
+    Applied, ClusterRequest, Command, ControlState, Member, MemberChange, Mode, RequestOutcome,
+    SettingsChange,
 };
 use crate::ids::{CommandId, NodeId, UnixTime};
 use crate::rules::Rules;
@@ -12,7 +13,10 @@ const DAY_MS: u64 = 86_400_000;
 
 fn set(id: u64, name: &str, value: Option<&str>) -> Command {
     let parameters = [(name.to_owned(), value.map(str::to_owned))].into();
-    order(id, Order::Configure(SettingsChange { parameters, ..SettingsChange::default() }))
+    request(
+        id,
+        ClusterRequest::Configure(SettingsChange { parameters, ..SettingsChange::default() }),
+    )
 }
 
 #[test]
@@ -52,7 +56,7 @@ fn a_parameter_can_always_be_corrected_in_any_case() {
     assert_eq!(control.settings.parameters, [("work_mem".into(), "2MB".into())].into());
 }
 
-/// Applies an order whose ID has this time, while the Raft leader's clock shows `leader_ms`.
+/// Applies a request whose ID has this time, while the Raft leader's clock shows `leader_ms`.
 fn give(control: &mut ControlState, id_ms: u64, leader_ms: u64) -> Applied {
     let command = set(CommandId::fresh(id_ms, 0).0, "work_mem", Some("1MB"));
     control.apply(&command, UnixTime(leader_ms), Rules::ALL_KEPT)
@@ -71,7 +75,7 @@ fn an_id_of_the_far_future_is_refused_before_anything_is_written() {
 }
 
 #[test]
-fn no_wrong_clock_blocks_later_orders() {
+fn no_wrong_clock_blocks_later_requests() {
     let ahead = NOW_MS + 30 * DAY_MS;
     // A client's clock is ahead; the leader's as well; only the leader's is, by far, behind.
     for (client_ms, leader_ms) in [(ahead, NOW_MS), (ahead, ahead), (NOW_MS, 0)] {
@@ -87,7 +91,7 @@ fn no_wrong_clock_blocks_later_orders() {
             assert_eq!(give(&mut control, ms, ms), Applied::Done, "{client_ms}, {leader_ms}");
         }
         let repeated = give(&mut control, NOW_MS + 1_000, NOW_MS + 2_000);
-        assert!(matches!(repeated, Applied::Repeated(OrderOutcome::Unknown(_))), "{repeated}");
+        assert!(matches!(repeated, Applied::Repeated(RequestOutcome::Unknown(_))), "{repeated}");
     }
 }
 
@@ -98,18 +102,19 @@ fn an_address_that_nobody_can_connect_to_is_refused() {
     for (postgres, id) in wrong.into_iter().zip((1..).step_by(2)) {
         let (address, postgres) = ("db4:7400".to_owned(), postgres.to_owned());
         let member = Member { address: address.clone(), postgres: postgres.clone(), ..member(4) };
-        let add = Order::AddMember { node: NodeId(4), member };
-        assert_refused(&mut control, &order(id, add), "address");
+        let add = ClusterRequest::AddMember { node: NodeId(4), member };
+        assert_refused(&mut control, &request(id, add), "address");
         let (address, postgres) = (Some(address), Some(postgres));
         let change = MemberChange { address, postgres, ..MemberChange::default() };
-        let change = Order::ChangeMember { node: NodeId(2), change };
-        assert_refused(&mut control, &order(id + 1, change), "address");
+        let change = ClusterRequest::ChangeMember { node: NodeId(2), change };
+        assert_refused(&mut control, &request(id + 1, change), "address");
     }
 }
 
 #[test]
 fn a_switchover_to_the_primary_is_not_scheduled() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
-    let schedule = Order::ScheduleSwitchover { at: UnixTime(9), from: None, to: Some(NodeId(1)) };
-    assert_refused(&mut control, &order(1, schedule), "n1 is the primary already");
+    let schedule =
+        ClusterRequest::ScheduleSwitchover { at: UnixTime(9), from: None, to: Some(NodeId(1)) };
+    assert_refused(&mut control, &request(1, schedule), "n1 is the primary already");
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::control::{
-    Applied, Command, ControlState, EndReason, FencingProof, Member, MemberChange, MemberKind,
-    MemberTags, Mode, Order, Release, Settings,
+    Applied, ClusterRequest, Command, ControlState, EndReason, FencingProof, Member, MemberChange,
+    MemberKind, MemberTags, Mode, Release, Settings,
 };
 use crate::ids::{CommandId, Lsn, NodeId, StoreId, SystemId, Timeline, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
@@ -36,7 +36,7 @@ pub(super) fn bootstrap(members: &[(u64, Member)], mode: Mode) -> Command {
         members: members.collect(),
         settings,
         adopts: None,
-        waits_for_first_copy: false,
+        waits_for_first_standby: false,
         grants: None,
         removed_members: BTreeSet::new(),
         release: Release::THIS,
@@ -58,16 +58,16 @@ pub(super) fn assert_refused(control: &mut ControlState, command: &Command, part
     }
 }
 
-pub(super) fn order(id: u64, order: Order) -> Command {
-    Command::Operate { id: CommandId(id), order, by: None }
+pub(super) fn request(id: u64, request: ClusterRequest) -> Command {
+    Command::Operate { id: CommandId(id), request, by: None }
 }
 
 pub(super) fn add(id: u64, node: u64) -> Command {
-    order(id, Order::AddMember { node: NodeId(node), member: member(node) })
+    request(id, ClusterRequest::AddMember { node: NodeId(node), member: member(node) })
 }
 
 pub(super) fn remove(id: u64, node: u64) -> Command {
-    order(id, Order::RemoveMember { node: NodeId(node) })
+    request(id, ClusterRequest::RemoveMember { node: NodeId(node) })
 }
 
 /// A cluster of data members. The first one was promoted in epoch 1.
@@ -122,9 +122,9 @@ pub(super) fn end_epoch(control: &mut ControlState, why: EndReason) {
     assert_done(control, &Command::EndEpoch { epoch, why, down_ms: 0 });
 }
 
-/// The order that gives a member the tag `no_failover`, and this priority.
-pub(super) fn no_failover(node: u64, priority: u32) -> Order {
+/// The request that gives a member the tag `no_failover`, and this priority.
+pub(super) fn no_failover(node: u64, priority: u32) -> ClusterRequest {
     let (priority, no_failover) = (Some(priority), Some(true));
     let change = MemberChange { priority, no_failover, ..MemberChange::default() };
-    Order::ChangeMember { node: NodeId(node), change }
+    ClusterRequest::ChangeMember { node: NodeId(node), change }
 }

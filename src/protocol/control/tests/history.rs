@@ -2,7 +2,7 @@
 
 use super::fixtures::*;
 use crate::control::{
-    ClusterEvent, Command, ControlState, Credential, LogEntry, Mode, Order, SettingsChange,
+    ClusterEvent, ClusterRequest, Command, ControlState, Credential, LogEntry, Mode, SettingsChange,
 };
 use crate::ids::{CommandId, UnixTime};
 use crate::rules::Rules;
@@ -13,23 +13,23 @@ fn with_primary() -> ControlState {
 
 fn set_max_lag(control: &mut ControlState, id: u64) {
     let change = SettingsChange { max_lag_bytes: Some(id), ..SettingsChange::default() };
-    assert_done(control, &order(id, Order::Configure(change)));
+    assert_done(control, &request(id, ClusterRequest::Configure(change)));
 }
 
 #[test]
 fn every_entry_has_a_number_and_the_time_of_its_command() {
     let mut control = with_primary();
     let by = Some(Credential::Node("alice".into()).into());
-    let pause = Command::Operate { id: CommandId(5), order: Order::Pause, by };
+    let pause = Command::Operate { id: CommandId(5), request: ClusterRequest::Pause, by };
     control.apply(&pause, UnixTime(77), Rules::ALL_KEPT);
     let entries: Vec<_> = control.history.iter().collect();
     assert!(entries.windows(2).all(|pair| pair[0].number < pair[1].number));
     assert!(entries.windows(2).all(|pair| pair[0].number == pair[1].previous));
-    let [.., paused, ordered] = &entries[..] else { panic!("there are two new entries") };
-    assert_eq!((paused.at, ordered.at), (UnixTime(77), UnixTime(77)));
-    assert_eq!(ordered.what, "alice ordered: pause automatic failover");
-    let ClusterEvent::OrderGiven { by: Some(by), .. } = &ordered.event else {
-        panic!("{:?}", ordered.event)
+    let [.., paused, requested] = &entries[..] else { panic!("there are two new entries") };
+    assert_eq!((paused.at, requested.at), (UnixTime(77), UnixTime(77)));
+    assert_eq!(requested.what, "alice requested: pause automatic failover");
+    let ClusterEvent::RequestSubmitted { by: Some(by), .. } = &requested.event else {
+        panic!("{:?}", requested.event)
     };
     assert_eq!(by, "alice");
 }
@@ -54,11 +54,11 @@ fn entries_are_dropped_only_after_they_were_written_and_never_the_latest() {
 fn an_entry_that_makes_no_new_version_drops_nothing() {
     let mut control = with_primary();
     (10..100).for_each(|id| set_max_lag(&mut control, id));
-    assert_done(&mut control, &order(100, Order::Pause));
+    assert_done(&mut control, &request(100, ClusterRequest::Pause));
     let before = control.clone();
     let entry = |command| LogEntry { command, at: UnixTime(1), written_history: u64::MAX };
-    control.apply_entry(&entry(order(100, Order::Pause)), Rules::ALL_KEPT);
+    control.apply_entry(&entry(request(100, ClusterRequest::Pause)), Rules::ALL_KEPT);
     assert_eq!(control, before);
-    control.apply_entry(&entry(order(101, Order::Resume)), Rules::ALL_KEPT);
+    control.apply_entry(&entry(request(101, ClusterRequest::Resume)), Rules::ALL_KEPT);
     assert_eq!(control.history.len(), 50);
 }

@@ -2,7 +2,7 @@
 
 use super::fixtures::*;
 use crate::control::{
-    Command, ControlState, EndReason, Member, MemberChange, MemberKind, Mode, Order,
+    ClusterRequest, Command, ControlState, EndReason, Member, MemberChange, MemberKind, Mode,
 };
 use crate::ids::{CommandId, Epoch, NodeId, StoreId, SystemId};
 
@@ -129,7 +129,8 @@ fn a_cluster_with_one_data_member_cannot_be_bootstrapped_in_quorum_sync() {
 fn a_member_needs_a_store_id_and_addresses_of_its_own() {
     let without_store_id = |node| Member { store_id: StoreId(0), ..member(node) };
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
-    let add = |id, node, member| order(id, Order::AddMember { node: NodeId(node), member });
+    let add =
+        |id, node, member| request(id, ClusterRequest::AddMember { node: NodeId(node), member });
     assert_refused(&mut control, &add(1, 4, without_store_id(4)), "n4 has no store ID");
     let same_server = Member { postgres: "pg2:5432".into(), ..member(4) };
     assert_refused(&mut control, &add(2, 4, same_server.clone()), "the same PostgreSQL address");
@@ -145,14 +146,15 @@ fn a_member_needs_a_store_id_and_addresses_of_its_own() {
 #[test]
 fn a_primary_that_gets_the_tag_no_failover_stays_primary() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
-    assert_done(&mut control, &order(1, no_failover(1, 1)));
+    assert_done(&mut control, &request(1, no_failover(1, 1)));
     assert_eq!(control.elected.primary, Some(NodeId(1)));
 }
 
 #[test]
 fn a_members_addresses_and_tags_are_changed_together_or_not_at_all() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::QuorumSync);
-    let change = |id, node, change| order(id, Order::ChangeMember { node: NodeId(node), change });
+    let change =
+        |id, node, change| request(id, ClusterRequest::ChangeMember { node: NodeId(node), change });
     let moved = MemberChange {
         address: Some("10.0.0.2:7400".into()),
         postgres: Some("10.0.0.2:5432".into()),
@@ -186,7 +188,7 @@ fn a_name_belongs_to_one_member_and_stays_known_after_its_removal() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
     let name = |id, node, name: &str| {
         let change = MemberChange { name: Some(name.into()), ..MemberChange::default() };
-        order(id, Order::ChangeMember { node: NodeId(node), change })
+        request(id, ClusterRequest::ChangeMember { node: NodeId(node), change })
     };
     assert_done(&mut control, &name(1, 3, "db3"));
     assert_refused(&mut control, &name(2, 2, "db3"), "called db3 already");
@@ -222,8 +224,8 @@ fn members_that_have_swapped_their_addresses_are_recorded_one_after_the_other() 
 fn a_cluster_that_waits_for_its_first_copy_is_never_in_async_mode() {
     let confirmations = |waits: bool| {
         let mut first = bootstrap(&[1, 2, 3, 4, 5].map(|n| (n, member(n))), Mode::QuorumSync);
-        if let Command::Bootstrap { adopts, waits_for_first_copy, .. } = &mut first {
-            (*adopts, *waits_for_first_copy) = (Some(SystemId(7)), waits);
+        if let Command::Bootstrap { adopts, waits_for_first_standby, .. } = &mut first {
+            (*adopts, *waits_for_first_standby) = (Some(SystemId(7)), waits);
         }
         let mut control = ControlState::default();
         assert_done(&mut control, &first);

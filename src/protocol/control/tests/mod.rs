@@ -1,11 +1,11 @@
 //! What each command may change, and how it is answered.
 
+mod access;
 mod bad_input;
 mod fixtures;
 mod history;
 mod members;
-mod orders;
-mod rights;
+mod requests;
 mod sites;
 mod sync;
 mod texts;

@@ -1,13 +1,13 @@
-//! Members without a vote, witnesses that stand in for standbys, and recoveries.
+//! Members without a vote, witnesses that stand in for standbys, and forced_quorums.
 
 use super::fixtures::*;
-use crate::control::{Command, ControlState, MemberChange, Mode, Order};
+use crate::control::{ClusterRequest, Command, ControlState, MemberChange, Mode};
 use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
 use crate::rules::Rules;
 
 fn tag(id: u64, node: u64, no_vote: Option<bool>, delay_seconds: Option<u32>) -> Command {
     let change = MemberChange { no_vote, delay_seconds, ..MemberChange::default() };
-    order(id, Order::ChangeMember { node: NodeId(node), change })
+    request(id, ClusterRequest::ChangeMember { node: NodeId(node), change })
 }
 
 fn voters(control: &ControlState) -> Vec<u64> {
@@ -70,6 +70,6 @@ fn a_recovery_shares_no_store_epoch_or_version_with_the_lost_members() {
     assert_eq!((after.removed_members.len(), after.settings.mode), (3, Mode::QuorumSync));
 
     let alone = recovered(&after, &[4]);
-    assert_eq!((voters(&alone), alone.recoveries()), (vec![5], 2));
+    assert_eq!((voters(&alone), alone.forced_quorums()), (vec![5], 2));
     assert_eq!((alone.settings.mode, alone.quorum_sync_after_copy), (Mode::Async, true));
 }

@@ -1,12 +1,12 @@
 //! Which sets of synchronous standbys stay recorded after an election (I3).
 
 use super::fixtures::*;
-use crate::control::{ControlState, EndReason, Mode, Order, SettingsChange};
+use crate::control::{ClusterRequest, ControlState, EndReason, Mode, SettingsChange};
 use crate::ids::Epoch;
 
 fn set_mode(control: &mut ControlState, id: u64, mode: Mode) {
     let change = SettingsChange { mode: Some(mode), ..SettingsChange::default() };
-    assert_done(control, &order(id, Order::Configure(change)));
+    assert_done(control, &request(id, ClusterRequest::Configure(change)));
 }
 
 fn epochs(control: &ControlState) -> Vec<Epoch> {
@@ -53,7 +53,7 @@ fn only_a_failover_without_synchronous_standbys_counts_as_lossy() {
         elect(&mut control, 2);
         promote(&mut control);
         assert_eq!(control.last_lossy_epoch, lossy);
-        assert_done(&mut control, &order(1, Order::Switchover { to: None }));
+        assert_done(&mut control, &request(1, ClusterRequest::Switchover { to: None }));
         end_epoch(&mut control, EndReason::Operator);
         elect(&mut control, 3);
         assert_eq!(control.last_lossy_epoch, lossy);

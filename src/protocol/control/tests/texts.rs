@@ -1,11 +1,11 @@
-//! The texts that operators read in logs, in the history and in answers to orders.
+//! The texts that operators read in logs, in the history and in answers to requests.
 
 use std::collections::BTreeSet;
 
 use super::fixtures::*;
 use crate::control::{
-    Applied, Command, ControlState, EndReason, FencingProof, MemberChange, Mode, Order,
-    OrderOutcome, SettingsChange, Timing,
+    Applied, ClusterRequest, Command, ControlState, EndReason, FencingProof, MemberChange, Mode,
+    RequestOutcome, SettingsChange, Timing,
 };
 use crate::ids::{CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
@@ -17,7 +17,7 @@ fn lines<T: ToString>(texts: impl IntoIterator<Item = T>) -> String {
     texts.into_iter().map(|text| text.to_string()).collect::<Vec<_>>().join("\n")
 }
 
-fn orders() -> Vec<Order> {
+fn requests() -> Vec<ClusterRequest> {
     let change = SettingsChange {
         hba: Some(vec!["host all all all ldap ldapbindpasswd=secret".into()]),
         backup: [("s3_key_secret".into(), Some("secret".into()))].into(),
@@ -34,28 +34,32 @@ fn orders() -> Vec<Order> {
         ..MemberChange::default()
     };
     vec![
-        Order::Switchover { to: None },
-        Order::Switchover { to: Some(N2) },
-        Order::Failover { to: Some(N2), accept_data_loss: false },
-        Order::Failover { to: Some(N2), accept_data_loss: true },
-        Order::Pause,
-        Order::Resume,
-        Order::Configure(change),
-        Order::Configure(SettingsChange::default()),
-        Order::AddMember { node: NodeId(4), member: member(4) },
-        Order::AddMember { node: NodeId(5), member: witness(5) },
-        Order::RemoveMember { node: N2 },
+        ClusterRequest::Switchover { to: None },
+        ClusterRequest::Switchover { to: Some(N2) },
+        ClusterRequest::Failover { to: Some(N2), accept_data_loss: false },
+        ClusterRequest::Failover { to: Some(N2), accept_data_loss: true },
+        ClusterRequest::Pause,
+        ClusterRequest::Resume,
+        ClusterRequest::Configure(change),
+        ClusterRequest::Configure(SettingsChange::default()),
+        ClusterRequest::AddMember { node: NodeId(4), member: member(4) },
+        ClusterRequest::AddMember { node: NodeId(5), member: witness(5) },
+        ClusterRequest::RemoveMember { node: N2 },
         no_failover(2, 50),
-        Order::ScheduleSwitchover { at: UnixTime(1_800_000_000_000), from: None, to: Some(N2) },
-        Order::CancelSwitchover { scheduled: None },
-        Order::BeginScheduledSwitchover { scheduled: CommandId(9) },
-        Order::ChangeMember { node: N2, change: member_change },
+        ClusterRequest::ScheduleSwitchover {
+            at: UnixTime(1_800_000_000_000),
+            from: None,
+            to: Some(N2),
+        },
+        ClusterRequest::CancelSwitchover { scheduled: None },
+        ClusterRequest::BeginScheduledSwitchover { scheduled: CommandId(9) },
+        ClusterRequest::ChangeMember { node: N2, change: member_change },
     ]
 }
 
 #[test]
-fn an_order_is_described_in_plain_words() {
-    insta::assert_snapshot!(lines(orders()));
+fn a_request_is_described_in_plain_words() {
+    insta::assert_snapshot!(lines(requests()));
 }
 
 #[test]
@@ -98,58 +102,58 @@ fn a_command_is_described_in_plain_words() {
         Command::SettleSync { epoch, version: 6 },
         Command::Join { epoch, node: NodeId(4) },
         Command::NotePrimaryPosition { epoch, position },
-        order(9, Order::Switchover { to: Some(N2) }),
-        Command::EndHandover {
+        request(9, ClusterRequest::Switchover { to: Some(N2) }),
+        Command::EndSwitchover {
             id: CommandId(9),
-            outcome: OrderOutcome::Refused("n2 does not respond".into()),
+            outcome: RequestOutcome::Refused("n2 does not respond".into()),
         },
     ]);
     insta::assert_snapshot!(lines(commands));
 }
 
-/// Each order is given to a cluster of two data members and a witness.
+/// Each request is given to a cluster of two data members and a witness.
 #[test]
-fn a_refused_order_says_why_and_what_to_do() {
+fn a_refused_request_says_why_and_what_to_do() {
     let members = [(1, member(1)), (2, member(2)), (3, witness(3))];
     let mut control = ControlState::default();
-    let early = order(1, Order::Switchover { to: None });
+    let early = request(1, ClusterRequest::Switchover { to: None });
     let mut answers = vec![(early.clone(), control.apply(&early, UnixTime(1), Rules::ALL_KEPT))];
     assert_done(&mut control, &bootstrap(&members, Mode::QuorumSync));
     elect(&mut control, 1);
     promote(&mut control);
-    let to = |node| Order::Switchover { to: Some(NodeId(node)) };
+    let to = |node| ClusterRequest::Switchover { to: Some(NodeId(node)) };
     let tag = |node| no_failover(node, 1);
-    let set = |change| Order::Configure(change);
+    let set = |change| ClusterRequest::Configure(change);
     let short = Timing { lease_ms: 100, ..Timing::default() };
-    let orders = [
+    let requests = [
         to(1),
         to(3),
         to(9),
-        Order::Resume,
+        ClusterRequest::Resume,
         set(SettingsChange { expected_version: Some(7), ..SettingsChange::default() }),
         set(SettingsChange { timing: Some(short), ..SettingsChange::default() }),
-        Order::AddMember { node: N2, member: member(2) },
-        Order::AddMember { node: NodeId(4), member: member(2) },
-        Order::RemoveMember { node: NodeId(9) },
-        Order::RemoveMember { node: NodeId(1) },
-        Order::RemoveMember { node: N2 },
+        ClusterRequest::AddMember { node: N2, member: member(2) },
+        ClusterRequest::AddMember { node: NodeId(4), member: member(2) },
+        ClusterRequest::RemoveMember { node: NodeId(9) },
+        ClusterRequest::RemoveMember { node: NodeId(1) },
+        ClusterRequest::RemoveMember { node: N2 },
         tag(2),
         tag(9),
         to(2),
         to(2),
     ];
-    for (id, given) in (2..).zip(orders) {
-        let command = order(id, given);
+    for (id, given) in (2..).zip(requests) {
+        let command = request(id, given);
         answers.push((command.clone(), control.apply(&command, UnixTime(1), Rules::ALL_KEPT)));
     }
-    let reused = order(2, Order::Pause);
+    let reused = request(2, ClusterRequest::Pause);
     answers.push((reused.clone(), control.apply(&reused, UnixTime(1), Rules::ALL_KEPT)));
-    let remove = order(99, Order::RemoveMember { node: N2 });
+    let remove = request(99, ClusterRequest::RemoveMember { node: N2 });
     end_epoch(&mut control, EndReason::Operator);
     answers.push((remove.clone(), control.apply(&remove, UnixTime(1), Rules::ALL_KEPT)));
     let refused = answers.iter().filter(|(_, answer)| matches!(answer, Applied::Refused(_)));
     assert_eq!(refused.count(), answers.len() - 1, "only the first switchover to n2 is accepted");
-    insta::assert_snapshot!(lines(answers.iter().map(|(order, a)| format!("{order}\n  {a}"))));
+    insta::assert_snapshot!(lines(answers.iter().map(|(request, a)| format!("{request}\n  {a}"))));
 }
 
 #[test]
@@ -159,15 +163,17 @@ fn the_history_of_a_cluster_reads_as_sentences() {
     assert_done(&mut control, &Command::Join { epoch: Epoch(1), node: NodeId(4) });
     assert_done(&mut control, &remove(2, 3));
     assert_done(&mut control, &Command::EndRemoval { id: CommandId(2), is_needed: false });
-    for (id, given) in (3..).zip(orders()) {
-        let is_about_settings =
-            matches!(given, Order::Pause | Order::Resume | Order::ChangeMember { .. });
+    for (id, given) in (3..).zip(requests()) {
+        let is_about_settings = matches!(
+            given,
+            ClusterRequest::Pause | ClusterRequest::Resume | ClusterRequest::ChangeMember { .. }
+        );
         if is_about_settings {
-            assert_done(&mut control, &order(id, given));
+            assert_done(&mut control, &request(id, given));
         }
     }
     let change = SettingsChange { mode: Some(Mode::Async), ..SettingsChange::default() };
-    assert_done(&mut control, &order(50, Order::Configure(change)));
+    assert_done(&mut control, &request(50, ClusterRequest::Configure(change)));
     end_epoch(&mut control, EndReason::Silent);
     elect(&mut control, 4);
     promote(&mut control);
@@ -178,11 +184,11 @@ fn the_history_of_a_cluster_reads_as_sentences() {
 #[test]
 fn an_outcome_is_described_in_plain_words() {
     let outcomes = [
-        OrderOutcome::Pending,
-        OrderOutcome::Done(String::new()),
-        OrderOutcome::Done("n2 is primary".into()),
-        OrderOutcome::Refused("n2 is a witness".into()),
-        OrderOutcome::Unknown("n2 did not answer".into()),
+        RequestOutcome::Pending,
+        RequestOutcome::Done(String::new()),
+        RequestOutcome::Done("n2 is primary".into()),
+        RequestOutcome::Refused("n2 is a witness".into()),
+        RequestOutcome::Unknown("n2 did not answer".into()),
     ];
     insta::assert_snapshot!(lines(outcomes.into_iter().map(Applied::Repeated)));
 }

@@ -7,7 +7,7 @@ use super::Agent;
 use super::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::action::{Action, Operation};
 use crate::ha::context::Context;
-use crate::ha::event::{Ask, MemberOrder, Standing};
+use crate::ha::event::{Ask, MemberRequest, Standing};
 use crate::ha::role::Role;
 use crate::ids::ActionId;
 
@@ -34,7 +34,7 @@ impl Agent {
         }
         assert!(self.primary.down_since.is_none() || cx.is_elected());
         assert!(self.waits.stall.is_none() || cx.should_stream());
-        assert!(!self.is_requested(MemberOrder::Reinitialise) || !cx.is_elected());
+        assert!(!self.is_requested(MemberRequest::Reinitialise) || !cx.is_elected());
     }
 
     /// What holds for the actions of a step. `unfinished` is the operation that was in progress

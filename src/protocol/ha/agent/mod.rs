@@ -11,7 +11,7 @@ mod decide;
 mod heartbeat;
 mod knowledge;
 mod leader_contact;
-mod member_orders;
+mod member_requests;
 mod operations;
 mod report;
 
@@ -25,7 +25,7 @@ use crate::postgres::{Observation, Process, Side};
 
 use super::action::Operation;
 use super::context::Context;
-use super::event::{MemberOrder, Standing};
+use super::event::{MemberRequest, Standing};
 use super::lease::Lease;
 use super::role::Role;
 
@@ -63,7 +63,7 @@ pub(crate) struct Agent {
     pub(super) running: Option<RunningOperation>,
     retry: Retry,
     /// What an operator asked of this member's PostgreSQL, and was not done yet.
-    pub(super) member_orders: BTreeSet<MemberOrder>,
+    pub(super) member_requests: BTreeSet<MemberRequest>,
     /// The parameters that PostgreSQL refused, and why.
     rejected_parameters: Option<(BTreeMap<String, String>, Diagnostic)>,
     /// Why this member cannot do what the control state requires.
@@ -162,7 +162,7 @@ impl Agent {
         self.postgres.outdated_before = cx.now;
         if cx.is_elected() {
             // The other members copy this data directory, so it must not be replaced.
-            self.member_orders.remove(&MemberOrder::Reinitialise);
+            self.member_requests.remove(&MemberRequest::Reinitialise);
             self.send_heartbeat(cx);
         }
         if !cx.rules.report_after_detaching() {

@@ -15,7 +15,7 @@ use super::knowledge::continuity::Continuity;
 use crate::ha::action::{Action, Operation};
 use crate::ha::context::Context;
 use crate::ha::core::{PROPOSAL_LIMIT, RETRY_MIN};
-use crate::ha::event::{MemberOrder, OperationResult};
+use crate::ha::event::{MemberRequest, OperationResult};
 
 /// After how many crashes within [`CRASH_WINDOW`] no election waits for this member's PostgreSQL.
 const CRASHES_MAX: usize = 3;
@@ -112,7 +112,7 @@ impl Agent {
             Operation::BaseBackup(_) => {
                 self.directory.needs_base_backup = false;
                 self.waits.note_copy();
-                self.member_orders.remove(&MemberOrder::Reinitialise);
+                self.member_requests.remove(&MemberRequest::Reinitialise);
             }
             Operation::Start(how) => {
                 self.directory.shutdown_interrupted = false;
@@ -123,12 +123,12 @@ impl Agent {
             Operation::Promote(sync) => self.rearm_guard(sync.epoch, cx),
             Operation::Stop(_) => self.note_stopped(cx.now),
             Operation::Purge => {
-                self.member_orders.remove(&MemberOrder::Purge);
+                self.member_requests.remove(&MemberRequest::Purge);
             }
             Operation::Checkpoint => self.primary.checkpoint_since = Some(ended.since),
             Operation::SetParameters(_) => {
                 self.rejected_parameters = None;
-                self.member_orders.remove(&MemberOrder::Reload);
+                self.member_requests.remove(&MemberRequest::Reload);
             }
             Operation::Initdb(_)
             | Operation::Rewind(_)
@@ -142,7 +142,7 @@ impl Agent {
         if let OperationResult::Rewound(report) = result {
             let (from, to) = (report.diverged_from, report.diverged_to);
             let aside = if from < to {
-                format!("; its own WAL from there to {to} was moved aside")
+                format!("; its own WAL from there to {to} was retained")
             } else {
                 String::new()
             };
@@ -157,7 +157,7 @@ impl Agent {
             self.primary.down_since = Some(now);
         }
         self.postgres.note_stopped();
-        self.member_orders.remove(&MemberOrder::Restart);
+        self.member_requests.remove(&MemberRequest::Restart);
         self.checks.forget();
         self.primary.checkpoint_since = None;
     }
@@ -181,7 +181,7 @@ impl Agent {
         let is_permanent = !why.is_transient();
         if let (true, Operation::SetParameters(parameters)) = (is_permanent, operation) {
             let why = diagnostic!("PostgreSQL rejected a parameter of the cluster: {}", why);
-            self.member_orders.remove(&MemberOrder::Reload);
+            self.member_requests.remove(&MemberRequest::Reload);
             self.rejected_parameters = Some((parameters.clone(), why));
         }
         if is_permanent && matches!(operation, Operation::Promote(sync) if sync.epoch == cx.epoch())

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use crate::control::{Command, EndReason, HandoverKind};
+use crate::control::{Command, EndReason, SwitchoverKind};
 use crate::ids::{Moment, NodeId, millis};
 
 use super::cannot_serve::DOUBLINGS_MAX;
@@ -35,8 +35,8 @@ impl Coordinator {
     fn why_end_epoch(&self, now: Moment, primary: NodeId) -> Option<EndReason> {
         let control = &self.control;
         let epoch = control.elected.epoch;
-        let is_forced = control.handover.as_ref().is_some_and(|handover| {
-            handover.from == epoch && matches!(handover.kind, HandoverKind::Failover { .. })
+        let is_forced = control.switchover.as_ref().is_some_and(|switchover| {
+            switchover.from == epoch && matches!(switchover.kind, SwitchoverKind::Failover { .. })
         });
         if is_forced {
             return Some(EndReason::Operator);

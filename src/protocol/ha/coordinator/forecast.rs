@@ -16,7 +16,7 @@ use crate::postgres::Process;
 use crate::rules::Rules;
 
 use super::alive::{Alive, DELAY_MAX, cannot_report, replay_time, time_for, too_much_to_replay};
-use super::election::{Election, Obstacle, excess_lag};
+use super::election::{Election, ElectionBlocker, excess_lag};
 use super::outage::why_closed;
 use crate::ha::report::Report;
 
@@ -36,9 +36,9 @@ pub struct Forecaster<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Forecast {
     /// Writes would go on after about this time.
-    WritesGoOn(Duration),
+    WritesContinue(Duration),
     /// They might not, for these reasons.
-    Obstacles(Vec<Finding>),
+    Blockers(Vec<Finding>),
 }
 
 /// What would happen if all members of a zone failed now.
@@ -51,7 +51,7 @@ pub enum ZoneLoss {
     /// Raft would keep its majority, but too few standbys would be left to elect or to confirm.
     WritesWait,
     /// Raft would lose its majority.
-    NeedsRecover,
+    NeedsForceQuorum,
     /// No copy of the database would be left.
     EverythingLost,
 }
@@ -72,34 +72,34 @@ impl<'a> Forecaster<'a> {
     /// the control state until Raft has followed a change.
     #[must_use]
     pub fn forecast(&self, raft_voters: &BTreeSet<NodeId>) -> Forecast {
-        let mut obstacles = Vec::new();
+        let mut blockers = Vec::new();
         if self.control.settings.paused {
-            obstacles.push(HealthCode::FailoverPaused.in_cluster("automatic failover is paused"));
+            blockers.push(HealthCode::FailoverPaused.in_cluster("automatic failover is paused"));
         }
         let (mut ready, mut excused) = (Vec::new(), Vec::new());
         for node in self.standbys() {
             let report = self.alive.get(node);
             let own = match report {
-                Some(report) => self.obstacles_of(report),
+                Some(report) => self.blockers_of(report),
                 None => vec![HealthCode::MemberDown.on(node, "it does not answer")],
             };
             match report {
                 Some(report) if own.is_empty() => ready.push(report),
                 // Healthy standbys do not help if the election may prefer this one.
-                Some(report) if self.may_have_most_wal(report) => obstacles.extend(own),
+                Some(report) if self.may_have_most_wal(report) => blockers.extend(own),
                 Some(_) | None => excused.extend(own),
             }
         }
         if let Some(shortage) = self.shortage(ready.len()) {
-            obstacles.extend(excused);
-            obstacles.push(HealthCode::FailoverNotReady.in_cluster(shortage));
+            blockers.extend(excused);
+            blockers.push(HealthCode::FailoverNotReady.in_cluster(shortage));
         }
-        if !obstacles.is_empty() {
-            return Forecast::Obstacles(obstacles);
+        if !blockers.is_empty() {
+            return Forecast::Blockers(blockers);
         }
         if let Some(why) = self.too_few_of(raft_voters) {
             let why = format!("{why}; the change of the members is not complete");
-            return Forecast::Obstacles(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
+            return Forecast::Blockers(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
         }
         let timing = &self.control.settings.timing;
         let noticed = Duration::from_millis(timing.suspect_ms);
@@ -110,9 +110,9 @@ impl<'a> Forecaster<'a> {
         let delay = replay + delays.iter().flatten().map(|(time, _)| *time).sum::<Duration>();
         if let Some((_, why)) = delays.into_iter().flatten().max().filter(|_| delay > DELAY_MAX) {
             let why = format!("the failover would take about {} s longer: {why}", delay.as_secs());
-            return Forecast::Obstacles(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
+            return Forecast::Blockers(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
         }
-        Forecast::WritesGoOn(noticed.max(lease) + ELECTION_TIME + delay)
+        Forecast::WritesContinue(noticed.max(lease) + ELECTION_TIME + delay)
     }
 
     /// The new primary accepts clients when enough standbys have all its WAL. Returns how long the
@@ -155,7 +155,7 @@ impl<'a> Forecaster<'a> {
             !voters.is_empty() && left * 2 <= voters.len()
         };
         if is_lost(&control.voters()) || is_lost(raft_voters) {
-            return ZoneLoss::NeedsRecover;
+            return ZoneLoss::NeedsForceQuorum;
         }
         let needed = control.least_confirmations(Rules::ALL_KEPT) as usize;
         let standbys = rest.alive.reporting_standbys().count();
@@ -173,7 +173,7 @@ impl<'a> Forecaster<'a> {
 
     /// What the election would decide if the epoch ended now, the standbys detached where they
     /// are, and the lease ran out.
-    fn election(&self) -> Result<(), Obstacle> {
+    fn election(&self) -> Result<(), ElectionBlocker> {
         let (mut control, rules) = (self.control.clone(), Rules::ALL_KEPT);
         let (epoch, primary) = (control.elected.epoch, control.elected.primary);
         let end = Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 };
@@ -181,7 +181,7 @@ impl<'a> Forecaster<'a> {
         // These may be newer than the reports, which would then look as if they lacked WAL.
         (control.known_wal, control.recorded_position) = (BTreeMap::new(), None);
         let others = self.alive.reports().filter(|report| Some(report.node) != primary);
-        // The short waits for reports are over, and that of `gather_ms` has just begun.
+        // The short waits for reports are over, and that of `election_wait_ms` has just begun.
         let (long_ago, now) = (Moment::default(), Moment::from_origin(Duration::from_mins(1)));
         let election = Election {
             now,
@@ -223,12 +223,12 @@ impl<'a> Forecaster<'a> {
         if let Some(why) = self.broken_link() {
             return Some(why);
         }
-        let obstacle = self.election().err().filter(|it| *it != Obstacle::Paused)?;
+        let blocker = self.election().err().filter(|it| *it != ElectionBlocker::Paused)?;
         let restarted = self.alive.reporting_standbys().find(|report| !report.has_caught_up);
-        Some(match (obstacle, restarted) {
-            (Obstacle::Evidence(missing), _) => missing.to_string(),
-            (Obstacle::Gathering(_), Some(Report { node, .. })) => format!(
-                "{node} has restarted and not caught up yet, so the election would wait gather_ms \
+        Some(match (blocker, restarted) {
+            (ElectionBlocker::Evidence(missing), _) => missing.to_string(),
+            (ElectionBlocker::Gathering(_), Some(Report { node, .. })) => format!(
+                "{node} has restarted and not caught up yet, so the election would wait election_wait_ms \
                  for the primary's host"
             ),
             (other, _) => other.to_string(),
@@ -257,26 +257,26 @@ impl<'a> Forecaster<'a> {
     /// Why this standby could not be promoted, or could not confirm the commits of another one.
     /// Empty if it could.
     #[must_use]
-    pub fn obstacles_of(&self, report: &Report) -> Vec<Finding> {
+    pub fn blockers_of(&self, report: &Report) -> Vec<Finding> {
         let member = report.node;
         if let Some(why) = cannot_report(report) {
             return vec![HealthCode::StandbyNotReady.on(member, why)];
         }
-        let mut obstacles: Vec<_> = report.own_failures().map(|it| it.finding(member)).collect();
-        obstacles.extend(report.rejected_parameters().cloned());
+        let mut blockers: Vec<_> = report.own_failures().map(|it| it.finding(member)).collect();
+        blockers.extend(report.rejected_parameters().cloned());
         let failed_logins = self.failed_logins_to(member).into_iter();
-        obstacles.extend(failed_logins.map(|why| HealthCode::LoginFailing.quoting(member, why)));
+        blockers.extend(failed_logins.map(|why| HealthCode::LoginFailing.quoting(member, why)));
         let disconnected = self.other_timeline(report).or_else(|| self.no_stream(report));
         let behind = disconnected.into_iter().chain(self.too_far_behind(report));
-        obstacles.extend(behind.map(|why| HealthCode::StandbyNotReady.on(member, why)));
-        obstacles.extend(too_much_to_replay(report));
-        obstacles
+        blockers.extend(behind.map(|why| HealthCode::StandbyNotReady.on(member, why)));
+        blockers.extend(too_much_to_replay(report));
+        blockers
     }
 
     /// Whether this standby could confirm commits. Being unfit as a primary does not prevent that.
     fn can_confirm(&self, report: &Report) -> bool {
         let harmless = [HealthCode::MemberUnfit, HealthCode::ParametersRejected];
-        self.obstacles_of(report).iter().all(|obstacle| harmless.contains(&obstacle.code))
+        self.blockers_of(report).iter().all(|blocker| harmless.contains(&blocker.code))
     }
 
     /// The standby to which a primary should switch over if it may be unable to start again. `None`
@@ -301,7 +301,7 @@ impl<'a> Forecaster<'a> {
     pub fn successor_for_shutdown(&self) -> Option<NodeId> {
         let ready =
             self.alive.standbys().filter(|it| !it.leaving && it.receiver.is_some()).filter(|it| {
-                self.obstacles_of(it).is_empty() && self.missing_slots(it).next().is_none()
+                self.blockers_of(it).is_empty() && self.missing_slots(it).next().is_none()
             });
         let priority = |node| self.control.members.get(&node).map(|member| member.priority);
         ready
@@ -341,7 +341,7 @@ impl<'a> Forecaster<'a> {
         }
         let has_primary =
             self.is_primary(node) || rest.alive.reports().any(Report::runs_as_primary);
-        if !has_primary || control.writes != Writes::Possible || control.handover.is_some() {
+        if !has_primary || control.writes != Writes::Possible || control.switchover.is_some() {
             return Some("the primary is changing, or does not accept writes".into());
         }
         let is_ready = |standby: NodeId| {
@@ -352,7 +352,7 @@ impl<'a> Forecaster<'a> {
             let streams = |it: &&Report| it.receiver.is_some() && it.has_caught_up && !is_dropped;
             rest.alive.get(standby).filter(streams).is_some_and(|report| {
                 if self.is_primary(node) {
-                    self.obstacles_of(report).is_empty()
+                    self.blockers_of(report).is_empty()
                 } else {
                     self.can_confirm(report)
                 }

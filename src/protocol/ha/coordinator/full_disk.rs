@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::control::{Command, ControlState, Credential, Order};
+use crate::control::{ClusterRequest, Command, ControlState, Credential};
 use crate::ids::{CommandId, Moment, NodeId, UnixTime};
 
 use super::{Coordinator, Forecaster, note_since};
@@ -37,7 +37,7 @@ impl Coordinator {
         Some(Command::Operate {
             // An ID keeps only the high bits of the second number.
             id: CommandId::fresh(time.0, self.control.version.reverse_bits()),
-            order: Order::Switchover { to: successor },
+            request: ClusterRequest::Switchover { to: successor },
             by: Some(Credential::Node(AUTHOR.into()).into()),
         })
     }
@@ -45,7 +45,7 @@ impl Coordinator {
     fn successor_with_room(&self, now: Moment, primary: NodeId) -> Option<NodeId> {
         self.recent_report(primary, now)?.full_volume()?;
         let control = &self.control;
-        let is_busy = control.handover.is_some() || control.upgrade.is_some();
+        let is_busy = control.switchover.is_some() || control.upgrade.is_some();
         if is_busy || control.settings.paused || !self.rules.switch_over_from_full_disk() {
             return None;
         }
@@ -56,9 +56,9 @@ impl Coordinator {
 
 /// The attempts are counted in the control state, because a switchover often moves the Raft leader.
 fn wait(control: &ControlState, time: UnixTime) -> Duration {
-    let attempts = control.orders.iter().filter(|order| {
-        order.by.as_deref() == Some(AUTHOR)
-            && time.0.saturating_sub(order.id.wall_ms()) < BACKOFF_MEMORY_MS
+    let attempts = control.requests.iter().filter(|request| {
+        request.by.as_deref() == Some(AUTHOR)
+            && time.0.saturating_sub(request.id.wall_ms()) < BACKOFF_MEMORY_MS
     });
     attempts.take(BACKOFF_STEPS_MAX).fold(FIRST_WAIT, |wait, _| wait * BACKOFF_FACTOR)
 }

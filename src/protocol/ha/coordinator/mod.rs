@@ -16,10 +16,10 @@ mod election;
 mod failure_detection;
 mod forecast;
 mod full_disk;
-mod orders;
 mod outage;
 mod raft_members;
 mod reports;
+mod requests;
 mod sync_standbys;
 mod upgrade;
 
@@ -42,8 +42,8 @@ use super::lease::GrantedLeases;
 pub(in crate::ha) use alive::Alive;
 #[cfg(test)]
 pub(in crate::ha) use election::Election;
+pub use election::ElectionBlocker;
 pub(in crate::ha) use election::LostEpoch;
-pub use election::Obstacle;
 pub use forecast::{Forecast, Forecaster, ZoneLoss};
 pub(in crate::ha) use sync_standbys::SyncProgress;
 
@@ -73,15 +73,15 @@ pub(super) struct Coordinator {
     unpromoted_since: Option<Moment>,
     /// Primaries that lost their epoch by a failure of their own.
     failed: BTreeMap<NodeId, LostEpoch>,
-    /// Since when a switchover or failover order is being carried out, or when the primary last
+    /// Since when a switchover or failover request is being carried out, or when the primary last
     /// made progress with it.
-    handover_since: Option<Moment>,
+    switchover_since: Option<Moment>,
     /// Since when a major upgrade is in progress.
     upgrade_since: Option<Moment>,
-    /// Since when an order to finish an update waits.
-    update_since: Option<Moment>,
+    /// Since when a request to finish an update waits.
+    finalization_since: Option<Moment>,
     /// Why no primary can be elected now.
-    pub(super) obstacle: Option<Obstacle>,
+    pub(super) blocker: Option<ElectionBlocker>,
     /// The proposal that awaits an answer.
     proposal: Option<ActionId>,
     /// The earliest time for the next proposal.
@@ -122,7 +122,7 @@ struct CurrentEpoch {
     full_disk_since: Option<Moment>,
     /// The progress of a change of synchronous standbys.
     sync: SyncProgress,
-    /// The order to remove a member that was pending last, and since when.
+    /// The request to remove a member that was pending last, and since when.
     removal_since: Option<(CommandId, Moment)>,
     /// What is known about streaming through cascading standbys.
     cascades: Cascades,
@@ -157,10 +157,10 @@ impl Coordinator {
             electing_since: None,
             unpromoted_since: None,
             failed: BTreeMap::new(),
-            handover_since: None,
+            switchover_since: None,
             upgrade_since: None,
-            update_since: None,
-            obstacle: None,
+            finalization_since: None,
+            blocker: None,
             proposal: None,
             propose_after: since,
             voters: BTreeSet::new(),
@@ -175,8 +175,10 @@ impl Coordinator {
         if self.control.cluster.is_empty() {
             return None;
         }
-        // An operator always gets an answer, with or without a primary (`orders`).
-        if let Some(end) = self.refuse_overdue_handover(now).or_else(|| self.end_update(now)) {
+        // An operator always gets an answer, with or without a primary (`requests`).
+        if let Some(end) =
+            self.refuse_overdue_switchover(now).or_else(|| self.end_finalization(now))
+        {
             return Some(end.into());
         }
         // A major upgrade goes on, or is given up (`upgrade`).
@@ -185,11 +187,11 @@ impl Coordinator {
         }
         // Without a primary, nothing matters but the next one (`election`).
         let Some(primary) = self.control.elected.primary else { return self.elect(now) };
-        // The primary has failed, or an operator has ordered a failover (`failure_detection`).
+        // The primary has failed, or an operator has requested a failover (`failure_detection`).
         if let Some(end) = self.end_failed_epoch(now, primary) {
             return Some(end.into());
         }
-        // A removal has waited for a change of the synchronous standbys (`orders`).
+        // A removal has waited for a change of the synchronous standbys (`requests`).
         if let Some(end) = self.end_removal(now, primary) {
             return Some(end.into());
         }
@@ -256,17 +258,17 @@ impl Coordinator {
             // The election and its waits begin only now.
             (self.electing_since, self.unpromoted_since) = (None, None);
         }
-        note_since(&mut self.update_since, control.pending_update().is_some(), now);
+        note_since(&mut self.finalization_since, control.pending_finalization().is_some(), now);
         note_since(&mut self.upgrade_since, control.upgrade.is_some(), now);
         if !control.has_no_primary() || epoch == Epoch::default() {
-            (self.electing_since, self.obstacle) = (None, None);
+            (self.electing_since, self.blocker) = (None, None);
         } else if self.electing_since.is_none() {
             self.electing_since = Some((now, control.version));
             self.failed.extend(control.elected.last_primary.zip(LostEpoch::of(&control, now)));
         }
         self.failed.retain(|_, lost| now.since(lost.at) < FAILURE_REMEMBERED);
         note_since(&mut self.unpromoted_since, !control.primary_is_promoted(), now);
-        note_since(&mut self.handover_since, control.handover.is_some(), now);
+        note_since(&mut self.switchover_since, control.switchover.is_some(), now);
         self.last_reports.retain(|node, _| control.members.contains_key(node));
         self.control = control;
     }
@@ -275,7 +277,7 @@ impl Coordinator {
     pub(super) fn next_review(&self, now: Moment) -> Moment {
         let control = &self.control;
         let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
-        let is_quiet = control.elected.primary.is_some() && control.handover.is_none();
+        let is_quiet = control.elected.primary.is_some() && control.switchover.is_none();
         let mut next = now.next_tick(if is_quiet { heartbeat * 2 } else { heartbeat / 2 });
         if let Some(primary) = control.elected.primary {
             let suspect = Duration::from_millis(control.settings.timing.suspect_ms);
@@ -284,8 +286,8 @@ impl Coordinator {
             let suspicious = heard.map(|at| at + suspect + Duration::from_millis(1));
             next = suspicious.filter(|at| *at > now).fold(next, Moment::min);
         }
-        match &self.obstacle {
-            Some(Obstacle::LeaseUntil(end)) if *end > now => next.min(*end),
+        match &self.blocker {
+            Some(ElectionBlocker::LeaseUntil(end)) if *end > now => next.min(*end),
             _ => next,
         }
     }
@@ -302,8 +304,8 @@ impl Coordinator {
         assert!(self.leads_since <= current.since && current.since <= now);
         assert_eq!(self.electing_since.is_some(), control.elected.end_reason.is_some());
         assert_eq!(self.unpromoted_since.is_none(), control.primary_is_promoted());
-        assert_eq!(self.handover_since.is_some(), control.handover.is_some());
-        assert!(self.obstacle.is_none() || control.has_no_primary());
+        assert_eq!(self.switchover_since.is_some(), control.switchover.is_some());
+        assert!(self.blocker.is_none() || control.has_no_primary());
         for (node, last) in &self.last_reports {
             assert!(control.members.contains_key(node) && last.report.node == *node);
         }

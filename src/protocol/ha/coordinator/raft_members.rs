@@ -98,7 +98,7 @@ impl Coordinator {
         // finished first.
         let is_settled = control.primary_is_promoted()
             && (self.current.outages.accepts_since).is_some_and(|at| now.since(at) >= SETTLED_FOR);
-        let may_move = should_move && is_settled && control.handover.is_none();
+        let may_move = should_move && is_settled && control.switchover.is_none();
         if !(may_move || is_removed) || !self.rules.move_raft_leader_off_primary() {
             return None;
         }

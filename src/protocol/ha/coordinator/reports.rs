@@ -114,7 +114,7 @@ impl Coordinator {
         current.primary_position = current.primary_position.max(own).max(told);
     }
 
-    /// The limits for a promotion and for a handover count from the primary's last progress.
+    /// The limits for a promotion and for a switchover count from the primary's last progress.
     fn note_progress(&mut self, report: &Report, now: Moment) {
         let current = &mut self.current;
         // A server that has crashed replays the same WAL again, which is no progress.
@@ -134,7 +134,7 @@ impl Coordinator {
             current.progressed_at = now;
         }
         if progress(report).is_some_and(|progress| Some(progress) != before) {
-            self.handover_since = self.handover_since.map(|_| now);
+            self.switchover_since = self.switchover_since.map(|_| now);
         }
     }
 

@@ -242,7 +242,7 @@ fn a_former_primary_with_more_wal_is_stopped_and_rewound() {
 
 /// I7.
 #[test]
-fn diverged_wal_is_announced_before_it_is_moved_aside() {
+fn diverged_wal_is_announced_before_it_is_retained() {
     let mut control = second_elected();
     let history = vec![origin(1, 1, 0), origin(2, 2, 100)];
     do_it(

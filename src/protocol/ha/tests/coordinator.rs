@@ -1,4 +1,4 @@
-//! Failure detection, leases and handovers, as the coordinator decides them.
+//! Failure detection, leases and switchovers, as the coordinator decides them.
 
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, FencingProof, Mode, Order};
+use crate::control::{ClusterRequest, Command, ControlState, EndReason, FencingProof, Mode};
 use crate::ha::Report;
-use crate::ha::coordinator::{Alive, Decision, Election, LostEpoch, Obstacle};
+use crate::ha::coordinator::{Alive, Decision, Election, ElectionBlocker, LostEpoch};
 use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, WalPosition};
 use crate::rules::Rules;
 
@@ -36,11 +36,11 @@ impl Given {
         }
     }
 
-    fn decide(&self) -> Result<Command, Obstacle> {
+    fn decide(&self) -> Result<Command, ElectionBlocker> {
         self.decision().map(|decision| decision.command)
     }
 
-    fn decision(&self) -> Result<Decision, Obstacle> {
+    fn decision(&self) -> Result<Decision, ElectionBlocker> {
         let alive = Alive::new(&self.control, &self.reports);
         let election = Election {
             now: at(self.now_ms),
@@ -124,7 +124,7 @@ fn async_waits_for_the_lease_and_quorum_sync_does_not() {
     let reports = vec![detached(2, 100), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::Async, reports.clone());
     given.lease_clear_ms = 6_000;
-    assert_eq!(given.decide(), Err(Obstacle::LeaseUntil(at(6_000))));
+    assert_eq!(given.decide(), Err(ElectionBlocker::LeaseUntil(at(6_000))));
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
     given.lease_clear_ms = 6_000;
     assert_eq!(given.elected().1, FencingProof::StandbysDetached);
@@ -141,7 +141,7 @@ fn a_stopped_primary_needs_no_lease_wait() {
 #[test]
 fn quorum_sync_needs_reports_for_every_set_of_synchronous_standbys() {
     let given = Given::after_a_failure(3, Mode::QuorumSync, vec![detached(2, 100)]);
-    assert!(matches!(given.decide(), Err(Obstacle::Evidence(_))));
+    assert!(matches!(given.decide(), Err(ElectionBlocker::Evidence(_))));
     let five = Given::after_a_failure(
         5,
         Mode::QuorumSync,
@@ -150,7 +150,7 @@ fn quorum_sync_needs_reports_for_every_set_of_synchronous_standbys() {
     assert_eq!(five.elected().0, NodeId(4));
     let two_of_five =
         Given::after_a_failure(5, Mode::QuorumSync, vec![detached(2, 100), detached(4, 120)]);
-    assert!(matches!(two_of_five.decide(), Err(Obstacle::Evidence(_))));
+    assert!(matches!(two_of_five.decide(), Err(ElectionBlocker::Evidence(_))));
 }
 
 /// Node 2 was elected after node 1, and the change of synchronous standbys is still pending.
@@ -163,7 +163,7 @@ fn wal_of_a_later_epoch_includes_all_commits_of_earlier_ones() {
     assert_eq!(given.elected(), (NodeId(2), FencingProof::PrimaryStopped));
     // A member that has no WAL of epoch 2 needs more reports.
     given.reports = vec![after_epoch_2(detached(3, 1_000))];
-    assert!(matches!(given.decide(), Err(Obstacle::Evidence(_))));
+    assert!(matches!(given.decide(), Err(ElectionBlocker::Evidence(_))));
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn a_member_without_a_database_is_no_evidence() {
     empty.system_id = None;
     empty.position = None;
     let given = Given::after_a_failure(3, Mode::QuorumSync, vec![detached(2, 100), empty]);
-    assert!(matches!(given.decide(), Err(Obstacle::Evidence(_))));
+    assert!(matches!(given.decide(), Err(ElectionBlocker::Evidence(_))));
 }
 
 #[test]
@@ -202,8 +202,8 @@ fn too_much_loss_is_refused_with_numbers() {
         refusal.contains("2097152 bytes behind the last primary, and max_lag_bytes is 1048576"),
         "{refusal}"
     );
-    let order = Order::Failover { to: Some(NodeId(2)), accept_data_loss: true };
-    do_it(&mut given.control, &Command::Operate { id: CommandId(1), order, by: None });
+    let request = ClusterRequest::Failover { to: Some(NodeId(2)), accept_data_loss: true };
+    do_it(&mut given.control, &Command::Operate { id: CommandId(1), request, by: None });
     assert_eq!(given.elected().0, NodeId(2));
 }
 
@@ -232,7 +232,7 @@ fn after_epoch_2(report: Report) -> Report {
 
 fn behind(given: &Given) -> u64 {
     match given.decide() {
-        Err(Obstacle::TooFarBehind { behind_bytes, .. }) => behind_bytes,
+        Err(ElectionBlocker::TooFarBehind { behind_bytes, .. }) => behind_bytes,
         other => panic!("nobody is too far behind: {other:?}"),
     }
 }
@@ -283,7 +283,7 @@ fn an_election_waits_a_moment_for_members_that_are_alive() {
     let mut given = Given::after_a_failure(3, Mode::Async, vec![detached(2, 100), late]);
     given.now_ms = 1_300;
     given.lease_clear_ms = 1_000;
-    assert_eq!(given.decide(), Err(Obstacle::AwaitingReports([NodeId(3)].into())));
+    assert_eq!(given.decide(), Err(ElectionBlocker::AwaitingReports([NodeId(3)].into())));
     given.now_ms = 1_700;
     assert_eq!(given.elected().0, NodeId(2));
 }
@@ -294,8 +294,8 @@ fn an_election_waits_a_moment_for_members_that_are_alive() {
 fn a_switchover_waits_for_a_member_that_could_take_over() {
     for to in [None, Some(NodeId(3))] {
         let mut control = with_primary(3, Mode::Async);
-        let order = Order::Switchover { to };
-        do_it(&mut control, &Command::Operate { id: CommandId(1), order, by: None });
+        let request = ClusterRequest::Switchover { to };
+        do_it(&mut control, &Command::Operate { id: CommandId(1), request, by: None });
         do_it(
             &mut control,
             &Command::StepDown { epoch: Epoch(1), why: EndReason::Operator, down_ms: 0 },
@@ -304,7 +304,7 @@ fn a_switchover_waits_for_a_member_that_could_take_over() {
         given.control = control;
         given.now_ms = 2_500;
         let late = [NodeId(2), NodeId(3)].into();
-        assert_eq!(given.decide(), Err(Obstacle::AwaitingReports(late)));
+        assert_eq!(given.decide(), Err(ElectionBlocker::AwaitingReports(late)));
         given.reports.push(detached(3, 100));
         assert_eq!(given.elected().0, NodeId(3));
         given.reports.pop();
@@ -314,12 +314,12 @@ fn a_switchover_waits_for_a_member_that_could_take_over() {
 }
 
 #[test]
-fn a_paused_cluster_elects_only_on_an_order() {
+fn a_paused_cluster_elects_only_on_a_request() {
     let mut given = Given::after_a_failure(3, Mode::Async, vec![detached(2, 100)]);
     given.control.settings.paused = true;
-    assert_eq!(given.decide(), Err(Obstacle::Paused));
-    let order = Order::Failover { to: None, accept_data_loss: false };
-    do_it(&mut given.control, &Command::Operate { id: CommandId(1), order, by: None });
+    assert_eq!(given.decide(), Err(ElectionBlocker::Paused));
+    let request = ClusterRequest::Failover { to: None, accept_data_loss: false };
+    do_it(&mut given.control, &Command::Operate { id: CommandId(1), request, by: None });
     assert_eq!(given.elected().0, NodeId(2));
 }
 
@@ -333,7 +333,7 @@ fn the_last_primary_may_return_while_failover_is_paused() {
         BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), would_fail_again: false })]);
     assert_eq!(given.elected().0, NodeId(1));
     given.reports[0] = detached(1, 99);
-    assert_eq!(given.decide(), Err(Obstacle::Paused), "more WAL comes first");
+    assert_eq!(given.decide(), Err(ElectionBlocker::Paused), "more WAL comes first");
 }
 
 #[test]
@@ -354,19 +354,19 @@ fn the_first_primary_needs_every_member_to_be_empty() {
         report
     };
     let mut given = Given::new(bootstrapped(3, Mode::Async), vec![empty(1), empty(2)]);
-    assert_eq!(given.decide(), Err(Obstacle::BootstrapAwaits([NodeId(3)].into())));
+    assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapAwaits([NodeId(3)].into())));
     given.reports.push(empty(3));
     assert_eq!(given.elected().0, NodeId(1));
     given.reports[1].system_id = Some(SYSTEM);
-    assert_eq!(given.decide(), Err(Obstacle::BootstrapOverData(NodeId(2))));
+    assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapOverData(NodeId(2))));
     // This database is from an earlier cluster whose control state was lost.
     given.reports[1].origin = Some(origin(3, 5, 0));
-    assert_eq!(given.decide(), Err(Obstacle::BootstrapOverData(NodeId(2))));
+    assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapOverData(NodeId(2))));
     // The first start has failed, and this database is from the first epoch of another cluster.
     given.control.elected.epoch = Epoch(1);
     given.reports[1].origin = Some(origin(1, 1, 0));
     given.reports[1].created_by = Some(ClusterId(77));
-    assert_eq!(given.decide(), Err(Obstacle::BootstrapOverData(NodeId(2))));
+    assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapOverData(NodeId(2))));
     // This one was left behind by the cluster's own first start, and may be replaced.
     given.reports[1].created_by = Some(given.control.id);
     assert_eq!(given.elected().0, NodeId(2));
@@ -387,7 +387,7 @@ fn only_the_member_with_the_adopted_database_becomes_first_primary() {
     control.system_id = Some(SystemId(7));
     control.members.get_mut(&NodeId(3)).expect("a member").priority = 200;
     let mut given = Given::new(control, vec![report(1, None), report(2, Some(7))]);
-    assert_eq!(given.decide(), Err(Obstacle::BootstrapAwaits([NodeId(3)].into())));
+    assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapAwaits([NodeId(3)].into())));
     given.reports.push(report(3, None));
     assert_eq!(given.elected().0, NodeId(2));
     // Of two copies, the one with more WAL wins, unless it is known to lack commits.
@@ -396,11 +396,11 @@ fn only_the_member_with_the_adopted_database_becomes_first_primary() {
     given.reports[0].may_be_first = false;
     assert_eq!(given.elected().0, NodeId(2));
     given.reports[0] = report(1, Some(8));
-    assert_eq!(given.decide(), Err(Obstacle::BootstrapOverData(NodeId(1))));
+    assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapOverData(NodeId(1))));
     // Its first epoch has failed, and it is down now: no other member replaces it.
     given.control.elected.epoch = Epoch(1);
     given.reports = vec![report(1, None), report(3, None)];
-    assert_eq!(given.decide(), Err(Obstacle::NothingToAdopt(SystemId(7))));
+    assert_eq!(given.decide(), Err(ElectionBlocker::NothingToAdopt(SystemId(7))));
 }
 
 #[test]
@@ -415,7 +415,7 @@ fn a_former_primary_may_be_elected_in_spite_of_its_tag() {
 
 #[test]
 fn of_two_standbys_with_the_same_wal_the_one_with_all_slots_is_elected() {
-    let user_slots = BTreeSet::from(["orders".to_owned()]);
+    let user_slots = BTreeSet::from(["requests".to_owned()]);
     let with_copy = Report { user_slots: user_slots.clone(), ..detached(3, 100) };
     let given = Given::after_a_failure(3, Mode::QuorumSync, vec![detached(2, 100), with_copy]);
     assert_eq!(given.elected().0, NodeId(2));
@@ -430,7 +430,7 @@ fn a_member_that_had_wal_and_is_empty_now_is_awaited() {
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
     assert!(given.decide().is_ok(), "it is a new member");
     given.control.known_wal.insert(NodeId(3), position(1, 90));
-    assert_eq!(given.decide().err(), Some(Obstacle::Gathering([NodeId(3)].into())));
+    assert_eq!(given.decide().err(), Some(ElectionBlocker::Gathering([NodeId(3)].into())));
     given.now_ms = 17_000;
     assert!(given.decide().is_ok());
 }
@@ -441,8 +441,8 @@ fn a_wait_for_a_member_with_no_failover_names_the_tag() {
     let reports = vec![restarted(1, 100), restarted(2, 120), restarted(3, 90)];
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
     given.control.members.get_mut(&NodeId(2)).unwrap().no_failover = true;
-    let obstacle = given.decide().err();
-    assert_eq!(obstacle, Some(Obstacle::GatheringFromBarred(NodeId(2))));
+    let blocker = given.decide().err();
+    assert_eq!(blocker, Some(ElectionBlocker::GatheringFromBarred(NodeId(2))));
     given.control.members.get_mut(&NodeId(2)).unwrap().no_failover = false;
     assert_eq!(given.elected().0, NodeId(2));
 }

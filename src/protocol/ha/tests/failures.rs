@@ -8,10 +8,10 @@ use super::agent::{
     second_elected,
 };
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, Mode, Order};
+use crate::control::{ClusterRequest, Command, ControlState, EndReason, Mode};
 use crate::diagnostic;
 use crate::ha::{
-    Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, MemberOrder, Operation,
+    Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, MemberRequest, Operation,
     OperationResult, RaftView, RequestId, Role,
 };
 use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId};
@@ -35,8 +35,8 @@ fn renews(bench: &Bench) -> bool {
 
 fn switching_over(mode: Mode) -> ControlState {
     let mut control = with_primary(3, mode);
-    let order = Order::Switchover { to: None };
-    do_it(&mut control, &Command::Operate { id: CommandId(9), order, by: None });
+    let request = ClusterRequest::Switchover { to: None };
+    do_it(&mut control, &Command::Operate { id: CommandId(9), request, by: None });
     control
 }
 
@@ -336,7 +336,7 @@ fn a_standby_gets_a_base_backup_if_its_upstream_keeps_refusing() {
     finish(&mut bench, 5_500);
     bench.sees(5_600, down(true, standby(100)));
     let said = bench.actions.iter().any(|action| match action {
-        Action::Log(line) => line.contains("moved aside") && line.contains("the WAL was removed"),
+        Action::Log(line) => line.contains("retained") && line.contains("the WAL was removed"),
         _ => false,
     });
     assert!(said, "{:?}", bench.actions);
@@ -550,10 +550,10 @@ fn a_new_primary_forgets_a_request_to_reinitialise() {
     let mut bench = Bench::new(2, first);
     bench.sees(10, standby(100));
     let request = RequestId(1);
-    bench.step(20, Event::MemberOrder { request, member_order: MemberOrder::Reinitialise });
-    assert!(bench.core.agent.member_orders.contains(&MemberOrder::Reinitialise));
+    bench.step(20, Event::MemberRequest { request, member_request: MemberRequest::Reinitialise });
+    assert!(bench.core.agent.member_requests.contains(&MemberRequest::Reinitialise));
     bench.step(30, Event::Control(Arc::new(second_elected())));
-    assert!(!bench.core.agent.member_orders.contains(&MemberOrder::Reinitialise));
+    assert!(!bench.core.agent.member_requests.contains(&MemberRequest::Reinitialise));
 }
 
 #[test]

@@ -69,7 +69,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
         members: members.collect(),
         settings,
         adopts: None,
-        waits_for_first_copy: false,
+        waits_for_first_standby: false,
         grants: None,
         removed_members: BTreeSet::new(),
         release: Release::THIS,

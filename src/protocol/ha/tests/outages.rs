@@ -3,7 +3,7 @@
 
 use super::fixtures::*;
 use super::service::{cut, dead, healthy, login, outage_times, run};
-use crate::control::{ClusterEvent, Command, ControlState, Credential, Mode, Order};
+use crate::control::{ClusterEvent, ClusterRequest, Command, ControlState, Credential, Mode};
 use crate::ha::{FailedCheck, ReceiverReport, Report};
 use crate::ids::{CommandId, Epoch, Lsn, NodeId, UnixTime};
 use crate::postgres::{Check, CheckFailure};
@@ -48,7 +48,7 @@ fn a_full_primary_switches_over_only_if_the_standbys_can_do_without_it() {
 fn the_second_switchover_for_a_full_disk_waits_four_times_as_long() {
     // This primary never stops, so the first request times out.
     let commands = run(with_primary(3, Mode::Async), full(&[1]));
-    let gave_up = commands.iter().find(|(_, it)| matches!(it, Command::EndHandover { .. }));
+    let gave_up = commands.iter().find(|(_, it)| matches!(it, Command::EndSwitchover { .. }));
     let times = switchover_times(with_primary(3, Mode::Async), &[1]);
     assert_eq!(times, [16_000, gave_up.unwrap().0 + 24_000]);
 }
@@ -126,8 +126,11 @@ fn a_switchover_that_stops_writes_for_long_is_blamed_on_the_absent_members() {
     let overrun_after = |ms: u64| {
         let mut control = with_primary(3, Mode::Async);
         let by = Some(Credential::Node("n1, which is shutting down".into()).into());
-        let request =
-            Command::Operate { id: CommandId(1), order: Order::Switchover { to: None }, by };
+        let request = Command::Operate {
+            id: CommandId(1),
+            request: ClusterRequest::Switchover { to: None },
+            by,
+        };
         for command in [resumed(&[]), request, stopped()] {
             control.apply(&command, UnixTime(1_000), Rules::ALL_KEPT);
         }

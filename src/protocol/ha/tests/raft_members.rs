@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, Member, Mode, Order};
+use crate::control::{ClusterRequest, Command, ControlState, EndReason, Member, Mode};
 use crate::ha::coordinator::Coordinator;
 use crate::ha::{Action, RaftView, Report};
 use crate::ids::{CommandId, NodeId, StoreId, Term};
@@ -59,14 +59,14 @@ fn the_raft_leader_moves_once_the_primary_has_served_for_a_second() {
 fn a_leader_that_will_lose_its_vote_is_replaced_first() {
     let mut control = with_primary(3, Mode::Async);
     let member = control.members[&NodeId(3)].clone();
-    let orders = [4, 5].map(|n| {
+    let requests = [4, 5].map(|n| {
         let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
         let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
-        Order::AddMember { node: NodeId(n), member }
+        ClusterRequest::AddMember { node: NodeId(n), member }
     });
-    let orders = orders.into_iter().chain([Order::RemoveMember { node: NodeId(2) }]);
-    for (id, order) in orders.enumerate() {
-        do_it(&mut control, &Command::Operate { id: CommandId(id as u64 + 1), order, by: None });
+    let requests = requests.into_iter().chain([ClusterRequest::RemoveMember { node: NodeId(2) }]);
+    for (id, request) in requests.enumerate() {
+        do_it(&mut control, &Command::Operate { id: CommandId(id as u64 + 1), request, by: None });
     }
     assert_eq!(control.voters(), nodes(&[1, 3, 4]));
     let raft = view(&[1, 3, 4, 5], &[]);
@@ -87,12 +87,12 @@ fn a_removed_leader_is_replaced_at_once() {
     for (id, n) in [(1, 4), (2, 5)] {
         let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
         let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
-        let order = Order::AddMember { node: NodeId(n), member };
-        do_it(&mut control, &Command::Operate { id: CommandId(id), order, by: None });
+        let request = ClusterRequest::AddMember { node: NodeId(n), member };
+        do_it(&mut control, &Command::Operate { id: CommandId(id), request, by: None });
     }
     for (id, n) in [(3, 3), (4, 5)] {
-        let order = Order::RemoveMember { node: NodeId(n) };
-        do_it(&mut control, &Command::Operate { id: CommandId(id), order, by: None });
+        let request = ClusterRequest::RemoveMember { node: NodeId(n) };
+        do_it(&mut control, &Command::Operate { id: CommandId(id), request, by: None });
     }
     let epoch = control.elected.epoch;
     do_it(&mut control, &Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 });
@@ -127,8 +127,8 @@ fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u6
     for n in 4..=members {
         let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
         let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
-        let order = Order::AddMember { node: NodeId(n), member };
-        do_it(&mut control, &Command::Operate { id: CommandId(n), order, by: None });
+        let request = ClusterRequest::AddMember { node: NodeId(n), member };
+        do_it(&mut control, &Command::Operate { id: CommandId(n), request, by: None });
     }
     let (voters, learners): (Vec<u64>, Vec<u64>) = (1..=members).partition(|n| *n <= voters);
     let mut raft = view(&voters, &learners);
@@ -137,8 +137,8 @@ fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u6
     for ms in (0..20_000).step_by(200) {
         let is_removal = ms == 5_000;
         if is_removal {
-            let order = Order::RemoveMember { node: NodeId(3) };
-            do_it(&mut control, &Command::Operate { id: CommandId(9), order, by: None });
+            let request = ClusterRequest::RemoveMember { node: NodeId(3) };
+            do_it(&mut control, &Command::Operate { id: CommandId(9), request, by: None });
             coordinator.on_control(control.clone().into(), at(ms));
         }
         for n in 1..=members {

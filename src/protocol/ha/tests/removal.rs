@@ -1,17 +1,19 @@
 //! The wait before a synchronous standby is removed.
 
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, MemberChange, Mode, Order, OrderOutcome};
+use crate::control::{
+    ClusterRequest, Command, ControlState, EndReason, MemberChange, Mode, RequestOutcome,
+};
 use crate::ha::Report;
 use crate::ids::{CommandId, Epoch, Lsn, NodeId};
 use crate::postgres::{AttachedStandby, Side};
 
-/// Five members, and orders to remove these. Each order has the number of its member.
+/// Five members, and requests to remove these. Each request has the number of its member.
 fn removing(nodes: &[u64]) -> ControlState {
     let mut control = with_primary(5, Mode::QuorumSync);
     for node in nodes {
-        let order = Order::RemoveMember { node: NodeId(*node) };
-        do_it(&mut control, &Command::Operate { id: CommandId(*node), order, by: None });
+        let request = ClusterRequest::RemoveMember { node: NodeId(*node) };
+        do_it(&mut control, &Command::Operate { id: CommandId(*node), request, by: None });
     }
     control
 }
@@ -50,7 +52,7 @@ fn members(control: &ControlState) -> Vec<u64> {
 }
 
 fn is_refused(control: &ControlState, id: u64) -> bool {
-    matches!(control.outcome_of(CommandId(id)), Some(OrderOutcome::Refused(_)))
+    matches!(control.outcome_of(CommandId(id)), Some(RequestOutcome::Refused(_)))
 }
 
 const ALL_CAUGHT_UP: [(u64, u64); 4] = [(2, 100), (3, 100), (4, 100), (5, 100)];
@@ -86,8 +88,8 @@ fn the_tag_no_vote_waits_like_a_removal() {
     for (streams, is_tagged) in [(&ALL_CAUGHT_UP[..], true), (&ALL_CAUGHT_UP[..2], false)] {
         let mut control = removing(&[]);
         let change = MemberChange { no_vote: Some(true), ..MemberChange::default() };
-        let order = Order::ChangeMember { node: NodeId(2), change };
-        do_it(&mut control, &Command::Operate { id: CommandId(2), order, by: None });
+        let request = ClusterRequest::ChangeMember { node: NodeId(2), change };
+        do_it(&mut control, &Command::Operate { id: CommandId(2), request, by: None });
         run(&mut control, 6_000, streams);
         assert_eq!(control.has_no_vote(NodeId(2)), is_tagged);
     }

@@ -307,23 +307,23 @@ fn forecast(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> Fo
     Forecaster::new(&control, &reports, Some(position(1, 100))).forecast(&control.voters())
 }
 
-fn obstacles(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> String {
+fn blockers(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> String {
     match forecast(nodes, mode, change) {
-        Forecast::WritesGoOn(_) => String::new(),
-        Forecast::Obstacles(obstacles) => obstacles.iter().join("; "),
+        Forecast::WritesContinue(_) => String::new(),
+        Forecast::Blockers(blockers) => blockers.iter().join("; "),
     }
 }
 
 #[test]
 fn the_forecast_counts_the_standby_that_has_to_confirm() {
-    let second = Forecast::WritesGoOn(Duration::from_secs(1));
+    let second = Forecast::WritesContinue(Duration::from_secs(1));
     assert_eq!(forecast(3, Mode::QuorumSync, |_| {}), second);
     let down = |reports: &mut Vec<Report>| reports[2].process = Process::Down { clean: true };
-    let why = obstacles(3, Mode::QuorumSync, down);
+    let why = blockers(3, Mode::QuorumSync, down);
     assert!(why.starts_with("n3: PostgreSQL is down; quorum-sync mode needs 2 standbys"), "{why}");
-    assert_eq!(obstacles(3, Mode::Async, down), "");
-    assert_eq!(obstacles(5, Mode::QuorumSync, down), "");
-    let why = obstacles(3, Mode::Async, |reports| drop(reports.pop()));
+    assert_eq!(blockers(3, Mode::Async, down), "");
+    assert_eq!(blockers(5, Mode::QuorumSync, down), "");
+    let why = blockers(3, Mode::Async, |reports| drop(reports.pop()));
     assert!(why.starts_with("n3: it does not answer; only 1 of 3 voters"), "{why}");
 }
 
@@ -335,18 +335,18 @@ fn the_forecast_counts_the_wal_that_the_confirming_standby_lacks() {
             all[2].receive_speed = Some(megabytes << 20);
         }
     };
-    let three_seconds = Forecast::WritesGoOn(Duration::from_secs(3));
+    let three_seconds = Forecast::WritesContinue(Duration::from_secs(3));
     assert_eq!(forecast(3, Mode::QuorumSync, at_speed(50)), three_seconds);
-    let why = obstacles(3, Mode::QuorumSync, at_speed(2));
+    let why = blockers(3, Mode::QuorumSync, at_speed(2));
     assert!(why.contains("50 s longer: n3 has to receive 100 MB"), "{why}");
-    assert_eq!(obstacles(3, Mode::Async, at_speed(2)), "");
+    assert_eq!(blockers(3, Mode::Async, at_speed(2)), "");
 }
 
 #[test]
 fn the_forecast_counts_a_slow_replay_and_a_slow_promotion() {
-    let why = obstacles(3, Mode::Async, |all| all[2].details.promotion_ms = 8_400);
+    let why = blockers(3, Mode::Async, |all| all[2].details.promotion_ms = 8_400);
     assert!(why.contains("8 s longer: n3 has a slow disk"), "{why}");
-    let why = obstacles(3, Mode::Async, |all| {
+    let why = blockers(3, Mode::Async, |all| {
         (all[2].position, all[2].replay_speed) = (Some(position(1, 21 << 20)), Some(2 << 20));
     });
     assert!(why.contains("takes about 10 s"), "{why}");
@@ -356,10 +356,11 @@ fn the_forecast_counts_a_slow_replay_and_a_slow_promotion() {
 /// WAL ends at `primary`.
 fn goes_on(control: &ControlState, primary: WalPosition, reports: &[Report]) -> bool {
     let forecaster = Forecaster::new(control, reports, Some(primary));
-    let writes_go_on = matches!(forecaster.forecast(&control.voters()), Forecast::WritesGoOn(_));
+    let writes_continue =
+        matches!(forecaster.forecast(&control.voters()), Forecast::WritesContinue(_));
     let loss = forecaster.loss_of(&[NodeId(1)].into(), &control.voters());
-    assert_eq!(loss != ZoneLoss::WritesWait, writes_go_on, "{loss:?}");
-    writes_go_on
+    assert_eq!(loss != ZoneLoss::WritesWait, writes_continue, "{loss:?}");
+    writes_continue
 }
 
 #[test]
@@ -378,7 +379,7 @@ fn the_forecast_limits_the_lag_until_a_change_to_quorum_sync_is_settled() {
 
 #[test]
 fn the_forecast_knows_what_the_election_would_wait_for() {
-    let why = obstacles(3, Mode::QuorumSync, |all| all[2].has_caught_up = false);
+    let why = blockers(3, Mode::QuorumSync, |all| all[2].has_caught_up = false);
     assert!(why.starts_with("n3 has restarted and not caught up yet"), "{why}");
     let (mut control, mut reports) = (with_primary(5, Mode::Async), healthy(3));
     for far in control.members.values_mut().skip(3) {
@@ -402,21 +403,24 @@ fn the_loss_of_a_zone_counts_the_voters_that_raft_has_now() {
     let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
     let zone = [2, 3].map(NodeId).into();
     assert_eq!(forecaster.loss_of(&zone, &control.voters()), ZoneLoss::NothingLost);
-    assert_eq!(forecaster.loss_of(&zone, &[1, 2, 3, 4].map(NodeId).into()), ZoneLoss::NeedsRecover);
+    assert_eq!(
+        forecaster.loss_of(&zone, &[1, 2, 3, 4].map(NodeId).into()),
+        ZoneLoss::NeedsForceQuorum
+    );
 }
 
 #[test]
 fn the_forecast_names_what_a_rehearsal_has_found() {
-    let why = obstacles(3, Mode::QuorumSync, |all| all[2].failed_checks.push(refused(login(2))));
+    let why = blockers(3, Mode::QuorumSync, |all| all[2].failed_checks.push(refused(login(2))));
     assert!(why.starts_with("n2: n3 cannot log in to PostgreSQL on n2 (pg2): too many"), "{why}");
-    let why = obstacles(3, Mode::QuorumSync, |all| all[0].attached_standbys.truncate(1));
+    let why = blockers(3, Mode::QuorumSync, |all| all[0].attached_standbys.truncate(1));
     assert!(why.starts_with("n3: it does not stream from n1"), "{why}");
     // The other three standbys do not help, because this one may be elected.
-    let why = obstacles(5, Mode::QuorumSync, |all| all[1].position = Some(position(1, 1 << 30)));
+    let why = blockers(5, Mode::QuorumSync, |all| all[1].position = Some(position(1, 1 << 30)));
     assert_eq!(why, "n2: it has 1023 MB of WAL to replay first, which takes about 31 s");
     let hangs = |ms| move |all: &mut Vec<Report>| all[1].failed_checks.push(dead(Check::Disk, ms));
-    assert!(obstacles(5, Mode::QuorumSync, hangs(4_000)).starts_with("n2: it cannot write"));
-    assert_eq!(obstacles(5, Mode::QuorumSync, hangs(15_000)), "", "the election leaves it out");
+    assert!(blockers(5, Mode::QuorumSync, hangs(4_000)).starts_with("n2: it cannot write"));
+    assert_eq!(blockers(5, Mode::QuorumSync, hangs(15_000)), "", "the election leaves it out");
 }
 
 #[test]
@@ -464,7 +468,7 @@ fn all_streaming(nodes: u64) -> Vec<Report> {
 }
 
 #[test]
-fn a_member_may_stop_only_if_writes_go_on_without_it() {
+fn a_member_may_stop_only_if_writes_continue_without_it() {
     let needed = |nodes, mode, change: fn(&mut Vec<Report>)| {
         let (mut control, mut reports) = (with_primary(nodes, mode), all_streaming(nodes));
         do_it(

@@ -1,7 +1,7 @@
 //! Changes of the synchronous standbys, interrupted at every step.
 
 use super::fixtures::*;
-use crate::control::{Command, ControlState, Member, Mode, Order};
+use crate::control::{ClusterRequest, Command, ControlState, Member, Mode};
 use crate::ha::Report;
 use crate::ha::coordinator::SyncProgress;
 use crate::ids::{CommandId, Epoch, Lsn, NodeId, StoreId};
@@ -200,7 +200,7 @@ fn an_outdated_report_of_the_same_set_settles_nothing() {
 }
 
 #[test]
-fn writes_go_on_while_a_dead_member_is_replaced() {
+fn writes_continue_while_a_dead_member_is_replaced() {
     let mut control = with_primary(3, Mode::QuorumSync);
     let mut watch = SyncProgress::default();
     let only_two: &[(u64, u64)] = &[(2, 100)];
@@ -215,8 +215,8 @@ fn writes_go_on_while_a_dead_member_is_replaced() {
         store_id: StoreId(4),
         ..member
     };
-    let admit = Order::AddMember { node: NodeId(4), member };
-    do_it(&mut control, &Command::Operate { id: CommandId(1), order: admit, by: None });
+    let admit = ClusterRequest::AddMember { node: NodeId(4), member };
+    do_it(&mut control, &Command::Operate { id: CommandId(1), request: admit, by: None });
     // The new member has no data yet. Until it has, one standby confirms commits alone.
     assert_eq!(step(&mut watch, &mut control, 3_300, (true, 200, &[(2, 200)])), None);
     let far: &[(u64, u64)] = &[(2, 9 << 20), (4, 100)];

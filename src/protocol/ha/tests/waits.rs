@@ -3,7 +3,7 @@
 use super::agent::{finish, finish_as};
 use super::fixtures::*;
 use crate::control::{Command, EndReason, Mode};
-use crate::ha::{Activity, Event, MemberOrder, Operation, Report, RequestId};
+use crate::ha::{Activity, Event, MemberRequest, Operation, Report, RequestId};
 use crate::health::HealthCode;
 use crate::ids::{Epoch, NodeId};
 use crate::postgres::{
@@ -33,8 +33,8 @@ fn fail_observations(bench: &mut Bench, ms: std::ops::Range<u64>) {
     }
 }
 
-fn request(bench: &mut Bench, ms: u64, member_order: MemberOrder) {
-    bench.step(ms, Event::MemberOrder { request: RequestId(ms), member_order });
+fn request(bench: &mut Bench, ms: u64, member_request: MemberRequest) {
+    bench.step(ms, Event::MemberRequest { request: RequestId(ms), member_request });
 }
 
 fn damaged() -> Observation {
@@ -64,9 +64,9 @@ fn a_standby_that_cannot_be_observed_is_stopped_once_and_the_operator_is_told() 
 fn an_operators_requests_work_without_an_observation() {
     let mut bench = following();
     fail_observations(&mut bench, 200..2_000);
-    request(&mut bench, 2_000, MemberOrder::Restart);
+    request(&mut bench, 2_000, MemberRequest::Restart);
     finish(&mut bench, 2_010);
-    request(&mut bench, 2_020, MemberOrder::Reinitialise);
+    request(&mut bench, 2_020, MemberRequest::Reinitialise);
     bench.confirmed(2_030);
     assert!(matches!(bench.operations()[..], [KILL, Operation::BaseBackup(_)]));
 }
@@ -77,7 +77,7 @@ fn an_operators_request_interrupts_a_start_that_does_not_end() {
     bench.sees(10, Observation { process: Process::Down { clean: true }, ..standby(100) });
     bench.step(61_000, Event::Wake);
     assert_problem(&bench, ["no progress", "REPAIR_FAILING"]);
-    request(&mut bench, 61_010, MemberOrder::Reinitialise);
+    request(&mut bench, 61_010, MemberRequest::Reinitialise);
     assert!(matches!(bench.operations()[..], [Operation::Start(_), KILL]));
 }
 
@@ -85,9 +85,9 @@ fn an_operators_request_interrupts_a_start_that_does_not_end() {
 fn reinit_interrupts_a_base_backup_only_if_that_hangs() {
     let mut bench = Bench::new(2, with_primary(3, Mode::Async));
     bench.sees(10, damaged()).confirmed(12);
-    request(&mut bench, 30_000, MemberOrder::Reinitialise);
+    request(&mut bench, 30_000, MemberRequest::Reinitialise);
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
-    request(&mut bench, 70_000, MemberOrder::Reinitialise);
+    request(&mut bench, 70_000, MemberRequest::Reinitialise);
     finish(&mut bench, 70_010);
     bench.sees(70_020, damaged()).confirmed(70_030);
     assert!(matches!(bench.operations()[..], [KILL, Operation::BaseBackup(_)]));
@@ -123,7 +123,7 @@ fn base_backups_that_do_not_help_end_until_an_operator_asks_for_one() {
     }
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_), Operation::BaseBackup(_)]));
     assert_problem(&bench, ["a file is damaged", "REPAIR_FAILING"]);
-    request(&mut bench, 19_100, MemberOrder::Reinitialise);
+    request(&mut bench, 19_100, MemberRequest::Reinitialise);
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
 }
 

@@ -1,6 +1,6 @@
 # The name of the cluster, such as shop. Required. Prometheus tells clusters apart by their names.
 pg_replica_cluster: ""
-# The folder with the Debian packages, on the computer that runs Ansible. Empty: the role installs nothing.
+# The directory with the Debian packages, on the computer that runs Ansible. Empty: the role installs nothing.
 pg_replica_packages: ""
 # The major version of PostgreSQL, such as 15. Required if the role installs packages.
 pg_replica_postgres_version: ""

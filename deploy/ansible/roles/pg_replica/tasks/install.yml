@@ -4,7 +4,7 @@
   changed_when: false
   check_mode: false
 
-- name: Create a folder for the packages
+- name: Create a directory for the packages
   ansible.builtin.file:
     path: /var/cache/pg_replica-packages
     state: directory

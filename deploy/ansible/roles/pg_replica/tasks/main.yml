@@ -65,7 +65,7 @@
       otherwise: This host has another secret than pg_replica_secret; use the content of its file /etc/pg_replica/tls/secret.
     - about: state
       holds: "{{ pg_replica_member.number != '' or not pg_replica_member.started }}"
-      otherwise: This host has /var/lib/pg_replica, but no configuration; restore that file, or move the folder away to replace the member.
+      otherwise: This host has /var/lib/pg_replica, but no configuration; restore that file, or move the directory away to replace the member.
 
 - name: Install the packages
   ansible.builtin.import_tasks: install.yml

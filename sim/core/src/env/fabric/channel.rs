@@ -1,4 +1,4 @@
-//! One direction of a TCP connection: ordered, lossless, and waiting while its link is blocked.
+//! One direction of a TCP connection: requested, lossless, and waiting while its link is blocked.
 //!
 //! TCP acknowledgements are not modelled, so a channel delivers even if the opposite direction is
 //! blocked. As with TCP, the users need their own deadlines to notice a silent peer.

@@ -1,4 +1,4 @@
-//! Hands a TOML table to serde by the rules of this folder. A key that no field asks for is an
+//! Hands a TOML table to serde by the rules of this directory. A key that no field asks for is an
 //! error, and every error has the path of its value.
 //!
 //! The generic functions are compiled once for each type that is read, so they are kept small.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
-use pg_replica_protocol::ha::MemberOrder;
+use pg_replica_protocol::ha::MemberRequest;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use strum::VariantNames;
@@ -25,8 +25,10 @@ pub(super) fn names_of(of: &str, variant: &'static &'static str) -> &'static [&'
         }
         ("Fault", "postgres") => PostgresFlaw::VARIANTS,
         ("Fault", "sockets") => SocketFlaw::VARIANTS,
-        ("Order", "set-vote") => &votes::NAMES,
-        ("Order", "request") => &["restart", "reload", "reinit", "purge", "backup", "full-backup"],
+        ("ClusterRequest", "set-vote") => &votes::NAMES,
+        ("ClusterRequest", "member") => {
+            &["restart", "reload", "reinit", "purge", "backup", "full-backup"]
+        }
         ("Shape", "sides") => &[],
         _ => std::slice::from_ref(variant),
     }
@@ -89,7 +91,7 @@ pub(in crate::scenario) fn split_range(text: &str) -> Option<(&str, &str)> {
 
 /// The requests to one member, by the names of their commands.
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "MemberOrder", rename_all = "kebab-case")]
+#[serde(remote = "MemberRequest", rename_all = "kebab-case")]
 pub(in crate::scenario) enum RequestName {
     Restart,
     Reload,
@@ -115,7 +117,7 @@ pub(in crate::scenario) mod whole_host {
     }
 }
 
-/// Whether the name of the order says that the member is to vote.
+/// Whether the name of the request says that the member is to vote.
 pub(in crate::scenario) mod votes {
     use super::*;
 

@@ -1,4 +1,4 @@
-//! Writes a value as a TOML table by the rules of this folder: serde nests the tables, and this
+//! Writes a value as a TOML table by the rules of this directory: serde nests the tables, and this
 //! file flattens them.
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "all other values stay as they are")]
@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use super::{INLINE, write_duration};
 
 /// The keys of those enums whose variants have fields.
-const ENUMS: [&str; 3] = ["fault", "shape", "order"];
+const ENUMS: [&str; 3] = ["fault", "shape", "request"];
 
 /// The table from which `from_table` reads the same value.
 pub(in crate::scenario) fn to_table(value: &impl Serialize) -> Table {

@@ -57,7 +57,7 @@ fn a_chain_in_the_order_of_time_is_linearizable() {
 }
 
 #[test]
-fn overlapping_writes_may_have_either_order() {
+fn overlapping_writes_may_have_either_request() {
     assert_eq!(check(Consistency::Linearizable, &[(2, 0, 10, 30), (1, 2, 5, 20)], &[]), "");
 }
 

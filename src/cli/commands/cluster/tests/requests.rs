@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::Parser;
 use pg_replica_host::OsClock;
 use pg_replica_node::api::fixtures::{FakeBackend, TestNode, primary, report, serve_here};
-use pg_replica_node::api::requests::{Configure, MemberRequest, Switchover};
-use pg_replica_node::api::{Access, OrderEnd, Status, router};
+use pg_replica_node::api::requests::{Configure, DirectRequest, Switchover};
+use pg_replica_node::api::{Access, RequestEnd, Status, router};
 use pg_replica_node::env::Clock as _;
 use pg_replica_node::runtime::wire::MemberReport;
-use pg_replica_protocol::control::Order;
-use pg_replica_protocol::ha::MemberOrder;
+use pg_replica_protocol::control::ClusterRequest;
+use pg_replica_protocol::ha::MemberRequest;
 use serde_json::{Value, json};
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -127,27 +127,27 @@ async fn a_frozen_node_is_skipped() {
     let began = OsClock.now();
     let status: Status = client.get("/status").await.unwrap();
     assert_eq!(status.node, "n2");
-    client.send_order(Switchover::default()).await.unwrap();
-    assert_eq!(backend.orders.lock().unwrap().len(), 1);
+    client.send_request(Switchover::default()).await.unwrap();
+    assert_eq!(backend.requests.lock().unwrap().len(), 1);
     let took = OsClock.now().since(began);
     assert!(took < Duration::from_secs(4), "{took:?}");
 }
 
 #[tokio::test]
-async fn an_order_has_the_same_id_at_every_node() {
+async fn a_request_has_the_same_id_at_every_node() {
     let ((one, first), (two, second)) =
         (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
-    *first.end.lock().unwrap() = Some(OrderEnd::Unknown("repeat the order".into()));
+    *first.end.lock().unwrap() = Some(RequestEnd::Unknown("repeat the request".into()));
     let client_of_all = client(&[CLOSED_PORT, &one, &two], None);
-    let response = client_of_all.send_order(Switchover::default()).await.unwrap();
+    let response = client_of_all.send_request(Switchover::default()).await.unwrap();
     assert_eq!(response["message"], "executed");
-    let id = first.orders.lock().unwrap()[0].0;
-    assert_eq!(*second.orders.lock().unwrap(), [(id, Order::Switchover { to: None })]);
+    let id = first.requests.lock().unwrap()[0].0;
+    assert_eq!(*second.requests.lock().unwrap(), [(id, ClusterRequest::Switchover { to: None })]);
     assert_eq!(response["id"], id.0);
     // If no node knows the outcome, the client reports that.
     let alone = client(&[&one, CLOSED_PORT], None);
-    let end = alone.send_order(Switchover::default()).await.unwrap_err();
-    assert_eq!((end.exit_code(), end.to_string().as_str()), (3, "repeat the order"));
+    let end = alone.send_request(Switchover::default()).await.unwrap_err();
+    assert_eq!((end.exit_code(), end.to_string().as_str()), (3, "repeat the request"));
 }
 
 #[tokio::test]
@@ -155,14 +155,14 @@ async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
     let ((one, first), (two, second)) =
         (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
     let why = String::from("n2 knows no Raft leader");
-    *first.end.lock().unwrap() = Some(OrderEnd::NotAccepted(why.clone()));
-    let order = |nodes: &[&str]| {
+    *first.end.lock().unwrap() = Some(RequestEnd::NotAccepted(why.clone()));
+    let request = |nodes: &[&str]| {
         let client = client(nodes, None);
-        async move { client.send_order(Switchover::default()).await }
+        async move { client.send_request(Switchover::default()).await }
     };
-    order(&[&one, &two]).await.unwrap();
-    assert_eq!((first.ordered().len(), second.ordered().len()), (1, 1));
-    let refused = order(&[&one, CLOSED_PORT]).await.unwrap_err();
+    request(&[&one, &two]).await.unwrap();
+    assert_eq!((first.requested().len(), second.requested().len()), (1, 1));
+    let refused = request(&[&one, CLOSED_PORT]).await.unwrap_err();
     assert_eq!(refused, ClientError::Refused(format!("{one}: {why}")));
     // If no node reaches the leader, the page of the first one is used.
     let status: Status = client(&[&one, &two], None).get("/status").await.unwrap();
@@ -179,28 +179,28 @@ async fn a_restart_that_may_have_happened_is_not_requested_again() {
     let ((one, first), (two, second)) =
         (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
     let client = client(&[&one, &two], None);
-    let restart = MemberRequest { node: "n8".into(), request: MemberOrder::Restart };
-    let end = client.send_order(restart).await.unwrap_err();
+    let restart = DirectRequest { node: "n8".into(), request: MemberRequest::Restart };
+    let end = client.send_request(restart).await.unwrap_err();
     assert_eq!((end.exit_code(), end.to_string().as_str()), (3, "n8 did not answer"));
-    let requests = |backend: &FakeBackend| *backend.member_orders.lock().unwrap();
+    let requests = |backend: &FakeBackend| *backend.member_requests.lock().unwrap();
     assert_eq!((requests(&first), requests(&second)), (1, 0));
 }
 
 #[tokio::test]
 async fn the_reason_for_a_refusal_comes_from_the_node() {
     let (address, backend) = node(Access::ForDatabase).await;
-    *backend.end.lock().unwrap() = Some(OrderEnd::Refused("paused already".into()));
+    *backend.end.lock().unwrap() = Some(RequestEnd::Refused("paused already".into()));
     let patch = config::patch(&["pause=true".into()]).unwrap();
     let open = client(&[&address], None);
-    let refused = open.send_order(Configure(patch)).await.unwrap_err();
+    let refused = open.send_request(Configure(patch)).await.unwrap_err();
     assert_eq!(refused, ClientError::Refused("paused already".into()));
     let for_network =
         Access::ForNetwork { token_hash: None, allows_cleartext: false, hosts: Vec::new() };
     let (protected, backend) = node(for_network).await;
     let without_token = client(&[&protected], None);
-    let refused = without_token.send_order(Switchover::default()).await.unwrap_err();
+    let refused = without_token.send_request(Switchover::default()).await.unwrap_err();
     assert!(refused.to_string().contains("--token-file"), "{refused}");
-    assert_eq!(backend.ordered(), []);
+    assert_eq!(backend.requested(), []);
 }
 
 /// People often append options to a command from the shell's history.

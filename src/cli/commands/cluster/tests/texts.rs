@@ -9,7 +9,9 @@ use insta::assert_snapshot;
 use pg_replica_node::api::Status;
 use pg_replica_node::api::fixtures::{TestApi, TestNode, apply, cluster, primary, report, standby};
 use pg_replica_node::runtime::wire::MemberReport;
-use pg_replica_protocol::control::{Command, ControlState, EndReason, Mode, Order, SettingsChange};
+use pg_replica_protocol::control::{
+    ClusterRequest, Command, ControlState, EndReason, Mode, SettingsChange,
+};
 use pg_replica_protocol::ha::{Activity, Event, RaftView, Report};
 use pg_replica_protocol::health::HealthCode;
 use pg_replica_protocol::ids::{CommandId, Epoch, Lsn, NodeId};
@@ -41,8 +43,8 @@ fn printed(status: &Status, explained: &[usize]) -> String {
     text
 }
 
-fn execute(control: &mut ControlState, order: Order) {
-    apply(control, &Command::Operate { id: CommandId(42), order, by: None });
+fn execute(control: &mut ControlState, request: ClusterRequest) {
+    apply(control, &Command::Operate { id: CommandId(42), request, by: None });
 }
 
 pub(super) fn reports() -> Vec<Report> {
@@ -71,7 +73,7 @@ async fn members_without_the_same_extension() {
     node.hears(1_100, reports);
     let mut control = cluster();
     let change = SettingsChange { mode: Some(Mode::Async), ..SettingsChange::default() };
-    execute(&mut control, Order::Configure(change));
+    execute(&mut control, ClusterRequest::Configure(change));
     node.step(1_100, Event::Control(Arc::new(control)));
     assert_snapshot!(printed(&status_at(&node, 1_140, vec![]).await, &[1]));
 }
@@ -114,7 +116,7 @@ async fn two_of_three_nodes_down() {
 async fn paused() {
     let mut node = healthy();
     let mut control = cluster();
-    execute(&mut control, Order::Pause);
+    execute(&mut control, ClusterRequest::Pause);
     node.step(1_200, Event::Control(Arc::new(control)));
     assert_snapshot!(printed(&status_at(&node, 1_200, vec![]).await, &[]));
 }
@@ -123,7 +125,7 @@ async fn paused() {
 async fn switchover_in_progress() {
     let mut node = TestNode::primary();
     let mut control = cluster();
-    execute(&mut control, Order::Switchover { to: Some(NodeId(2)) });
+    execute(&mut control, ClusterRequest::Switchover { to: Some(NodeId(2)) });
     node.step(1_200, Event::Control(Arc::new(control)));
     let second = AttachedStandby { node: NodeId(2), epoch: Epoch(1), flush_lsn: Lsn(1_000) };
     node.observes(1_300, Observation { attached_standbys: vec![second], ..primary(1_000) });
@@ -158,14 +160,14 @@ fn history_of_a_cluster() {
                 "next_primary": null, "reason": "switchover by alice@db1",
             },
         ],
-        "orders": [{
-            "given_at": "2026-12-22T09:59:59.9+00:00", "ordered_by": "alice@db1",
-            "order": "switchover to n3", "outcome": "done", "message": "n3 is primary",
+        "requests": [{
+            "requested_at": "2026-12-22T09:59:59.9+00:00", "requested_by": "alice@db1",
+            "request": "switchover to n3", "outcome": "done", "message": "n3 is primary",
         }],
         "events": [{
-            "happened_at": "2026-12-20T08:00:00+00:00", "epoch": 1, "type": "order_given",
+            "happened_at": "2026-12-20T08:00:00+00:00", "epoch": 1, "type": "request_submitted",
             "data": {
-                "order": "switchover to n3", "outcome": "refused",
+                "request": "switchover to n3", "outcome": "refused",
                 "by": "certificate n1.main.pg-replica at 10.0.0.1 (claims to be alice@db1)",
             },
         }, {

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
-use pg_replica_node::api::{OrderEnd, Snapshot, WaitUntil};
+use pg_replica_node::api::{RequestEnd, Snapshot, WaitUntil};
 use pg_replica_protocol::backup::RecoveryWindow;
-use pg_replica_protocol::control::{Credential, Order};
+use pg_replica_protocol::control::{ClusterRequest, Credential};
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime};
 
@@ -118,11 +118,11 @@ impl Scheduler<'_> {
                 repository.ask(&["stanza-create"]).await?;
                 info = repository.info().await?;
             }
-            let order = Order::RecordStanza { stanza: repository.stanza.clone() };
+            let request = ClusterRequest::RecordStanza { stanza: repository.stanza.clone() };
             let by = Credential::Node(format!("{}, the primary", seen.node)).into();
-            let id = self.backend.new_order_id();
-            let end = self.backend.send_order(id, order, Some(by), WaitUntil::Ended).await;
-            ensure!(matches!(end, OrderEnd::Done(_)), "could not record the new stanza: {end}");
+            let id = self.backend.new_request_id();
+            let end = self.backend.send_request(id, request, Some(by), WaitUntil::Ended).await;
+            ensure!(matches!(end, RequestEnd::Done(_)), "could not record the new stanza: {end}");
         }
         let Some(info) = info else {
             bail!(

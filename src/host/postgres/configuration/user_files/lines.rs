@@ -1,5 +1,5 @@
 //! Reads a file of the user's together with all files that it includes. The result means the same
-//! in any folder, and after those files are gone. PostgreSQL judges whether it is valid.
+//! in any directory, and after those files are gone. PostgreSQL judges whether it is valid.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -81,7 +81,7 @@ impl LineReader<'_> {
         deeper.expand(&text, &path.to_string_lossy(), path.parent().unwrap_or(path))
     }
 
-    fn expand(self, text: &str, name: &str, folder: &Path) -> Result<Vec<Line>, BrokenFile> {
+    fn expand(self, text: &str, name: &str, directory: &Path) -> Result<Vec<Line>, BrokenFile> {
         let (mut lines, mut numbered) = (Vec::new(), text.lines().zip(1..));
         while let Some((first, number)) = numbered.next() {
             // This shortcut handles nearly all of a typical `postgresql.conf`.
@@ -95,12 +95,12 @@ impl LineReader<'_> {
                 text.pop();
                 text += numbered.next().map(|it| it.0).filter(|it| !it.is_empty()).unwrap_or(" ");
             }
-            if let Some(paths) = self.included_by(&text, folder, &place)? {
+            if let Some(paths) = self.included_by(&text, directory, &place)? {
                 for path in paths.iter().filter(|path| !path.ends_with(settings::FILE)) {
                     lines.extend(self.read(path, &place)?);
                 }
             } else if self.words(&text).next().is_some() || text.trim().starts_with(['=', ',']) {
-                lines.push(Line { text: self.with_lists(text, folder, &place)?, place });
+                lines.push(Line { text: self.with_lists(text, directory, &place)?, place });
             }
         }
         Ok(lines)
@@ -110,7 +110,7 @@ impl LineReader<'_> {
     fn included_by(
         self,
         line: &str,
-        folder: &Path,
+        directory: &Path,
         place: &str,
     ) -> Result<Option<Vec<PathBuf>>, BrokenFile> {
         let [directive, name] = self.words(line).collect::<Vec<_>>()[..] else { return Ok(None) };
@@ -119,7 +119,7 @@ impl LineReader<'_> {
             false => Some(name.trim_matches('"')),
         };
         let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(None) };
-        let path = folder.join(name);
+        let path = directory.join(name);
         Ok(Some(match directive.to_ascii_lowercase().as_str() {
             "include" => vec![path],
             "include_if_exists" => Vec::from_iter(path.exists().then_some(path)),
@@ -129,14 +129,14 @@ impl LineReader<'_> {
     }
 
     /// Replaces each `@file` by the names in that file.
-    fn with_lists(self, line: String, folder: &Path, place: &str) -> Result<String, BrokenFile> {
+    fn with_lists(self, line: String, directory: &Path, place: &str) -> Result<String, BrokenFile> {
         if self.file.has_parameters() {
             return Ok(line);
         }
         let mut expanded = String::new();
         for (word, separator) in self.pieces(&line) {
             if let Some(name) = word.strip_prefix('@').filter(|name| !name.is_empty()) {
-                let list = self.read(&folder.join(name.replace('"', "")), place)?;
+                let list = self.read(&directory.join(name.replace('"', "")), place)?;
                 let names: Vec<_> = list.iter().flat_map(|line| self.words(&line.text)).collect();
                 // A comma without a name would join two columns. An empty name matches nobody.
                 let has_comma = separator == "," || expanded.trim_end().ends_with(',');
@@ -180,9 +180,9 @@ impl LineReader<'_> {
 }
 
 /// What `include_dir` reads, in its order.
-fn files_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.ends_with(".conf") && !name.starts_with('.') && !entry.path().is_dir() {

@@ -19,13 +19,13 @@ use crate::postgres::files::{blocking, briefly_blocking, replace_file, sibling};
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 
-use super::instance::{PostgresInstance, make_folder};
+use super::instance::{PostgresInstance, make_directory};
 use super::settings;
 
 use lines::Line;
 
-/// The folder in the data directory with the server's `config_file` and the good copies.
-pub(super) const FOLDER: &str = "pg_replica.d";
+/// The directory in the data directory with the server's `config_file` and the good copies.
+pub(super) const DIRECTORY: &str = "pg_replica.d";
 
 /// A file of the user's in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ impl UserFile {
     }
 
     pub(crate) fn copy(self, instance: &PostgresInstance) -> PathBuf {
-        instance.data.join(FOLDER).join(format!("{}.good", self.name()))
+        instance.data.join(DIRECTORY).join(format!("{}.good", self.name()))
     }
 }
 
@@ -114,7 +114,7 @@ impl BrokenFile {
 pub(crate) async fn check(instance: &PostgresInstance) -> io::Result<Vec<BrokenFile>> {
     let own = instance.clone();
     let read = move || {
-        make_folder(&own.data.join(FOLDER))?;
+        make_directory(&own.data.join(DIRECTORY))?;
         Ok(UserFile::ALL.map(|file| (file, lines::read(&own, file), file.last_good(&own))))
     };
     let mut broken = Vec::new();
@@ -149,7 +149,7 @@ async fn update_configured_rules(instance: &PostgresInstance) -> io::Result<()> 
 
 /// Holds the part of the good copy that came from `pg_hba.conf` itself.
 fn own_rules_copy(instance: &PostgresInstance) -> PathBuf {
-    instance.data.join(FOLDER).join("pg_hba.conf.own.good")
+    instance.data.join(DIRECTORY).join("pg_hba.conf.own.good")
 }
 
 /// Fails if PostgreSQL would refuse these rules in the cluster's setting `hba`.

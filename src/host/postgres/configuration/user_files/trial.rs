@@ -1,8 +1,8 @@
 //! Asks PostgreSQL whether it would start with a file, while the real server runs or not.
 //!
-//! A second server starts in a temporary folder that has a control file and no data. It reads the
-//! configuration, loads the libraries and the rules for clients, and ends because it finds no WAL.
-//! That takes about 50 ms. `pg_file_settings` could not replace it: that view needs a running
+//! A second server starts in a temporary directory that has a control file and no data. It reads
+//! the configuration, loads the libraries and the rules for clients, and ends because it finds no
+//! WAL. That takes about 50 ms. `pg_file_settings` could not replace it: that view needs a running
 //! server, knows only the files in use, and accepts a library that does not exist.
 
 use std::path::Path;
@@ -12,7 +12,7 @@ use std::{fs, io};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
+use crate::postgres::configuration::instance::{PostgresInstance, make_directory};
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
 use crate::postgres::configuration::settings::{self, ServerSettings};
 use crate::postgres::files::blocking;
@@ -23,8 +23,8 @@ use super::UserFile;
 /// A library may wait for something while it is loaded.
 const TIME_LIMIT: Duration = Duration::from_secs(5);
 
-/// The folders that PostgreSQL looks for before it starts its recovery.
-const FOLDERS: [&str; 5] = ["base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc"];
+/// The directories that PostgreSQL looks for before it starts its recovery.
+const DIRECTORIES: [&str; 5] = ["base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc"];
 
 /// The trial shares nothing with the real server. PostgreSQL still checks the file's own values.
 const OVERRIDES: [&str; 12] = [
@@ -61,8 +61,8 @@ pub(super) async fn complaint_about(
     text: &str,
 ) -> io::Result<Option<Complaint>> {
     let (own, text) = (instance.clone(), text.to_owned());
-    let folder = blocking(move || prepare(&own, file, &text)).await?;
-    let data = folder.path().join("data");
+    let directory = blocking(move || prepare(&own, file, &text)).await?;
+    let data = directory.path().join("data");
     let mut command = instance.command("postgres");
     command.arg("-D").arg(&data).args(OVERRIDES);
     let paths =
@@ -97,9 +97,9 @@ pub(super) async fn complaint_about(
 
 /// The other files are empty or good, so that only this text can be at fault.
 fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Result<TempDir> {
-    let folder = tempfile::tempdir_in(instance.socket_folder())?;
-    let data = folder.path().join("data");
-    FOLDERS.iter().try_for_each(|name| make_folder(&data.join(name)))?;
+    let directory = tempfile::tempdir_in(instance.socket_directory())?;
+    let data = directory.path().join("data");
+    DIRECTORIES.iter().try_for_each(|name| make_directory(&data.join(name)))?;
     for name in ["PG_VERSION", "global/pg_control"].map(Path::new) {
         fs::copy(instance.data.join(name), data.join(name))?;
     }
@@ -117,7 +117,7 @@ fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Resul
         }
         fs::write(data.join(other.name()), text)?;
     }
-    Ok(folder)
+    Ok(directory)
 }
 
 fn judge(file: UserFile, log: &[String]) -> Option<Complaint> {

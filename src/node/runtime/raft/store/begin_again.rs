@@ -3,7 +3,7 @@
 
 use std::io;
 
-use pg_replica_protocol::control::{ControlState, Recovery};
+use pg_replica_protocol::control::{ControlState, ForcedQuorum};
 use pg_replica_protocol::ids::NodeId;
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::Serialize;
@@ -15,7 +15,7 @@ use super::{
 };
 
 /// I7: what the store had before each recovery, by the count of that recovery and the former key.
-const MOVED_ASIDE: TableDefinition<(u64, &str), &[u8]> = TableDefinition::new("moved_aside");
+const RETAINED: TableDefinition<(u64, &str), &[u8]> = TableDefinition::new("retained");
 
 /// Moves the content of the store aside, and replaces it.
 pub(super) fn begin_again(
@@ -24,15 +24,15 @@ pub(super) fn begin_again(
     identity: &[u8],
 ) -> Result<(), redb::Error> {
     let (mut meta, mut log) = (transaction.open_table(META)?, transaction.open_table(LOG)?);
-    let mut aside = transaction.open_table(MOVED_ASIDE)?;
+    let mut aside = transaction.open_table(RETAINED)?;
     for row in meta.iter()? {
         let (key, value) = row?;
-        aside.insert((first.recoveries(), key.value()), value.value())?;
+        aside.insert((first.forced_quorums(), key.value()), value.value())?;
     }
     while let Some((index, entry)) = log.pop_first()? {
-        aside.insert((first.recoveries(), &*index.value().to_string()), entry.value())?;
+        aside.insert((first.forced_quorums(), &*index.value().to_string()), entry.value())?;
     }
-    let term = first.recovery.as_ref().map(Recovery::first_term).unwrap_or_default();
+    let term = first.forced_quorum.as_ref().map(ForcedQuorum::first_term).unwrap_or_default();
     let last = EntryId { term, index: first.version };
     let applied =
         AppliedProgress { last_applied: Some(last), group: group(first), group_since: Some(last) };

@@ -8,7 +8,7 @@
 //! durable before it is used, and replaces it.
 //!
 //! `open` reads the store, on top of `file`. `begin_again` replaces its content after `pg_replica
-//! recover`.
+//! force-quorum`.
 
 mod begin_again;
 mod error;
@@ -91,7 +91,7 @@ struct OpenStore {
     database: Option<Database>,
     gate: WriteGate,
     cache: Mutex<RaftLogCache>,
-    order: Arc<WriteOrder>,
+    request: Arc<WriteOrder>,
     store_id: StoreId,
     rules: Rules,
 }
@@ -105,7 +105,7 @@ struct RaftLogCache {
     purged: Option<LogId>,
     primary_position: Option<WalPosition>,
     boot_mark: Option<String>,
-    first_after_recovery: Option<Arc<ControlState>>,
+    first_after_forced_quorum: Option<Arc<ControlState>>,
 }
 
 impl RaftLogCache {
@@ -220,13 +220,13 @@ impl<D: Disk> Store<D> {
 
     /// The control state with which the store began again; `None` if it never did.
     #[must_use]
-    pub fn first_after_recovery(&self) -> Option<Arc<ControlState>> {
-        self.cache().first_after_recovery.clone()
+    pub fn first_after_forced_quorum(&self) -> Option<Arc<ControlState>> {
+        self.cache().first_after_forced_quorum.clone()
     }
 
     /// The number of the oldest write that has not ended; `None` if all have.
     pub(super) fn unfinished_write(&self) -> Option<u64> {
-        self.store.order.unfinished()
+        self.store.request.unfinished()
     }
 
     /// Stores the applied state. `control` is `None` if it has not changed. Without `sync`, it is
@@ -265,7 +265,7 @@ impl<D: Disk> Store<D> {
     where
         F: FnOnce(&WriteTransaction) -> Result<(), redb::Error> + Send + 'static,
     {
-        let turn = self.store.order.next_turn();
+        let turn = self.store.request.next_turn();
         self.write(turn, durability, work).await
     }
 
@@ -353,7 +353,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         self.cache().entries.extend(entries.into_iter().map(|e| (e.log_id.index, e)));
         // The Raft library does nothing else while this function runs, so a slow disk would delay
         // the renewal of leases.
-        let (store, turn) = (self.clone(), self.store.order.next_turn());
+        let (store, turn) = (self.clone(), self.store.request.next_turn());
         drop(Rt::spawn(async move {
             let insert = move |transaction: &WriteTransaction| {
                 let mut log = transaction.open_table(LOG)?;

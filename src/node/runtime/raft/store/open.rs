@@ -65,7 +65,7 @@ pub(super) fn open_file<F: redb::StorageBackend>(
         database: Some(database),
         gate,
         cache: Mutex::new(contents.cache),
-        order: Arc::default(),
+        request: Arc::default(),
         store_id: contents.identity.store_id,
         rules,
     };
@@ -78,9 +78,10 @@ fn carry_out_recovery(
     contents: Contents,
     owner: &StoreOwner,
 ) -> Result<Contents, redb::Error> {
-    let is_new =
-        |first: &Arc<ControlState>| first.recoveries() > contents.stored.control.recoveries();
-    let Some(first) = contents.cache.first_after_recovery.clone().filter(is_new) else {
+    let is_new = |first: &Arc<ControlState>| {
+        first.forced_quorums() > contents.stored.control.forced_quorums()
+    };
+    let Some(first) = contents.cache.first_after_forced_quorum.clone().filter(is_new) else {
         return Ok(contents);
     };
     let store_id = first.members.get(&owner.node).map_or(owner.new_store_id, |own| own.store_id);
@@ -156,7 +157,7 @@ fn read(database: &Database, owner: &StoreOwner) -> Result<Option<Contents>, Ope
         purged: convert(value::<EntryId>(&meta, PURGED)?),
         primary_position: value(&meta, PRIMARY_POSITION)?,
         boot_mark: value(&meta, BOOT_MARK)?,
-        first_after_recovery: value(&meta, RECOVERY)?.map(Arc::new),
+        first_after_forced_quorum: value(&meta, RECOVERY)?.map(Arc::new),
     };
     Ok(Some(Contents { identity, cache, stored }))
 }

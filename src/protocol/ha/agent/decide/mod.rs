@@ -2,12 +2,12 @@
 //!
 //! # When is PostgreSQL killed?
 //!
-//! The agent has two reasons. [`stop`] orders the kill, and logs which one it was.
+//! The agent has two reasons. [`stop`] requests the kill, and logs which one it was.
 //!
 //! * [`fencing`] finds that the server may no longer accept writes.
 //! * A row of the table in [`remedies`] says so, because the server hangs or makes no progress.
 //!
-//! Three other parts kill it without an order of the agent:
+//! Three other parts kill it without a request of the agent:
 //!
 //! * The guard, if the lease ends and the node has not fenced the server (`src/host/guard`).
 //! * A single operation that cannot finish otherwise, such as a start that is stuck

@@ -1,7 +1,7 @@
 //! The steps of the elected primary: from any state of its PostgreSQL to a primary that accepts
 //! clients, or to the end of its epoch.
 
-use crate::control::{Command, EndReason, Handover, HandoverKind, UpgradeStep};
+use crate::control::{Command, EndReason, PendingSwitchover, SwitchoverKind, UpgradeStep};
 use crate::diagnostic::Audience;
 use crate::ids::{CommandId, NodeId};
 use crate::postgres::{CheckFailure, Process, Side, StartMode, SyncStandbys};
@@ -275,9 +275,10 @@ impl Agent {
 }
 
 /// The switchover that is to end this epoch.
-pub(super) fn switchover(cx: &Context) -> Option<&Handover> {
-    let handover = cx.control.handover.as_ref()?;
-    (handover.from == cx.epoch() && handover.kind == HandoverKind::Switchover).then_some(handover)
+pub(super) fn switchover(cx: &Context) -> Option<&PendingSwitchover> {
+    let switchover = cx.control.switchover.as_ref()?;
+    (switchover.from == cx.epoch() && switchover.kind == SwitchoverKind::Switchover)
+        .then_some(switchover)
 }
 
 /// The upgrade that waits for the primary's shutdown.

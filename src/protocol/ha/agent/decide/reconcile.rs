@@ -18,7 +18,7 @@ use crate::ha::action::Operation;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
-use crate::ha::event::MemberOrder;
+use crate::ha::event::MemberRequest;
 
 /// Wait for the last step of a failover, which usually takes a few milliseconds.
 pub(super) const OBSERVE_AT_ONCE: NextStep = NextStep::Observe(Duration::from_millis(4));
@@ -112,7 +112,7 @@ impl Agent {
 
     /// An operator's requests work in every state. A remedy stops the server for them.
     fn step_without_observation(&self, cx: &Context) -> Option<NextStep> {
-        if self.is_requested(MemberOrder::Purge) {
+        if self.is_requested(MemberRequest::Purge) {
             return Some(NextStep::Run(Operation::Purge));
         }
         let primary = primary_as_upstream(cx).filter(|_| self.is_reinitialise_due(cx))?;
@@ -148,7 +148,7 @@ impl Agent {
 
 impl Situation<'_> {
     fn next_step(&self) -> NextStep {
-        if self.agent.is_requested(MemberOrder::Purge) {
+        if self.agent.is_requested(MemberRequest::Purge) {
             // It only begins here, and the next base backup may need the space.
             return NextStep::Run(Operation::Purge);
         }
@@ -287,7 +287,7 @@ impl Situation<'_> {
         }
         match self.seen.process {
             Process::Up | Process::Down { .. } => {}
-            Process::Starting if self.agent.is_requested(MemberOrder::Restart) => {
+            Process::Starting if self.agent.is_requested(MemberRequest::Restart) => {
                 return Some(NextStep::ShutDown(StopReason::Restart));
             }
             Process::Starting | Process::Stopping | Process::Hung => return None,
@@ -299,11 +299,11 @@ impl Situation<'_> {
         let rejected = self.agent.rejected_parameters.as_ref();
         let rejected = rejected.is_some_and(|(rejected, _)| rejected == wanted);
         let changed = self.seen.parameters != *wanted && !rejected;
-        if changed || self.agent.is_requested(MemberOrder::Reload) {
+        if changed || self.agent.is_requested(MemberRequest::Reload) {
             return Some(NextStep::Run(Operation::SetParameters(wanted.clone())));
         }
         let restart =
-            self.agent.is_requested(MemberOrder::Restart) && self.seen.process == Process::Up;
+            self.agent.is_requested(MemberRequest::Restart) && self.seen.process == Process::Up;
         restart.then(|| self.shut_down_after_checkpoint(StopReason::Restart))
     }
 }

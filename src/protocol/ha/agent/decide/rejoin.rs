@@ -79,7 +79,7 @@ fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
 }
 
 impl Agent {
-    /// I7: announces which WAL is about to be moved aside. The node may crash during the operation,
+    /// I7: announces which WAL is about to be retained. The node may crash during the operation,
     /// so it says this first. A retry announces again only if the text has changed.
     pub(crate) fn announce_replacement(&mut self, is_base_backup: bool, cx: &mut Context) {
         let announcement = self.announcement(is_base_backup, cx);
@@ -95,7 +95,7 @@ impl Agent {
         let unknown = Observation::of_damaged_directory(SystemId::default(), unknown.into());
         let seen = self.postgres.trusted(cx.now).unwrap_or(&unknown);
         if let Some(why) = seen.damage() {
-            let next = "taking a base backup; the old data directory is moved aside";
+            let next = "taking a base backup; the old data directory is retained";
             actions.push(Action::Log(format!("{}: {next}", why.reveal())));
         }
         if let Some(newest) = seen.history.last().filter(|_| is_base_backup) {
@@ -103,7 +103,7 @@ impl Agent {
             let why = refusal.map(|refusal| format!(" because the primary says: {refusal}"));
             actions.push(Action::Log(format!(
                 "taking a base backup{}; the old data directory, on timeline {} of epoch {}, is \
-                 moved aside",
+                 retained",
                 why.unwrap_or_default(),
                 newest.timeline.0,
                 newest.epoch.0

@@ -16,7 +16,7 @@ use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::context::Context;
-use crate::ha::event::MemberOrder;
+use crate::ha::event::MemberRequest;
 
 /// The limit of a symptom that does not go away by itself.
 const AT_ONCE: Duration = Duration::ZERO;
@@ -80,11 +80,11 @@ impl Agent {
         let may_run = operation.is_none() && !down;
         let blocks_failover = !promoted && self.retry.failures > 0;
         // A requested purge goes first, because the next base backup may need the space.
-        let has_turn = free && !self.is_requested(MemberOrder::Purge);
+        let has_turn = free && !self.is_requested(MemberRequest::Purge);
         let may_stop = has_turn && !self.postgres.is_stopped;
         let reinit = self.is_reinitialise_due(cx);
         let reinit_waits = may_stop && reinit && self.leader.is_current(cx);
-        let restart_waits = may_stop && !reinit && self.is_requested(MemberOrder::Restart);
+        let restart_waits = may_stop && !reinit && self.is_requested(MemberRequest::Restart);
         let may_restart = may_stop && !reinit && self.may_restart_unobserved(cx);
         let confirms_nothing = may_restart && !self.may_confirm_commits(cx);
         let managed = has_turn && self.manages_server(cx);

@@ -12,7 +12,7 @@ use super::stop::StopReason;
 use crate::ha::action::Operation;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::context::Context;
-use crate::ha::event::MemberOrder;
+use crate::ha::event::MemberRequest;
 
 impl Situation<'_> {
     pub(super) fn as_standby(&self) -> NextStep {
@@ -36,7 +36,7 @@ impl Situation<'_> {
         let needs_base_backup = agent.has_other_system_id(cx)
             || seen.damage().is_some()
             || agent.directory.needs_base_backup
-            || agent.is_requested(MemberOrder::Reinitialise)
+            || agent.is_requested(MemberRequest::Reinitialise)
             || agent.is_unmanaged();
         // The last planned stop took too long and was interrupted. A start would tell where the WAL
         // ends, but a rewind then needs another clean stop, which may hang, too. `pg_rewind` itself
@@ -119,7 +119,7 @@ impl Situation<'_> {
     fn replace_directory(&self, repair: Repair, primary: Upstream) -> NextStep {
         let is_futile = repair == Repair::BaseBackup
             && self.agent.waits.has_copied_enough()
-            && !self.agent.is_requested(MemberOrder::Reinitialise);
+            && !self.agent.is_requested(MemberRequest::Reinitialise);
         if is_futile {
             let refusal = self.agent.directory.refusal.as_ref().map(Diagnostic::public);
             let why = self.seen.damage().cloned().or(refusal);

@@ -25,7 +25,7 @@ pub enum StopReason {
     #[display("a major upgrade exchanges its data directory")]
     Upgrade,
     /// `pg_replica restart`.
-    #[display("an operator has ordered a restart")]
+    #[display("an operator has requested a restart")]
     Restart,
     /// Neither `pg_rewind` nor a base backup works beside a running server.
     #[display("its data directory has to be rewound or replaced")]
@@ -63,7 +63,7 @@ impl Agent {
         }
     }
 
-    /// Orders the stop. It replaces the operation in progress.
+    /// Requests the stop. It replaces the operation in progress.
     pub(super) fn stop(&mut self, how: StopMode, why: StopReason, cx: &mut Context) {
         let verb = match how {
             StopMode::Fast => "shutting down",

@@ -13,7 +13,7 @@ use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::context::Context;
-use crate::ha::event::{MemberOrder, Standing};
+use crate::ha::event::{MemberRequest, Standing};
 
 /// A WAL receiver counts once it has run for this long. One that is refused runs for a moment, too.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
@@ -168,7 +168,7 @@ impl Agent {
         let is_pointless = starts_standby || matches!(operation, Operation::Rewind(_));
         let begins_again = starts_standby || matches!(operation, Operation::BaseBackup(_));
         (is_pointless && self.is_reinitialise_due(cx))
-            || (begins_again && self.is_requested(MemberOrder::Restart))
+            || (begins_again && self.is_requested(MemberRequest::Restart))
     }
 
     /// The start in progress waits for WAL from an upstream that is no longer primary, or refuses.
@@ -203,7 +203,7 @@ impl Agent {
         self.note_stall(cx);
         let is_stop_planned = super::primary::switchover(cx).is_some()
             || cx.control.upgrade.is_some()
-            || self.is_requested(MemberOrder::Restart);
+            || self.is_requested(MemberRequest::Restart);
         if self.is_free(cx) && !is_stop_planned {
             self.primary.checkpoint_since = None;
         }

@@ -18,7 +18,7 @@ use super::stop::StopReason;
 use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::context::Context;
-use crate::ha::event::MemberOrder;
+use crate::ha::event::MemberRequest;
 
 fn run(work: UpgradeWork) -> NextStep {
     NextStep::Run(Operation::Upgrade(work))
@@ -98,7 +98,7 @@ impl Situation<'_> {
         let wants_copy = old.keep == Some(cx.me)
             || agent.directory.cannot_relink == Some(new)
             || agent.directory.needs_base_backup
-            || agent.is_requested(MemberOrder::Reinitialise);
+            || agent.is_requested(MemberRequest::Reinitialise);
         let is_sound = seen.system_id == Some(old.system_id) && seen.is_usable() && seen.complete;
         if wants_copy || !is_sound {
             return None;
@@ -152,7 +152,7 @@ impl Situation<'_> {
 }
 
 impl Agent {
-    /// The order whose check this member has passed.
+    /// The request whose check this member has passed.
     pub(crate) fn checked_upgrade(&self) -> Option<CommandId> {
         let second = self.postgres.last()?.second_directory.as_ref()?;
         if let SecondDirectory::Empty(id, Some(Ok(()))) = second { Some(*id) } else { None }

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use crate::control::{FencingProof, Positions};
 use crate::ids::{Epoch, NodeId, SystemId};
 
-use super::{Decision, Election, Obstacle};
+use super::{Decision, Election, ElectionBlocker};
 use crate::ha::report::Report;
 
 impl Election<'_> {
     /// The first primary is elected only after every data member was seen to be empty, so `initdb`
     /// never competes with existing data. After a failed first start another member may create a
-    /// new database; the unused one is moved aside.
-    pub(super) fn bootstrap(&self) -> Result<Decision, Obstacle> {
+    /// new database; the unused one is retained.
+    pub(super) fn bootstrap(&self) -> Result<Decision, ElectionBlocker> {
         let epoch = self.control.elected.epoch;
         let checks_data = self.rules.bootstrap_only_without_data();
         let has_observed =
@@ -22,7 +22,7 @@ impl Election<'_> {
         let missing: BTreeSet<NodeId> =
             self.control.data_members().filter(|node| !has_observed(node)).collect();
         if epoch == Epoch::default() && !missing.is_empty() && checks_data {
-            return Err(Obstacle::BootstrapAwaits(missing));
+            return Err(ElectionBlocker::BootstrapAwaits(missing));
         }
         // A failed first start of this cluster may have left a database behind.
         let other = self.alive.reports().find(|report| {
@@ -32,7 +32,7 @@ impl Election<'_> {
         if let Some(report) = other
             && checks_data
         {
-            return Err(Obstacle::BootstrapOverData(report.node));
+            return Err(ElectionBlocker::BootstrapOverData(report.node));
         }
         if let Some(system_id) = self.control.system_id {
             return self.adopt(system_id);
@@ -47,7 +47,7 @@ impl Election<'_> {
             )
         };
         let candidates = self.alive.reports().filter(|it| self.control.is_candidate(it.node));
-        let best = candidates.max_by_key(rank).ok_or(Obstacle::NoCandidate)?;
+        let best = candidates.max_by_key(rank).ok_or(ElectionBlocker::NoCandidate)?;
         let why = if best.has_data() {
             "it has the database of the first start, which failed"
         } else {
@@ -58,14 +58,14 @@ impl Election<'_> {
 
     /// The cluster takes over an existing database: the copy with the most WAL becomes primary, and
     /// the others follow it like any standby.
-    fn adopt(&self, system_id: SystemId) -> Result<Decision, Obstacle> {
+    fn adopt(&self, system_id: SystemId) -> Result<Decision, ElectionBlocker> {
         let copies = self.alive.reports().filter(|report| report.system_id == Some(system_id));
         let copies = copies.filter(|report| report.may_be_first);
         let positions: Positions = copies.map(|report| (report.node, report.position)).collect();
         let unknown = positions.iter().filter(|(_, end)| end.is_none()).map(|(node, _)| *node);
         let unknown: BTreeSet<NodeId> = unknown.collect();
         if !unknown.is_empty() {
-            return Err(Obstacle::BootstrapAwaits(unknown));
+            return Err(ElectionBlocker::BootstrapAwaits(unknown));
         }
         // After a failed first start, the best copy may be out of reach.
         let is_complete = |end| end >= self.control.recorded_position;
@@ -74,7 +74,7 @@ impl Election<'_> {
                 let is_fit = self.control.is_candidate(**node) && !self.failed.contains_key(node);
                 (**end, is_fit, self.priority(**node), Reverse(**node))
             });
-        let (primary, _) = best.ok_or(Obstacle::NothingToAdopt(system_id))?;
+        let (primary, _) = best.ok_or(ElectionBlocker::NothingToAdopt(system_id))?;
         Ok(self.elect_first(*primary, positions.clone(), "it has the database to take over"))
     }
 

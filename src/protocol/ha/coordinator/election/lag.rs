@@ -5,12 +5,12 @@ use crate::ids::{Epoch, NodeId, WalPosition};
 use crate::postgres::TimelineOrigin;
 use crate::rules::Rules;
 
-use super::{Election, Obstacle};
+use super::{Election, ElectionBlocker};
 use crate::ha::report::Report;
 
 impl Election<'_> {
     /// Refuses a candidate that would lose too much, unless an operator accepts the loss.
-    pub(super) fn check_lag(&self, best: NodeId) -> Result<(), Obstacle> {
+    pub(super) fn check_lag(&self, best: NodeId) -> Result<(), ElectionBlocker> {
         let (control, rules) = (self.control, self.rules);
         if control.sync.relies_on_standbys() || self.is_forced() || !rules.enforce_max_lag() {
             return Ok(());
@@ -19,12 +19,14 @@ impl Election<'_> {
         if let Some(voters) = &self.unheard_majority
             && rules.hear_voters_before_election()
         {
-            return Err(Obstacle::UnheardVoters(voters.clone()));
+            return Err(ElectionBlocker::UnheardVoters(voters.clone()));
         }
         let last_known = self.primary_position.max(control.recorded_position);
         let max_lag_bytes = control.settings.max_lag_bytes;
         match self.alive.get(best).and_then(|it| excess_lag(control, last_known, it, rules)) {
-            Some(behind_bytes) => Err(Obstacle::TooFarBehind { best, behind_bytes, max_lag_bytes }),
+            Some(behind_bytes) => {
+                Err(ElectionBlocker::TooFarBehind { best, behind_bytes, max_lag_bytes })
+            }
             None => Ok(()),
         }
     }

@@ -18,20 +18,20 @@
 //!    * it would lose more than `max_lag_bytes` (`lag`);
 //!    * the proof relies on a member that has restarted, while others may still come (`waits`).
 //!
-//! Every wait and refusal is an [`Obstacle`], which `status` shows.
+//! Every wait and refusal is an [`ElectionBlocker`], which `status` shows.
 
+mod blocker;
 mod crash_recovery;
 mod first;
 mod known_wal;
 mod lag;
-mod obstacle;
 mod rank;
 mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::control::{
-    Command, ControlState, EndReason, FencingProof, HandoverKind, MissingEvidence, Positions,
+    Command, ControlState, EndReason, FencingProof, MissingEvidence, Positions, SwitchoverKind,
     missing_evidence,
 };
 use crate::ids::{Epoch, Moment, NodeId, WalPosition};
@@ -40,9 +40,9 @@ use crate::rules::Rules;
 
 use super::{Alive, Coordinator, Decision};
 
+pub use blocker::ElectionBlocker;
 pub(super) use crash_recovery::CrashRecovery;
 pub(super) use lag::excess_lag;
-pub use obstacle::Obstacle;
 
 /// What an election is decided from.
 #[derive(Debug)]
@@ -84,14 +84,14 @@ pub(in crate::ha) struct LostEpoch {
 
 impl Election<'_> {
     /// The election of the next primary, or what prevents it.
-    pub(in crate::ha) fn decide(&self) -> Result<Decision, Obstacle> {
+    pub(in crate::ha) fn decide(&self) -> Result<Decision, ElectionBlocker> {
         if !self.control.has_had_primary() {
             return self.bootstrap();
         }
         if self.control.upgrade.is_some() {
-            return Err(Obstacle::Upgrade);
+            return Err(ElectionBlocker::Upgrade);
         }
-        self.await_all_after_recovery()?;
+        self.await_all_after_forced_quorum()?;
         self.exclude_recovery()?;
         self.await_other_reports()?;
         self.await_primary_of_switchover()?;
@@ -101,7 +101,7 @@ impl Election<'_> {
         if others.len() < self.positions.len() {
             // If the others only have to wait for the end of the lease, the election waits.
             let elected = self.choose(others);
-            if matches!(elected, Ok(_) | Err(Obstacle::LeaseUntil(_))) {
+            if matches!(elected, Ok(_) | Err(ElectionBlocker::LeaseUntil(_))) {
                 return elected;
             }
         }
@@ -109,7 +109,7 @@ impl Election<'_> {
     }
 
     /// The best of these members, unless it has to be refused.
-    fn choose(&self, positions: Positions) -> Result<Decision, Obstacle> {
+    fn choose(&self, positions: Positions) -> Result<Decision, ElectionBlocker> {
         let primary = self.best(&positions)?;
         let proof = self.fencing_proof(primary, &positions)?;
         self.check_pause(primary)?;
@@ -122,7 +122,7 @@ impl Election<'_> {
     /// Whether this member could not be promoted a moment ago, or cannot serve clients.
     fn is_left_out(&self, node: NodeId) -> bool {
         // A recovery accepts data loss, so nothing would protect the WAL of a member left out.
-        let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_recovery();
+        let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_forced_quorum();
         let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
         // Logins to the old primary of a switchover fail only because it was shut down.
         let is_unresponsive =
@@ -136,7 +136,7 @@ impl Election<'_> {
         &self,
         primary: NodeId,
         positions: &Positions,
-    ) -> Result<FencingProof, Obstacle> {
+    ) -> Result<FencingProof, ElectionBlocker> {
         let missing = |proof| missing_evidence(self.control, primary, positions, proof, self.rules);
         // A detached member runs no primary.
         let has_stopped = |last| positions.get(&last).is_some_and(Option::is_some);
@@ -148,25 +148,29 @@ impl Election<'_> {
         {
             FencingProof::StandbysDetached
         } else if lease_runs {
-            return Err(Obstacle::LeaseUntil(self.leases_end));
+            return Err(ElectionBlocker::LeaseUntil(self.leases_end));
         } else {
             FencingProof::LeaseExpired
         };
         match missing(&proof).filter(|_| !self.is_forced()) {
             None => Ok(proof),
-            Some(MissingEvidence::LeaseOrStop) => Err(Obstacle::LeaseUntil(self.leases_end)),
-            Some(missing) => Err(Obstacle::Evidence(missing)),
+            Some(MissingEvidence::LeaseOrStop) => Err(ElectionBlocker::LeaseUntil(self.leases_end)),
+            Some(missing) => Err(ElectionBlocker::Evidence(missing)),
         }
     }
 
-    /// While failover is paused, an election ends only by an operator's order or with the return of
-    /// the last primary.
-    fn check_pause(&self, primary: NodeId) -> Result<(), Obstacle> {
-        let is_allowed = self.control.handover.is_some()
+    /// While failover is paused, an election ends only by an operator's request or with the return
+    /// of the last primary.
+    fn check_pause(&self, primary: NodeId) -> Result<(), ElectionBlocker> {
+        let is_allowed = self.control.switchover.is_some()
             || self.control.elected.end_reason == Some(EndReason::Operator)
             || self.control.is_recovering()
             || self.control.elected.last_primary == Some(primary);
-        if self.control.settings.paused && !is_allowed { Err(Obstacle::Paused) } else { Ok(()) }
+        if self.control.settings.paused && !is_allowed {
+            Err(ElectionBlocker::Paused)
+        } else {
+            Ok(())
+        }
     }
 
     fn elect(
@@ -234,7 +238,7 @@ impl Election<'_> {
 
     /// The member that an operator wants as the next primary.
     fn requested(&self) -> Option<NodeId> {
-        self.control.handover.as_ref().and_then(|handover| handover.to)
+        self.control.switchover.as_ref().and_then(|switchover| switchover.to)
     }
 
     /// The last primary, if its epoch has ended only because its PostgreSQL has to restart.
@@ -246,13 +250,13 @@ impl Election<'_> {
 
     /// The primary that a switchover replaces.
     fn leaving(&self) -> Option<NodeId> {
-        let handover = self.control.handover.as_ref()?;
-        handover.former.filter(|_| handover.kind == HandoverKind::Switchover)
+        let switchover = self.control.switchover.as_ref()?;
+        switchover.former.filter(|_| switchover.kind == SwitchoverKind::Switchover)
     }
 }
 
 impl Coordinator {
-    /// The election of the next primary. If something prevents it, that is kept as the obstacle.
+    /// The election of the next primary. If something prevents it, that is kept as the blocker.
     pub(super) fn elect(&mut self, now: Moment) -> Option<Decision> {
         let (control, rules) = (&self.control, self.rules);
         if !rules.elect_successor() && control.has_had_primary() {
@@ -286,11 +290,11 @@ impl Coordinator {
             rules,
         };
         let elected = election.decide();
-        if matches!(elected, Err(Obstacle::RecoveryAwaits(_))) {
+        if matches!(elected, Err(ElectionBlocker::RecoveryAwaits(_))) {
             // L4: such a member may still renew leases together with the lost ones.
             self.leases.note_renewal(now + longest);
         }
-        self.obstacle = elected.as_ref().err().cloned();
+        self.blocker = elected.as_ref().err().cloned();
         elected.ok()
     }
 

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use crate::control::{FencingProof, Positions};
 use crate::ids::{NodeId, WalPosition};
 
-use super::{Election, Obstacle};
+use super::{Election, ElectionBlocker};
 
 /// So many bytes of WAL delay a promotion noticeably.
 const MUCH_WAL: u64 = 64 << 20;
@@ -44,14 +44,14 @@ struct Rank {
 impl Election<'_> {
     /// The candidate with the highest rank. An operator who accepts data loss and names a member
     /// gets that one or none.
-    pub(super) fn best(&self, positions: &Positions) -> Result<NodeId, Obstacle> {
+    pub(super) fn best(&self, positions: &Positions) -> Result<NodeId, ElectionBlocker> {
         let only = self.requested().filter(|_| self.is_forced());
         let ranks = positions
             .iter()
             .filter(|(node, _)| self.may_be_elected(**node) && only.is_none_or(|it| it == **node))
             .filter_map(|(node, position)| Some(self.rank(*node, (*position)?)));
         let best = if self.rules.elect_most_advanced() { ranks.max() } else { ranks.min() };
-        let nobody = only.map_or(Obstacle::NoCandidate, Obstacle::RequestedIsSilent);
+        let nobody = only.map_or(ElectionBlocker::NoCandidate, ElectionBlocker::RequestedIsSilent);
         best.map(|rank| rank.node.0).ok_or(nobody)
     }
 
@@ -69,7 +69,7 @@ impl Election<'_> {
         Rank {
             position,
             may_return_in_pause: self.control.settings.paused
-                && self.control.handover.is_none()
+                && self.control.switchover.is_none()
                 && self.control.elected.last_primary == Some(node),
             is_requested: self.requested() == Some(node),
             is_not_leaving: self.leaving() != Some(node),

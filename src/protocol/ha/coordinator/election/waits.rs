@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::control::holds_without;
 use crate::ids::NodeId;
 
-use super::{Election, Obstacle};
+use super::{Election, ElectionBlocker};
 
 /// How long an election waits for members that are alive and have not detached yet. One of them may
 /// be the best candidate.
@@ -31,8 +31,8 @@ enum Awaited {
 impl Election<'_> {
     /// Any remaining member may have the most WAL. And until a member has heard of the recovery, it
     /// may form a majority with lost members that have come back.
-    pub(super) fn await_all_after_recovery(&self) -> Result<(), Obstacle> {
-        if !self.control.is_recovering() || !self.rules.await_all_after_recovery() {
+    pub(super) fn await_all_after_forced_quorum(&self) -> Result<(), ElectionBlocker> {
+        if !self.control.is_recovering() || !self.rules.await_all_after_forced_quorum() {
             return Ok(());
         }
         let has_reported = |node: &NodeId| match self.control.keeps_data(*node) {
@@ -41,12 +41,12 @@ impl Election<'_> {
         };
         let missing = self.control.members.keys().copied().filter(|node| !has_reported(node));
         let missing: BTreeSet<NodeId> = missing.collect();
-        if missing.is_empty() { Ok(()) } else { Err(Obstacle::RecoveryAwaits(missing)) }
+        if missing.is_empty() { Ok(()) } else { Err(ElectionBlocker::RecoveryAwaits(missing)) }
     }
 
     /// I1: after a power failure, a site may run again before it reaches the other sites. If it was
     /// declared lost meanwhile, only the members that went on know that.
-    pub(super) fn exclude_recovery(&self) -> Result<(), Obstacle> {
+    pub(super) fn exclude_recovery(&self) -> Result<(), ElectionBlocker> {
         let control = self.control;
         let voters = control.voters();
         let with_data: Vec<NodeId> =
@@ -54,12 +54,12 @@ impl Election<'_> {
         let reports = || with_data.iter().filter_map(|node| self.alive.get(*node));
         let restarted = reports().filter(|report| !report.has_caught_up).count();
         let is_restart = restarted * 2 > with_data.len() || restarted == reports().count();
-        // A switchover may have been ordered before the power failed.
-        let is_ordered = match self.leaving() {
+        // A switchover may have been requested before the power failed.
+        let is_requested = match self.leaving() {
             Some(former) => self.alive.get(former).is_some_and(|report| report.has_caught_up),
-            None => control.handover.is_some(),
+            None => control.switchover.is_some(),
         };
-        if !is_restart || is_ordered || !self.rules.await_far_zone_after_restart() {
+        if !is_restart || is_requested || !self.rules.await_far_zone_after_restart() {
             return Ok(());
         }
         let has_copy = |node: &NodeId| !control.joining.contains(node);
@@ -67,7 +67,7 @@ impl Election<'_> {
         let mut silent: BTreeSet<NodeId> = silent.collect();
         let mut untrusted = self.alive.reports().flat_map(|report| &report.untrusted);
         if let Some(node) = untrusted.find(|node| silent.contains(node)) {
-            return Err(Obstacle::Untrusted(*node));
+            return Err(ElectionBlocker::Untrusted(*node));
         }
         if !control.settings.wait_for_all {
             // A zone without voters exists for a recovery, so it is awaited in any case.
@@ -77,11 +77,11 @@ impl Election<'_> {
             });
             silent.retain(|node| far.values().any(|zone| zone.contains(node)));
         }
-        if silent.is_empty() { Ok(()) } else { Err(Obstacle::MayHaveRecovered(silent)) }
+        if silent.is_empty() { Ok(()) } else { Err(ElectionBlocker::MayHaveRecovered(silent)) }
     }
 
     /// A primary that restarts is back within seconds, whereas an unfit standby may never serve.
-    pub(super) fn await_last_primary(&self) -> Result<(), Obstacle> {
+    pub(super) fn await_last_primary(&self) -> Result<(), ElectionBlocker> {
         let control = self.control;
         let is_away =
             |node: &NodeId| control.keeps_data(*node) && !self.positions.contains_key(node);
@@ -89,18 +89,18 @@ impl Election<'_> {
         let others = || self.alive.reporting_standbys().filter(|report| report.node != last);
         let are_unfit = others().next().is_some() && others().all(|it| it.unfitness().is_some());
         let limit = Duration::from_millis(control.settings.timing.unresponsive_ms);
-        let may_wait = control.handover.is_none()
+        let may_wait = control.switchover.is_none()
             && self.now.since(self.electing_since) <= limit
             && self.rules.await_primary_before_unfit_standby();
-        if are_unfit && may_wait { Err(Obstacle::AwaitingLastPrimary(last)) } else { Ok(()) }
+        if are_unfit && may_wait { Err(ElectionBlocker::AwaitingLastPrimary(last)) } else { Ok(()) }
     }
 
     /// The old primary of a switchover, if it may have acknowledged commits that no standby has.
     pub(super) fn primary_of_async_switchover(&self) -> Option<NodeId> {
         let elected = &self.control.elected;
-        let is_needed = match &self.control.handover {
+        let is_needed = match &self.control.switchover {
             // With `pg_replica failover`, an operator has chosen not to wait.
-            Some(handover) => self.leaving().is_some() && handover.from == elected.epoch,
+            Some(switchover) => self.leaving().is_some() && switchover.from == elected.epoch,
             None => elected.interrupted_switchover,
         };
         if !is_needed || self.control.sync.relies_on_standbys() {
@@ -114,27 +114,27 @@ impl Election<'_> {
     /// Suppose that n1's shutdown is killed while n2 is 100 kB behind. An ordinary failover would
     /// give n1 only `restart_ms` to recover, and then elect n2. Here the election waits for as long
     /// as n1 is working on its recovery, and n1 then wins by having the most WAL. If n1 is silent
-    /// or reports that it cannot recover, the wait ends after `gather_ms`.
-    pub(super) fn await_primary_of_switchover(&self) -> Result<(), Obstacle> {
+    /// or reports that it cannot recover, the wait ends after `election_wait_ms`.
+    pub(super) fn await_primary_of_switchover(&self) -> Result<(), ElectionBlocker> {
         let Some(old) = self.primary_of_async_switchover() else { return Ok(()) };
         if self.positions.contains_key(&old) || !self.rules.await_primary_of_switchover() {
             return Ok(());
         }
         let is_recovering = self.alive.get(old).is_some_and(|report| report.blocker().is_none());
         if is_recovering || !self.has_waited_enough_for(old) {
-            return Err(Obstacle::AwaitingOldPrimary(old));
+            return Err(ElectionBlocker::AwaitingOldPrimary(old));
         }
         Ok(())
     }
 
-    pub(super) fn await_other_reports(&self) -> Result<(), Obstacle> {
+    pub(super) fn await_other_reports(&self) -> Result<(), ElectionBlocker> {
         let restarts =
             |node: &NodeId| self.alive.contains(*node) && !self.positions.contains_key(node);
         if let Some(last) = self.restarting().filter(restarts)
             && self.now.since(self.electing_since) <= self.control.restart_limit()
         {
             // It probably has the most WAL: in async mode, commits that no standby has.
-            return Err(Obstacle::AwaitingReports([last].into()));
+            return Err(ElectionBlocker::AwaitingReports([last].into()));
         }
         let has_successor = self.has_successor();
         let grace = if has_successor { REPORT_GRACE } else { SUCCESSOR_GRACE };
@@ -149,14 +149,14 @@ impl Election<'_> {
         if late.is_empty() || self.now.since(self.electing_since) > grace {
             return Ok(());
         }
-        Err(Obstacle::AwaitingReports(late))
+        Err(ElectionBlocker::AwaitingReports(late))
     }
 
     /// `false` if a switchover has stopped the primary, and no member that could replace it has
     /// reported its WAL position.
     fn has_successor(&self) -> bool {
         let Some(leaving) = self.leaving() else { return true };
-        if self.control.handover.as_ref().is_some_and(|o| o.from != self.control.elected.epoch) {
+        if self.control.switchover.as_ref().is_some_and(|o| o.from != self.control.elected.epoch) {
             // A successor was elected and failed. The next election does not wait for it again.
             return true;
         }
@@ -171,14 +171,14 @@ impl Election<'_> {
 
     /// L6: a disk that has lost only its last seconds looks like any other. So the election does
     /// not rely on a member that has restarted and not caught up since, while other members may
-    /// still come. Returns those that did not come within `gather_ms`.
-    pub(super) fn gather(&self, primary: NodeId) -> Result<BTreeSet<NodeId>, Obstacle> {
+    /// still come. Returns those that did not come within `election_wait_ms`.
+    pub(super) fn gather(&self, primary: NodeId) -> Result<BTreeSet<NodeId>, ElectionBlocker> {
         let is_sound = |node: NodeId| {
             self.alive.get(node).is_some_and(|report| report.has_caught_up)
                 || holds_without(node, self.control, primary, &self.positions, self.rules)
         };
         let is_certain = self.positions.keys().copied().all(is_sound);
-        if is_certain || self.is_forced() || !self.rules.gather_after_restart() {
+        if is_certain || self.is_forced() || !self.rules.election_wait_after_restart() {
             return Ok(BTreeSet::new());
         }
         let why = |node: &NodeId| self.why_awaited(*node, primary);
@@ -188,7 +188,8 @@ impl Election<'_> {
             return Ok(awaited);
         }
         let barred = awaited.iter().copied().find(|node| why(node) == Some(Awaited::Barred));
-        Err(barred.map_or(Obstacle::Gathering(awaited), Obstacle::GatheringFromBarred))
+        Err(barred
+            .map_or(ElectionBlocker::Gathering(awaited), ElectionBlocker::GatheringFromBarred))
     }
 
     fn why_awaited(&self, node: NodeId, primary: NodeId) -> Option<Awaited> {
@@ -212,7 +213,7 @@ impl Election<'_> {
         // A member whose crash recovery advances is on its way, however long that takes.
         let progressed = self.recovering.get(&node).filter(|_| self.rules.await_recovery());
         let since = progressed.copied().unwrap_or_default().max(self.unpromoted_since);
-        let limit = Duration::from_millis(self.control.settings.timing.gather_ms);
+        let limit = Duration::from_millis(self.control.settings.timing.election_wait_ms);
         raft_has_waited || self.now.since(since) > limit
     }
 }

@@ -1,0 +1,49 @@
+//! `pg_replica reload`, `reinit` and `purge`: requests to the PostgreSQL of one member.
+
+use clap::Args;
+use pg_replica_node::api::requests::DirectRequest;
+use pg_replica_protocol::ha::MemberRequest;
+
+use super::confirm;
+use crate::client::{ApiArgs, ApiClient, ClientError};
+
+/// The arguments of these subcommands.
+#[derive(Debug, Args)]
+pub(crate) struct MemberArgs {
+    /// Name of the member, such as db2.
+    pub node: String,
+    /// Skip the confirmation prompt.
+    #[arg(long, short)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn reload(args: MemberArgs) -> Result<(), ClientError> {
+    request(args, MemberRequest::Reload).await
+}
+
+pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
+    let question = format!(
+        "Delete the old data directories and WAL that were retained on {}? They may contain \
+         rows that the cluster does not have. If there are none, and a base backup waits for \
+         room, the data directory that it replaces is deleted.",
+        args.node
+    );
+    confirm(&question, args.yes)?;
+    request(args, MemberRequest::Purge).await
+}
+
+pub(super) async fn reinitialise(args: MemberArgs) -> Result<(), ClientError> {
+    let node = &args.node;
+    let question = format!(
+        "Replace the data of {node} with a new base backup? The old data directory is retained, \
+         and {node} cannot take over until the backup is complete."
+    );
+    confirm(&question, args.yes)?;
+    request(args, MemberRequest::Reinitialise).await
+}
+
+async fn request(args: MemberArgs, request: MemberRequest) -> Result<(), ClientError> {
+    ApiClient::new(&args.api).request(DirectRequest { node: args.node, request }).await
+}

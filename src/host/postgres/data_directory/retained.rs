@@ -1,0 +1,189 @@
+//! What base backups and rewinds have retained (I7): old data directories, and WAL that only
+//! this member had. It is kept until somebody deletes it, or for as long as the configuration says.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
+
+use parking_lot::Mutex;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::postgres::PostgresError;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
+use crate::postgres::files::{remove_directory, sync_directory};
+
+use super::tablespaces;
+use super::wal_directory::{own_directory_of, remove_with_wal};
+
+/// What the names of these directories contain after the name of the data directory.
+const DATA: &str = "data-retained";
+const WAL: &str = "wal-retained";
+
+/// Moves the data directory aside and `new` into its place. At no time is there no data directory:
+/// in plugin mode, the service could not start without one.
+pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<(), PostgresError> {
+    // In the same directory, because a rename cannot move a directory to another file system.
+    let aside = unused_path(instance, data_parent(instance), DATA);
+    let data = &instance.data;
+    let replace = || {
+        fs::rename(new, &aside)?;
+        if renameat_with(CWD, &aside, CWD, data, RenameFlags::EXCHANGE).is_ok() {
+            return Ok(());
+        }
+        // Some file systems cannot exchange two directories.
+        fs::rename(&aside, new)?;
+        fs::rename(data, &aside)?;
+        fs::rename(new, data)
+    };
+    let to = aside.display();
+    replace().map_err(|error: io::Error| {
+        let data = data.display();
+        PostgresError::Transient(diagnostic!("cannot move {} aside to {}: {}", data, to, error))
+    })?;
+    tracing::info!("moved the old data directory aside to {to}");
+    Ok(())
+}
+
+/// Unused names for a directory with so many bytes of WAL: while it is filled, and afterwards. It
+/// takes at most half of a disk's free space, because the Raft store and the rewind need room, too.
+pub(super) fn wal_paths(instance: &PostgresInstance, bytes: u64) -> io::Result<(PathBuf, PathBuf)> {
+    let places = [&instance.retained_directory(), data_parent(instance)];
+    let partial = |place: &Path| place.join(name_of(instance, "wal") + "partial");
+    places.iter().try_for_each(|place| remove_directory(&partial(place)))?;
+    let place = places.into_iter().find(|place| bytes <= free_bytes(place) / 2);
+    let no_room = || io::Error::other(format!("no disk has room for its {} MB", bytes >> 20));
+    place.map(|place| (partial(place), unused_path(instance, place, WAL))).ok_or_else(no_room)
+}
+
+fn data_parent(instance: &PostgresInstance) -> &Path {
+    instance.data.parent().unwrap_or(Path::new("/"))
+}
+
+fn name_of(instance: &PostgresInstance, what: &str) -> String {
+    let data = instance.data.file_name().unwrap_or_default().to_string_lossy();
+    format!("{data}.{what}-")
+}
+
+fn unused_path(instance: &PostgresInstance, directory: &Path, what: &str) -> PathBuf {
+    let now = clock_gettime(ClockId::Realtime).tv_sec;
+    let name = name_of(instance, what);
+    let mut number = 0;
+    loop {
+        let suffix = if number == 0 { String::new() } else { format!("-{number}") };
+        let path = directory.join(format!("{name}{now}{suffix}"));
+        if !path.exists() {
+            return path;
+        }
+        number += 1;
+    }
+}
+
+/// Deletes what was retained more than `older_than` ago.
+pub(crate) fn delete(instance: &PostgresInstance, older_than: Duration) -> io::Result<()> {
+    let mut result = Ok(());
+    for directory in list(instance)? {
+        let age = SystemTime::now().duration_since(moved_at(&directory)).unwrap_or_default();
+        if age < older_than {
+            continue;
+        }
+        // If one of them cannot be deleted, the others still are.
+        match delete_one(instance, &directory) {
+            Ok(()) => tracing::info!("deleted {}, which was retained earlier", directory.display()),
+            Err(why) => result = Err(why),
+        }
+    }
+    result
+}
+
+/// Deletes the data directory. It is retained first, so that no crash leaves a part in place.
+pub(super) fn delete_data(instance: &PostgresInstance) -> io::Result<()> {
+    let aside = unused_path(instance, data_parent(instance), DATA);
+    fs::rename(&instance.data, &aside)?;
+    sync_directory(data_parent(instance))?;
+    delete_one(instance, &aside)
+}
+
+fn delete_one(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
+    for tablespace in tablespaces::used_by(directory).unwrap_or_default() {
+        // If an earlier deletion was interrupted, a newer copy may use the same directory.
+        if !tablespaces::is_in_use(instance, &tablespace) {
+            tablespaces::delete(&tablespace)?;
+        }
+    }
+    remove_with_wal(instance, directory)
+}
+
+/// How many bytes everything has that was retained. It does not change there, so its size is
+/// counted once.
+#[derive(Debug, Default)]
+pub(crate) struct Retained(Mutex<BTreeMap<PathBuf, u64>>);
+
+impl Retained {
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.0.lock().values().sum()
+    }
+
+    pub(crate) fn update(&self, instance: &PostgresInstance) -> io::Result<()> {
+        let known = self.0.lock().clone();
+        let mut sizes = BTreeMap::new();
+        for directory in list(instance)? {
+            let parts =
+                own_directory_of(instance, &directory).into_iter().chain([directory.clone()]);
+            let count = || parts.map(|part| size_of(&part)).sum();
+            let size = known.get(&directory).copied().map_or_else(count, Ok)?;
+            sizes.insert(directory, size);
+        }
+        *self.0.lock() = sizes;
+        Ok(())
+    }
+}
+
+pub(super) fn list(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    let beside = data_parent(instance);
+    let places = [(beside, DATA), (beside, WAL), (&instance.retained_directory(), WAL)];
+    for (directory, what) in places {
+        let name = name_of(instance, what);
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(&name) {
+                found.push(entry.path());
+            }
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// When a directory was retained, according to its name.
+fn moved_at(directory: &Path) -> SystemTime {
+    let name = directory.to_string_lossy();
+    let seconds = name.rsplit_once("-retained-").and_then(|(_, rest)| rest.split('-').next());
+    let seconds = seconds.and_then(|seconds| seconds.parse().ok()).unwrap_or_default();
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+/// The size of a directory, with the tablespaces that it links to.
+pub(crate) fn size_of(directory: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    let mut directories = vec![directory.to_owned()];
+    for tablespace in tablespaces::used_by(directory).unwrap_or_default() {
+        directories.extend(tablespaces::contents(&tablespace)?);
+    }
+    while let Some(next) = directories.pop() {
+        // Somebody may have deleted a tablespace already, or be deleting this directory now.
+        for entry in fs::read_dir(next).into_iter().flatten() {
+            let entry = entry?;
+            let Ok(data) = entry.metadata() else { continue };
+            if data.is_dir() {
+                directories.push(entry.path());
+            } else {
+                bytes += data.len();
+            }
+        }
+    }
+    Ok(bytes)
+}

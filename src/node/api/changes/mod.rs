@@ -1,0 +1,496 @@
+//! The handlers of the requests that change the cluster. Each checks what only the node can know,
+//! and turns its request into a request.
+
+mod received;
+mod schedule;
+pub(super) mod settings;
+
+use axum::extract::Path;
+use axum::http::StatusCode;
+use pg_replica_protocol::address::Address;
+use pg_replica_protocol::control::{
+    Author, ClusterRequest, ControlState, FormerArchive, MemberChange, Refusal, RequestOutcome,
+    Settings, SettingsChange, UpgradePlan, default_name, lost_backup_protection,
+};
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Audience, Diagnostic};
+use pg_replica_protocol::ha::{Forecaster, MemberRequest, Report, report_limit};
+use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::runtime::ForceQuorumRequest;
+
+use super::cluster_client::WaitUntil;
+use super::requests::{AddMember, Failover, ForceQuorum, MajorUpgrade, Switchover};
+use super::response::{ApiError, ApiResult, ErrorCode, json_response};
+use super::{ApiState, authorization};
+
+pub(super) use received::Received;
+use received::take;
+pub use schedule::begin_scheduled_switchovers;
+
+/// The body of a request whose path says everything.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NoFields {}
+
+/// `GET /requests`: the last requests and how they ended, oldest first.
+pub(super) fn page(control: &ControlState, audience: Audience) -> Value {
+    let requests = control.requests.iter().map(|known| {
+        let (outcome, mut message) = known.outcome.parts();
+        if let RequestOutcome::Refused(why) = &known.outcome {
+            message = why.text(audience);
+        }
+        json!({
+            "id": known.id.0,
+            "request": known.request.to_string(),
+            "by": known.by,
+            "outcome": outcome,
+            "message": message,
+        })
+    });
+    requests.collect()
+}
+
+/// `POST /switchover`.
+pub(super) async fn switchover(received: Received) -> ApiResult {
+    let body: Switchover = received.decode()?;
+    let from = received.optional_node(body.leader.as_deref())?;
+    let to = received.optional_node(body.candidate.as_deref())?;
+    let at = body.scheduled_at.as_deref().map(str::parse::<UnixTime>);
+    let at = at.transpose().map_err(ApiError::bad_request)?;
+    let request = at.map_or(ClusterRequest::Switchover { to }, |at| {
+        ClusterRequest::ScheduleSwitchover { at, from, to }
+    });
+    let (api, control) = (&received.api, received.api.control());
+    if received.id.is_some_and(|id| control.outcome_of(id).is_some()) {
+        // The checks were made the first time, and the answer is known.
+        return received.execute(request).await;
+    }
+    let reports = api.reports().await;
+    if let Some(why) = unfit_successor(&control, reports.latest.values().map(|it| &it.0), to) {
+        return Err(ApiError::new(ErrorCode::Refused, why.text(received.audience)));
+    }
+    if at.is_none() && !body.interrupt_backups {
+        check_backups(api, to).await?;
+    }
+    if at.is_none() && !body.lose_slots {
+        check_slots(api, to).await?;
+    }
+    if let Some(from) = from.filter(|from| control.elected.primary != Some(*from)) {
+        let why = match control.elected.primary {
+            Some(primary) => format!("the primary is {primary}, not {from}"),
+            None => format!("the cluster has no primary, so {from} is not the primary"),
+        };
+        return Err(ApiError::new(ErrorCode::NotPrimary, why));
+    }
+    if let Some(at) = at.filter(|at| at.0 <= api.backend.wall_ms()) {
+        return Err(ApiError::bad_request(format!("{at} is in the past")));
+    }
+    let mut response = received.execute(request).await?;
+    if at.is_some() {
+        *response.status_mut() = StatusCode::ACCEPTED;
+    }
+    Ok(response)
+}
+
+/// `DELETE /switchover`: cancels the scheduled one.
+pub(super) async fn cancel_switchover(received: Received) -> ApiResult {
+    let NoFields {} = received.decode()?;
+    // I10: the Raft leader decides. This member's control state may be outdated, or may already
+    // show the effect of a request that the client now repeats.
+    received.execute(ClusterRequest::CancelSwitchover { scheduled: None }).await
+}
+
+/// A base backup ends with a restart or a promotion of the server that it is taken from, and a new
+/// one begins at zero.
+async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError> {
+    let reports = api.reports().await;
+    let primary = api.control().elected.primary;
+    let source = reports.latest.values().find(|(report, _)| {
+        let is_involved = to.is_none() || to == Some(report.node) || primary == Some(report.node);
+        report.details.serves_backup && is_involved
+    });
+    let Some((source, _)) = source else { return Ok(()) };
+    let why = format!(
+        "a base backup is being taken from {}, and this switchover would end it; wait until it is \
+         complete (`pg_replica status`), choose another member, or interrupt it \
+         (`--interrupt-backups`, over HTTP `\"interrupt_backups\": true`)",
+        source.node
+    );
+    Err(ApiError::new(ErrorCode::Refused, why))
+}
+
+/// A standby gets its copy of a new replication slot after some seconds. If it became primary
+/// before that, the slot would be gone, and its subscriber would have to copy all data again.
+async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError> {
+    let reports = api.reports().await;
+    let control = api.control();
+    let all = reports.latest.values().map(|(report, _)| report);
+    let Some((node, slot)) = slot_lost_by_switchover(&control, all, to) else { return Ok(()) };
+    let why = format!(
+        "{node} has no copy of the replication slot {slot} yet, so this switchover would lose the \
+         slot; a copy usually takes less than a minute (`pg_replica status`). To give the slot up, \
+         use `--lose-slots`, over HTTP `\"lose_slots\": true`"
+    );
+    Err(ApiError::new(ErrorCode::Refused, why))
+}
+
+/// A standby and a slot that it lacks, if every standby that the switchover could choose lacks one.
+fn slot_lost_by_switchover<'a>(
+    control: &'a ControlState,
+    reports: impl Iterator<Item = &'a Report> + Clone,
+    to: Option<NodeId>,
+) -> Option<(NodeId, &'a String)> {
+    let forecaster = Forecaster::new(control, reports.clone(), None);
+    of_every_successor(control, reports, to, |it| {
+        Some((it.node, forecaster.missing_slots(it).next()?))
+    })
+}
+
+/// Why clients could not use the next primary, whichever standby the switchover chooses.
+fn unfit_successor<'a>(
+    control: &ControlState,
+    reports: impl Iterator<Item = &'a Report>,
+    to: Option<NodeId>,
+) -> Option<Diagnostic> {
+    of_every_successor(control, reports, to, |it| {
+        Some(diagnostic!("{} cannot serve as primary: {}", it.node, it.unfitness()?))
+    })
+}
+
+/// The first standby's flaw, if every standby that the switchover could choose has one.
+fn of_every_successor<'a, T>(
+    control: &ControlState,
+    reports: impl Iterator<Item = &'a Report>,
+    to: Option<NodeId>,
+    flaw: impl Fn(&'a Report) -> Option<T>,
+) -> Option<T> {
+    let successors = reports
+        .filter(|it| control.elected.primary != Some(it.node) && control.is_candidate(it.node))
+        .filter(|it| to.is_none_or(|to| to == it.node));
+    successors.map(flaw).collect::<Option<Vec<_>>>()?.into_iter().next()
+}
+
+/// `POST /failover`. With `leader` it is a switchover, as in Patroni.
+pub(super) async fn failover(received: Received) -> ApiResult {
+    if received.fields.get("leader").is_some_and(|leader| !leader.is_null()) {
+        return switchover(received).await;
+    }
+    let Failover { candidate, accept_data_loss } = received.decode()?;
+    if candidate.is_empty() {
+        let why = "a failover needs a candidate, such as {\"candidate\": \"n2\"}";
+        return Err(ApiError::bad_request(why));
+    }
+    let to = Some(received.node(&candidate)?);
+    received.execute(ClusterRequest::Failover { to, accept_data_loss }).await
+}
+
+/// `POST /upgrade`.
+pub(super) async fn upgrade(received: Received) -> ApiResult {
+    let request: MajorUpgrade = received.decode()?;
+    let plan = UpgradePlan {
+        to: request.version,
+        check_only: request.check,
+        max_pause_seconds: request.max_pause_seconds.unwrap_or(UpgradePlan::DEFAULT_PAUSE_S),
+        keep: received.optional_node(request.keep.as_deref())?,
+        lose_slots: request.lose_slots,
+        archive_command: request.archive_command,
+        trust_functions: request.trust_functions,
+    };
+    received.execute(ClusterRequest::Upgrade(plan)).await
+}
+
+/// `DELETE /upgrade`.
+pub(super) async fn cancel_upgrade(received: Received) -> ApiResult {
+    let NoFields {} = received.decode()?;
+    received.execute(ClusterRequest::CancelUpgrade).await
+}
+
+/// `POST /release/finalize`.
+pub(super) async fn finalize_release(received: Received) -> ApiResult {
+    let NoFields {} = received.decode()?;
+    received.execute(ClusterRequest::FinalizeRelease).await
+}
+
+/// The body of a [`DirectRequest`](super::requests::DirectRequest).
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RequestedMember {
+    /// `None`: the member that gets the request.
+    node: Option<String>,
+}
+
+/// `POST /restart`, `/reload` and the like. They do not go through Raft, so an ID
+/// has no effect. Patroni's `force` is ignored, too.
+pub(super) async fn member_request(request: MemberRequest, mut received: Received) -> ApiResult {
+    take::<bool>(&mut received.fields, "force")?;
+    let conditions = (request == MemberRequest::Restart).then(|| restart_conditions(&mut received));
+    let RequestedMember { node } = received.decode()?;
+    let api = &received.api;
+    let node = received.optional_node(node.as_deref())?.unwrap_or(api.board.snapshot().node);
+    if let Some((role, only_if_pending)) = conditions.transpose()? {
+        check_restart(api, node, role.as_deref(), only_if_pending).await?;
+    }
+    if request == MemberRequest::Reinitialise {
+        check_reinitialise(api, node).await?;
+    }
+    tracing::info!("{} requests: {request} {node}", received.by);
+    let outcome = api.backend.member_request(node, request).await;
+    record_member_request(api, received.by, node, request, outcome.clone()).await;
+    answer_of_member(outcome, received.audience)
+}
+
+/// The member's own control state may still name a primary whose host is long gone.
+async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError> {
+    let reports = api.reports().await;
+    let snapshot = api.board.snapshot();
+    let view = reports.view(&snapshot, api.backend.now());
+    if view.has_sound_primary() {
+        return Ok(());
+    }
+    // With a stale view, another member may know better.
+    let code = if view.why_stale.is_some() { ErrorCode::NoRaftLeader } else { ErrorCode::Refused };
+    let why = format!(
+        "refusing to replace the data of {node}, which may be the best remaining copy, because no \
+         primary is known to be working; `pg_replica status` says what to do first"
+    );
+    Err(ApiError::new(code, why))
+}
+
+/// Patroni's conditions for a restart: `role`, and `restart_pending`. Its `timeout` has no effect:
+/// a primary that does not come back is replaced after `timing.restart_ms`.
+fn restart_conditions(received: &mut Received) -> Result<(Option<String>, bool), ApiError> {
+    let fields = &mut received.fields;
+    fields.remove("timeout");
+    Ok((take(fields, "role")?, take(fields, "restart_pending")?.unwrap_or_default()))
+}
+
+async fn check_restart(
+    api: &ApiState,
+    node: NodeId,
+    role: Option<&str>,
+    only_if_pending: bool,
+) -> Result<(), ApiError> {
+    let is_primary = api.control().elected.primary == Some(node);
+    let unmet = |why| Err(ApiError::new(ErrorCode::Unavailable, why));
+    match role {
+        Some("primary") if !is_primary => return unmet(format!("{node} is not the primary")),
+        Some("replica") if is_primary => return unmet(format!("{node} is the primary")),
+        Some("primary" | "replica") | None => {}
+        Some(other) => {
+            let why = format!("role must be \"primary\" or \"replica\", not {other:?}");
+            return Err(ApiError::bad_request(why));
+        }
+    }
+    let reports = api.reports().await;
+    let report = reports.latest.get(&node).map(|(report, _)| report);
+    if only_if_pending && report.is_some_and(|report| report.details.pending_restart.is_empty()) {
+        return unmet(format!("no changed parameter of {node} waits for a restart"));
+    }
+    Ok(())
+}
+
+/// `POST /force-quorum`. It does not go through Raft, and may be repeated without an ID.
+pub(super) async fn force_quorum(received: Received) -> ApiResult {
+    let ForceQuorum { lost, dry_run: is_preview } = received.decode()?;
+    if lost.is_empty() {
+        let why = "lost must be a list of members, such as [\"db1\", \"db2\"]";
+        return Err(ApiError::bad_request(why));
+    }
+    // If the request is repeated, the names belong to removed members by now.
+    let control = received.api.control();
+    let former = |name: &String| control.former_names.iter().rfind(|it| it.1 == name);
+    let node =
+        |name: &String| received.node(name).or_else(|why| former(name).map(|it| *it.0).ok_or(why));
+    let lost = lost.iter().map(node).collect::<Result<_, _>>()?;
+    let request = ForceQuorumRequest { lost, is_preview, by: received.by.to_string() };
+    answer_of_member(received.api.backend.force_quorum(request).await, received.audience)
+}
+
+fn answer_of_member(outcome: RequestOutcome, audience: Audience) -> ApiResult {
+    match outcome {
+        RequestOutcome::Done(what) => {
+            Ok(json_response(StatusCode::OK, &json!({ "message": what })))
+        }
+        RequestOutcome::Pending => Ok(json_response(StatusCode::ACCEPTED, &json!({}))),
+        RequestOutcome::Refused(why) => Err(ApiError::new(ErrorCode::Refused, why.text(audience))),
+        RequestOutcome::Unknown(why) => Err(ApiError::new(ErrorCode::OutcomeUnknown, why)),
+    }
+}
+
+/// Adds a request to the history. Without a Raft leader, only the node's log records it: an
+/// operator must be able to repair a cluster in that state.
+async fn record_member_request(
+    api: &ApiState,
+    by: Author,
+    node: NodeId,
+    request: MemberRequest,
+    outcome: RequestOutcome,
+) {
+    let silence_max = report_limit(&api.control().settings.timing) * 2;
+    let (backend, answered_at) = (&api.backend, api.board.snapshot().leader_answered_at);
+    if answered_at.is_some_and(|at| backend.now().since(at) < silence_max) {
+        let request = ClusterRequest::RecordMemberRequest { node, request, outcome };
+        backend
+            .send_request(backend.new_request_id(), request, Some(by), WaitUntil::Accepted)
+            .await;
+    } else {
+        tracing::warn!("the history lacks `{request} {node}` of {by}: no Raft leader answers");
+    }
+}
+
+/// `PATCH /config`.
+pub(super) async fn configure(mut received: Received) -> ApiResult {
+    let is_confirmed: bool = take(&mut received.fields, "confirm")?.unwrap_or_default();
+    let (api, control) = (&received.api, received.api.control());
+    let mut present = control.settings.clone();
+    // I10: a patch of `timing` is completed from the settings, which have changed if the client
+    // repeats it. The repetition must become the same request, or it would be refused.
+    let first = control.requests.iter().find(|known| Some(known.id) == received.id);
+    if let Some(ClusterRequest::Configure(first)) = first.map(|known| &known.request) {
+        present.version = first.expected_version.unwrap_or(present.version);
+        present.timing = first.timing.clone().unwrap_or(present.timing);
+    }
+    let request = settings::request(&received.fields, &present).map_err(ApiError::bad_request)?;
+    if let ClusterRequest::Configure(change) = &request {
+        // The check starts PostgreSQL with these values.
+        authorization::require(api, request.needs(), &received.by)?;
+        if let Ok(next) = present.after(change) {
+            check_protection(&control, &next, is_confirmed)?;
+        }
+        check_on_host(&received, change).await?;
+    }
+    received.execute(request).await
+}
+
+/// Has this host's PostgreSQL and pgBackRest try the new values.
+async fn check_on_host(received: &Received, change: &SettingsChange) -> Result<(), ApiError> {
+    let checked = received.api.backend.check_settings(change.clone()).await;
+    checked.map_err(|why| ApiError::bad_request(why.text(received.audience)))
+}
+
+/// An outdated or incomplete file must not silently disable backups or their encryption, or mix the
+/// WAL of two major versions.
+fn check_protection(
+    control: &ControlState,
+    next: &Settings,
+    is_confirmed: bool,
+) -> Result<(), ApiError> {
+    let risk = match control.former_archive_in(next) {
+        Some(why @ FormerArchive::Restored) => {
+            return Err(ApiError::new(ErrorCode::Refused, why.to_string()));
+        }
+        Some(why @ FormerArchive::PossiblyRestored) => Some(why.to_string()),
+        None => lost_backup_protection(&control.settings.backup, &next.backup).map(String::from),
+    };
+    match risk {
+        Some(why) if !is_confirmed => Err(ApiError::new(ErrorCode::ConfirmationRequired, why)),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// `PUT /config`. The response lists the differences.
+pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
+    let is_dry_run: bool = take(&mut received.fields, "dry_run")?.unwrap_or_default();
+    let is_confirmed: bool = take(&mut received.fields, "confirm")?.unwrap_or_default();
+    if !received.fields.contains_key("mode") {
+        // A forgotten line must not change the mode: that could stop writes.
+        return Err(ApiError::bad_request("mode is missing; write \"quorum-sync\" or \"async\""));
+    }
+    let wanted = settings::read_settings(&received.fields).map_err(ApiError::bad_request)?;
+    let api = received.api.clone();
+    let reports = api.reports().await;
+    if let Some(why) = reports.why_outdated(&api.board.snapshot(), api.backend.now()) {
+        // This member's settings may be outdated.
+        return Err(ApiError::new(ErrorCode::NoRaftLeader, why));
+    }
+    let present = &api.control().configured_settings();
+    if !present.hba.is_empty() && !received.fields.contains_key("hba") {
+        // A forgotten line must not lock out all applications.
+        return Err(ApiError::bad_request(
+            "hba is missing, but the cluster has access rules; copy them from `pg_replica config \
+             show`, or write `hba = []` to remove them",
+        ));
+    }
+    let differences = settings::differences(&wanted, present, received.audience);
+    let change = settings::change_to(&wanted, present);
+    check_protection(&api.control(), &wanted, is_confirmed || is_dry_run)?;
+    check_on_host(&received, &change).await?;
+    if !is_dry_run && !differences.is_empty() {
+        received.execute(ClusterRequest::Configure(change)).await?;
+    }
+    Ok(json_response(StatusCode::OK, &json!({ "differences": differences })))
+}
+
+/// `POST /members`: adds a member whose node is already running.
+pub(super) async fn add_member(received: Received) -> ApiResult {
+    let mut new: AddMember = received.decode()?;
+    let node = received.node(&new.node)?;
+    if new.postgres.is_none() && !new.witness {
+        return Err(ApiError::bad_request(
+            "postgres is missing; give its host:port, or set witness",
+        ));
+    }
+    if node == NodeId::default() {
+        return Err(ApiError::bad_request("the numbers of members begin with 1"));
+    }
+    // I10: if the request is repeated, the member has that name by now.
+    let is_taken = |name: &str| received.node(name).is_ok_and(|it| it != node);
+    new.name = new.name.or_else(|| default_name(&new.address.parse().ok()?, is_taken));
+    let why = match received.api.backend.store_id_at(node, new.address.clone()).await {
+        Ok(store_id) if store_id != StoreId::default() => {
+            return received
+                .execute(ClusterRequest::AddMember { node, member: new.member(store_id) })
+                .await;
+        }
+        Ok(_) => "its node is still starting; try again".into(),
+        Err(why) => why,
+    };
+    Err(ApiError::new(ErrorCode::MemberUnreachable, format!("cannot add {node}: {why}")))
+}
+
+/// `DELETE /members/<node>`: the member's number cannot be used again.
+pub(super) async fn remove_member(Path(name): Path<String>, received: Received) -> ApiResult {
+    let (node, NoFields {}) = (received.node(&name)?, received.decode()?);
+    received.execute(ClusterRequest::RemoveMember { node }).await
+}
+
+/// `PATCH /members/<node>`: changes the member's name, tags and addresses.
+pub(super) async fn change_member(Path(name): Path<String>, mut received: Received) -> ApiResult {
+    let force: bool = take(&mut received.fields, "force")?.unwrap_or_default();
+    let (node, change): (_, MemberChange) = (received.node(&name)?, received.decode()?);
+    for (key, text) in [("address", &change.address), ("postgres", &change.postgres)] {
+        if let Some(text) = text
+            && let Err(why) = text.parse::<Address>()
+        {
+            return Err(ApiError::bad_request(format!(
+                "{key} must be HOST:PORT, and {text:?} {why}"
+            )));
+        }
+    }
+    let Some(store_id) = received.api.control().members.get(&node).map(|it| it.store_id) else {
+        return Err(ApiError::new(ErrorCode::NotFound, Refusal::NotAMember(node).to_string()));
+    };
+    if let Some(address) = change.address.as_ref().filter(|_| !force) {
+        check_address(&received.api, node, store_id, address).await?;
+    }
+    received.execute(ClusterRequest::ChangeMember { node, change }).await
+}
+
+/// From now on the others look for the member there, so its node has to answer.
+async fn check_address(
+    api: &ApiState,
+    node: NodeId,
+    store_id: StoreId,
+    address: &str,
+) -> Result<(), ApiError> {
+    let why = match api.backend.store_id_at(node, address.to_owned()).await {
+        Ok(found) if found == store_id => return Ok(()),
+        Ok(_) => format!("another node than that of {node} answers at {address}"),
+        Err(why) => why,
+    };
+    let why = format!("cannot move {node}: {why}. Start its node at the new address first");
+    Err(ApiError::new(ErrorCode::Refused, why))
+}

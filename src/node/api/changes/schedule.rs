@@ -1,0 +1,90 @@
+//! Scheduled switchovers: the node of the Raft leader begins them when they are due, by the clock
+//! of its host.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use pg_replica_protocol::control::{ClusterRequest, Credential};
+
+use crate::env::Clock;
+
+use super::{slot_lost_by_switchover, unfit_successor};
+use crate::api::board::{Snapshot, StatusBoard};
+use crate::api::cluster_client::{Backend, RequestEnd, WaitUntil};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A switchover that cannot begin within this time is cancelled, so that it surprises nobody hours
+/// later. Either the cluster was down, or it would have ended a base backup or lost a slot.
+const LATE_MAX_MS: u64 = 5 * 60_000;
+
+/// Begins scheduled switchovers, for as long as the node runs.
+pub async fn begin_scheduled_switchovers(
+    board: &StatusBoard,
+    backend: &dyn Backend,
+    clock: &impl Clock,
+) -> Infallible {
+    loop {
+        clock.sleep_until(clock.now().next_tick(CHECK_INTERVAL)).await;
+        let Some(request) = request_that_is_due(&board.snapshot(), backend.wall_ms()) else {
+            continue;
+        };
+        let what = if matches!(request, ClusterRequest::CancelSwitchover { .. }) {
+            "the scheduled switchover could not begin within 5 minutes, because the cluster was \
+             down, a base backup was running, or no standby was fit and had all replication slots"
+        } else {
+            "the time of the scheduled switchover has come"
+        };
+        let by = Some(Credential::Node("the schedule".into()).into());
+        match backend.send_request(backend.new_request_id(), request, by, WaitUntil::Ended).await {
+            end @ (RequestEnd::Done(_) | RequestEnd::InProgress) => tracing::info!("{what}: {end}"),
+            end
+            @ (RequestEnd::Refused(_) | RequestEnd::NotAccepted(_) | RequestEnd::Unknown(_)) => {
+                tracing::warn!("{what}: {end}")
+            }
+        }
+    }
+}
+
+fn request_that_is_due(snapshot: &Snapshot, wall_ms: u64) -> Option<ClusterRequest> {
+    let scheduled = snapshot.control.scheduled_switchover.filter(|_| snapshot.raft.leads)?;
+    let late_ms = wall_ms.checked_sub(scheduled.at.0)?;
+    if late_ms > LATE_MAX_MS {
+        return Some(ClusterRequest::CancelSwitchover { scheduled: Some(scheduled.id) });
+    }
+    let reports = snapshot.reports.iter().flat_map(|reports| reports.values());
+    let reports = reports.map(|(report, _)| report);
+    let must_wait = reports.clone().any(|report| report.details.serves_backup)
+        || unfit_successor(&snapshot.control, reports.clone(), scheduled.to).is_some()
+        || slot_lost_by_switchover(&snapshot.control, reports, scheduled.to).is_some();
+    (!must_wait).then_some(ClusterRequest::BeginScheduledSwitchover { scheduled: scheduled.id })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use pg_replica_protocol::control::{ControlState, ScheduledSwitchover};
+    use pg_replica_protocol::ids::{CommandId, UnixTime};
+
+    use crate::api::fixtures::TestNode;
+
+    use super::*;
+
+    #[test]
+    fn only_the_raft_leader_begins_a_switchover_and_only_when_it_is_due() {
+        let id = CommandId(7);
+        let mut snapshot = (*TestNode::standby().board.snapshot()).clone();
+        let scheduled = ScheduledSwitchover { id, at: UnixTime(10_000), from: None, to: None };
+        let control = ControlState::clone(&snapshot.control);
+        let scheduled_switchover = Some(scheduled);
+        snapshot.control = Arc::new(ControlState { scheduled_switchover, ..control });
+        assert_eq!(request_that_is_due(&snapshot, 10_000), None, "another member is the leader");
+        snapshot.raft =
+            Arc::new(pg_replica_protocol::ha::RaftView { leads: true, ..(*snapshot.raft).clone() });
+        assert_eq!(request_that_is_due(&snapshot, 9_999), None);
+        let begin = ClusterRequest::BeginScheduledSwitchover { scheduled: id };
+        assert_eq!(request_that_is_due(&snapshot, 10_000), Some(begin));
+        let cancel = ClusterRequest::CancelSwitchover { scheduled: Some(id) };
+        assert_eq!(request_that_is_due(&snapshot, 10_001 + LATE_MAX_MS), Some(cancel));
+    }
+}

@@ -1,0 +1,359 @@
+//! `/config`: the cluster settings as JSON, and a patch of them as a request.
+//!
+//! Settings that Patroni has as well appear under Patroni's names, too. Unknown keys are errors: an
+//! operator must not believe in a setting that has no effect.
+
+use std::collections::BTreeMap;
+
+use itertools::Itertools;
+use pg_replica_protocol::control::{
+    ClusterRequest, Mode, Settings, SettingsChange, Timing, check_parameter, is_backup_secret,
+};
+use pg_replica_protocol::diagnostic::{Audience, HIDDEN};
+use serde_json::{Map, Value, json};
+
+/// The settings as JSON. The value of a parameter may contain a password.
+pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
+    let Settings { mut parameters, mut hba, mut backup, .. } = settings.clone();
+    if !with_values {
+        let values = parameters.values_mut().chain(&mut hba).chain(backup.values_mut());
+        values.for_each(|value| HIDDEN.clone_into(value));
+    }
+    let synchronous = match settings.mode {
+        Mode::Async => Value::Bool(false),
+        Mode::QuorumSync => "quorum".into(),
+    };
+    json!({
+        "version": settings.version,
+        "mode": settings.mode,
+        "synchronous_mode": synchronous,
+        "max_lag_bytes": settings.max_lag_bytes,
+        "maximum_lag_on_failover": settings.max_lag_bytes,
+        "wait_for_all": settings.wait_for_all,
+        "pause": settings.paused,
+        "timing": settings.timing,
+        "longest_lease_ms": settings.longest_lease_ms,
+        "postgresql": { "parameters": parameters },
+        "hba": hba,
+        "backup": backup,
+    })
+}
+
+/// The page `/config` with the keys of `pg_replica config set`. Secrets of backups are included.
+#[must_use]
+pub fn flatten_settings(page: &Value) -> BTreeMap<String, Value> {
+    let mut flat = BTreeMap::new();
+    for (key, value) in page.as_object().into_iter().flatten() {
+        let (key, value) = match key.as_str() {
+            "synchronous_mode" | "maximum_lag_on_failover" => continue,
+            "postgresql" => ("parameters", &value["parameters"]),
+            key => (key, value),
+        };
+        match value.as_object() {
+            Some(all) => {
+                flat.extend(all.iter().map(|it| (format!("{key}.{}", it.0), it.1.clone())))
+            }
+            None => drop(flat.insert(key.to_owned(), value.clone())),
+        }
+    }
+    flat
+}
+
+/// The settings of a file. Those that it lacks have their defaults.
+pub fn read_settings(file: &Map<String, Value>) -> Result<Settings, String> {
+    let defaults = Settings::default();
+    let ClusterRequest::Configure(change) = request(file, &defaults)? else {
+        return Err("pause does not belong into a file; use `pg_replica pause`".into());
+    };
+    defaults.after(&change)
+}
+
+/// The change that makes `present` equal to `wanted`.
+pub(super) fn change_to(wanted: &Settings, present: &Settings) -> SettingsChange {
+    fn changed<T: Clone + PartialEq>(wanted: &T, present: &T) -> Option<T> {
+        (wanted != present).then(|| wanted.clone())
+    }
+    SettingsChange {
+        expected_version: Some(present.version),
+        mode: changed(&wanted.mode, &present.mode),
+        timing: changed(&wanted.timing, &present.timing),
+        max_lag_bytes: changed(&wanted.max_lag_bytes, &present.max_lag_bytes),
+        wait_for_all: changed(&wanted.wait_for_all, &present.wait_for_all),
+        parameters: changed_entries(&wanted.parameters, &present.parameters),
+        hba: changed(&wanted.hba, &present.hba),
+        backup: changed_entries(&wanted.backup, &present.backup),
+    }
+}
+
+/// One line for each setting that differs.
+pub(super) fn differences(
+    wanted: &Settings,
+    present: &Settings,
+    audience: Audience,
+) -> Vec<String> {
+    let flatten = |settings, with_values| flatten_settings(&show(settings, with_values));
+    let mut changed = changed_entries(&flatten(wanted, true), &flatten(present, true));
+    changed.retain(|key, _| !["version", "pause", "longest_lease_ms"].contains(&key.as_str()));
+    let shown = [present, wanted].map(|settings| flatten(settings, audience == Audience::Admin));
+    let line = |key: &String| {
+        let [old, new] = shown.each_ref().map(|all| match all.get(key) {
+            None => "(not set)".into(),
+            Some(value) if value == HIDDEN || is_backup_secret(key) => HIDDEN.into(),
+            Some(value) => value.to_string(),
+        });
+        format!("{key}: {old} -> {new}")
+    };
+    changed.keys().map(line).collect()
+}
+
+fn changed_entries<T: Clone + PartialEq>(
+    wanted: &BTreeMap<String, T>,
+    present: &BTreeMap<String, T>,
+) -> BTreeMap<String, Option<T>> {
+    let keys = wanted.keys().chain(present.keys()).filter(|it| wanted.get(*it) != present.get(*it));
+    keys.map(|key| (key.clone(), wanted.get(key).cloned())).collect()
+}
+
+/// Converts a patch into a request. An error says what is wrong with the patch.
+pub(super) fn request(
+    patch: &Map<String, Value>,
+    present: &Settings,
+) -> Result<ClusterRequest, String> {
+    if patch.is_empty() {
+        return Err("the patch is empty: name at least one setting".into());
+    }
+    if let Some(pause) = patch.get("pause") {
+        if patch.len() > 1 {
+            return Err("pause cannot be combined with other settings: send it alone".into());
+        }
+        let is_paused = pause.as_bool().or(pause.is_null().then_some(false));
+        let is_paused =
+            is_paused.ok_or_else(|| format!("pause must be true or false, not {pause}"))?;
+        return Ok(if is_paused { ClusterRequest::Pause } else { ClusterRequest::Resume });
+    }
+    let mut change = SettingsChange::default();
+    for (key, value) in patch {
+        take(&mut change, key, value, present)?;
+    }
+    Ok(ClusterRequest::Configure(change))
+}
+
+fn take(
+    change: &mut SettingsChange,
+    key: &str,
+    value: &Value,
+    present: &Settings,
+) -> Result<(), String> {
+    match key {
+        "version" | "expected_version" => change.expected_version = Some(number(key, value)?),
+        "mode" => change.mode = Some(mode(value)?),
+        "synchronous_mode" => change.mode = Some(synchronous_mode(value)?),
+        "max_lag_bytes" | "maximum_lag_on_failover" => {
+            change.max_lag_bytes = Some(bytes_of(key, value)?);
+        }
+        "wait_for_all" => {
+            let wrong = || format!("{key} must be true or false, not {value}");
+            change.wait_for_all = Some(value.as_bool().ok_or_else(wrong)?);
+        }
+        "timing" => {
+            change.timing = Some(timing(value, &present.timing)?);
+            // All durations are written together, so somebody else's change must not be
+            // overwritten.
+            change.expected_version.get_or_insert(present.version);
+        }
+        "parameters" => parameters(change, value)?,
+        "backup" => change.backup = texts(key, value, ["n", "y"])?,
+        "hba" => {
+            let lines = serde_json::from_value(value.clone());
+            change.hba = Some(lines.map_err(|_| "hba must be a list of lines of pg_hba.conf")?);
+        }
+        "postgresql" => {
+            let inner =
+                value.as_object().ok_or("postgresql must be an object with the key parameters")?;
+            for (key, value) in inner {
+                if key != "parameters" {
+                    return Err(format!(
+                        "unknown setting postgresql.{key}; only postgresql.parameters can be set"
+                    ));
+                }
+                parameters(change, value)?;
+            }
+        }
+        "ttl" => return Err("instead of ttl, set timing.lease_ms (milliseconds)".into()),
+        "loop_wait" => {
+            return Err("instead of loop_wait, set timing.heartbeat_ms (milliseconds)".into());
+        }
+        "retry_timeout" | "master_start_timeout" | "primary_start_timeout" => {
+            return Err(format!("instead of {key}, set timing.restart_ms (milliseconds)"));
+        }
+        "master_stop_timeout" | "primary_stop_timeout" => {
+            return Err(format!("instead of {key}, set timing.stop_ms (milliseconds)"));
+        }
+        "longest_lease_ms" => {
+            return Err("longest_lease_ms cannot be set; it follows from timing.lease_ms".into());
+        }
+        other => {
+            return Err(format!(
+                "unknown setting {other}; there are mode, max_lag_bytes, wait_for_all, pause, \
+                 timing, parameters, hba and backup"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn number(key: &str, value: &Value) -> Result<u64, String> {
+    value.as_u64().ok_or_else(|| format!("{key} must be a whole number, not {value}"))
+}
+
+fn bytes_of(key: &str, value: &Value) -> Result<u64, String> {
+    let parsed = value.as_u64().or_else(|| bytes(value.as_str()?));
+    parsed.ok_or_else(|| format!("{key} must be a number of bytes, such as 1048576 or \"1MB\""))
+}
+
+/// Reads `10MB`, `64kB` or `1048576`, with the units of PostgreSQL (powers of 1024).
+pub(in crate::api) fn bytes(text: &str) -> Option<u64> {
+    let text = text.trim();
+    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
+    let number: u64 = text[..digits].parse().ok()?;
+    let factor: u64 = match text[digits..].trim().to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "kb" | "k" => 1 << 10,
+        "mb" | "m" => 1 << 20,
+        "gb" | "g" => 1 << 30,
+        "tb" | "t" => 1 << 40,
+        _ => return None,
+    };
+    number.checked_mul(factor)
+}
+
+fn mode(value: &Value) -> Result<Mode, String> {
+    serde_json::from_value(value.clone())
+        .map_err(|_| format!("mode must be \"async\" or \"quorum-sync\", not {value}"))
+}
+
+fn synchronous_mode(value: &Value) -> Result<Mode, String> {
+    match (value, value.as_str()) {
+        (Value::Bool(false) | Value::Null, _) | (_, Some("off")) => Ok(Mode::Async),
+        (_, Some("quorum")) => Ok(Mode::QuorumSync),
+        _ => Err(format!(
+            "synchronous_mode must be false or \"quorum\", not {value}: commits wait for any \
+             sufficient number of standbys, never for a particular one"
+        )),
+    }
+}
+
+fn timing(value: &Value, present: &Timing) -> Result<Timing, String> {
+    let wanted =
+        value.as_object().ok_or("timing must be an object of durations in milliseconds")?;
+    let mut all = json!(present);
+    for (key, value) in wanted {
+        if all.get(key).is_none() {
+            let names = all.as_object().into_iter().flat_map(Map::keys).join(", ");
+            return Err(format!("unknown setting timing.{key}; there are {names}"));
+        }
+        all[key] = number(&format!("timing.{key}"), value)?.into();
+    }
+    serde_json::from_value(all).map_err(|why| format!("timing: {why}"))
+}
+
+fn parameters(change: &mut SettingsChange, value: &Value) -> Result<(), String> {
+    for (name, text) in texts("parameters", value, ["off", "on"])? {
+        // The Raft leader would refuse it, too. But before that, PostgreSQL is asked about it here.
+        text.iter().try_for_each(|text| check_parameter(&name, text))?;
+        change.parameters.insert(name, text);
+    }
+    Ok(())
+}
+
+/// The values of a group of settings, with these words for `false` and `true`.
+fn texts(
+    group: &str,
+    value: &Value,
+    flags: [&str; 2],
+) -> Result<BTreeMap<String, Option<String>>, String> {
+    let all = value.as_object().ok_or_else(|| format!("{group} must be an object"))?;
+    let text = |key: &str, value: &Value| match value {
+        Value::Null => Ok(None),
+        Value::Bool(flag) => Ok(Some(flags[usize::from(*flag)].to_owned())),
+        Value::Number(number) => Ok(Some(number.to_string())),
+        Value::String(text) => Ok(Some(text.clone())),
+        Value::Object(_) => Err(format!("{key} has keys below it; quote a name that has a dot")),
+        Value::Array(_) => Err(format!("{key} must be a string, a number, true, false or null")),
+    };
+    all.iter().map(|(key, value)| Ok((key.clone(), text(key, value)?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn patched(json: Value) -> Result<ClusterRequest, String> {
+        let Value::Object(patch) = json else { panic!("an object") };
+        request(&patch, &Settings { version: 4, ..Settings::default() })
+    }
+
+    fn change(json: Value) -> SettingsChange {
+        match patched(json) {
+            Ok(ClusterRequest::Configure(change)) => change,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn bytes_are_read_with_the_units_of_postgres() {
+        assert_eq!(bytes("10MB"), Some(10 << 20));
+        assert_eq!(bytes(" 64 kB "), Some(64 << 10));
+        assert_eq!(bytes("1048576"), Some(1 << 20));
+        for wrong in ["", "MB", "-1", "1.5MB", "10XB", "99999999999999TB"] {
+            assert_eq!(bytes(wrong), None, "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn patronis_names_are_accepted_for_equal_settings() {
+        assert_eq!(patched(json!({ "pause": true })), Ok(ClusterRequest::Pause));
+        assert_eq!(patched(json!({ "pause": null })), Ok(ClusterRequest::Resume));
+        let both = change(json!({
+            "synchronous_mode": "quorum",
+            "maximum_lag_on_failover": 33554432,
+            "postgresql": { "parameters": { "work_mem": "8MB", "jit": false, "gone": null } },
+        }));
+        assert_eq!(both.mode, Some(Mode::QuorumSync));
+        assert_eq!(both.max_lag_bytes, Some(32 << 20));
+        assert_eq!(both.parameters.get("jit"), Some(&Some("off".to_owned())));
+        assert_eq!(both.parameters.get("gone"), Some(&None));
+    }
+
+    #[test]
+    fn a_patch_of_one_duration_keeps_the_others() {
+        let timing = change(json!({ "timing": { "lease_ms": 3000 } }));
+        assert_eq!(timing.timing, Some(Timing { lease_ms: 3_000, ..Timing::default() }));
+        assert_eq!(
+            timing.expected_version,
+            Some(4),
+            "somebody else's change must not be overwritten"
+        );
+    }
+
+    #[test]
+    fn an_invalid_patch_is_refused_with_a_remedy() {
+        for (patch, remedy) in [
+            (json!({}), "at least one"),
+            (json!({ "ttl": 30 }), "timing.lease_ms"),
+            (json!({ "synchronous_mode": true }), "quorum"),
+            (json!({ "mode": "sync" }), "quorum-sync"),
+            (json!({ "timing": { "lease": 3 } }), "lease_ms"),
+            (json!({ "timing": { "lease_ms": -3 } }), "whole number"),
+            (json!({ "pause": true, "mode": "async" }), "alone"),
+            (json!({ "postgresql": { "pg_hba": [] } }), "parameters"),
+            (json!({ "parameters": { "primary_conninfo": "host=x" } }), "pg_replica sets it"),
+            (json!({ "parameters": { "FSync": false } }), "pg_replica sets it"),
+            (json!({ "parameters": { "a b": "x" } }), "not the name"),
+            (json!({ "standby_cluster": {} }), "unknown setting"),
+        ] {
+            let error = patched(patch).unwrap_err();
+            assert!(error.contains(remedy), "{error}");
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Who may do what.
+//!
+//! A [`Credential`] is what a caller has proven. [`ControlState::role_of`] is the only way from
+//! there to a role, and [`ClusterRequest::needs`] says which role a request needs. The node that
+//! receives an request checks both, and `apply` checks them again, with the grants as they are by
+//! then.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+
+use crate::certificate_names::{admin_name, parse_member_name};
+
+use super::command::{ClusterRequest, MemberRequest};
+use super::refusal::{Refusal, refuse};
+use super::state::{ControlState, RequestOutcome};
+
+/// The name under which callers without any credential get a role.
+pub const ANONYMOUS: &str = "anonymous";
+
+/// The control state is copied for every change, so the grants have to stay few.
+const GRANTS_MAX: usize = 500;
+/// The longest DNS name.
+const NAME_BYTES_MAX: usize = 253;
+
+/// What a caller may do. Each role includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum AccessRole {
+    /// Ask the health checks.
+    None,
+    /// Read the pages and the metrics, without the values of parameters.
+    Viewer,
+    /// Switch over, fail over without losing data, pause, restart.
+    Operator,
+    /// Change members, settings and rights; accept data loss; delete data.
+    Admin,
+}
+
+impl FromStr for AccessRole {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let all = [Self::Viewer, Self::Operator, Self::Admin];
+        let role = all.into_iter().find(|role| role.to_string() == text);
+        role.ok_or_else(|| format!("unknown role {text:?}; expected viewer, operator or admin"))
+    }
+}
+
+/// The role of a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The role.
+    pub role: AccessRole,
+    /// The SHA-256 of the token, in hexadecimal; `None` if the name is that in a certificate.
+    pub token_hash: Option<String>,
+}
+
+/// What a caller has proven.
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+pub enum Credential {
+    /// Nothing.
+    #[display("a caller without credentials")]
+    None,
+    /// A trusted CA has signed a certificate with this name.
+    #[display("certificate {_0}")]
+    Certificate(String),
+    /// It has the token that was granted under this name.
+    #[display("token {_0}")]
+    Token(String),
+    /// It has the token in the configuration of the node that it talks to.
+    #[display("the token of api.token_file")]
+    TokenOfHost,
+    /// This role of the database may execute the SQL function that it has called.
+    #[display("database role {_0:?}")]
+    DatabaseRole(String),
+    /// It is a node itself, which acts for this reason.
+    Node(String),
+}
+
+/// Who gives a request. The node that receives the request fills this in.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Author {
+    /// What the caller has proven.
+    pub credential: Credential,
+    /// Its IP address; `None` if it came through no network.
+    pub address: Option<String>,
+    /// The person that it claims to be, such as `alice@host`.
+    pub claim: Option<String>,
+}
+
+impl From<Credential> for Author {
+    fn from(credential: Credential) -> Self {
+        Self { credential, address: None, claim: None }
+    }
+}
+
+impl fmt::Display for Author {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.credential)?;
+        self.address.iter().try_for_each(|address| write!(f, " at {address}"))?;
+        self.claim.iter().try_for_each(|claim| write!(f, " (claims to be {claim:?})"))
+    }
+}
+
+impl MemberRequest {
+    /// The role that may request this.
+    #[must_use]
+    pub fn needs(self) -> AccessRole {
+        match self {
+            Self::Restart | Self::Reload | Self::Backup | Self::FullBackup => AccessRole::Operator,
+            Self::Reinitialise | Self::Purge => AccessRole::Admin,
+        }
+    }
+}
+
+impl ClusterRequest {
+    /// The role that may give this request.
+    #[must_use]
+    pub fn needs(&self) -> AccessRole {
+        match self {
+            Self::Switchover { .. }
+            | Self::ScheduleSwitchover { .. }
+            | Self::CancelSwitchover { .. }
+            | Self::BeginScheduledSwitchover { .. }
+            | Self::Failover { accept_data_loss: false, .. }
+            | Self::CancelUpgrade
+            | Self::Pause
+            | Self::Resume => AccessRole::Operator,
+            Self::Failover { accept_data_loss: true, .. }
+            | Self::Configure(_)
+            | Self::Upgrade(_)
+            | Self::FinalizeRelease
+            | Self::AddMember { .. }
+            | Self::RemoveMember { .. }
+            | Self::ChangeMember { .. }
+            | Self::RecordStanza { .. }
+            | Self::Grant { .. }
+            | Self::Revoke { .. } => AccessRole::Admin,
+            // It has happened, also if the role was revoked since.
+            Self::RecordMemberRequest { .. } => AccessRole::None,
+        }
+    }
+}
+
+impl ControlState {
+    /// What a caller with this credential may do.
+    ///
+    /// A member with data is an administrator: its host has the database, and may become primary.
+    /// So the last administrator cannot be revoked. A witness may only look.
+    #[must_use]
+    pub fn role_of(&self, credential: &Credential) -> AccessRole {
+        let granted = |name: &str, is_token: bool| {
+            let grant = self.grants.get(name).filter(|it| it.token_hash.is_some() == is_token);
+            grant.map_or(AccessRole::None, |grant| grant.role)
+        };
+        let own = match credential {
+            // People need the status of a node without a cluster. `api` shows them nothing else.
+            _ if self.cluster.is_empty() => AccessRole::Viewer,
+            Credential::None => AccessRole::None,
+            Credential::Certificate(name) => match parse_member_name(name) {
+                Some((_, cluster)) if cluster != self.cluster => AccessRole::None,
+                Some((node, _)) if self.keeps_data(node) => AccessRole::Admin,
+                Some((node, _)) if self.members.contains_key(&node) => AccessRole::Viewer,
+                Some(_) | None => granted(name, false),
+            },
+            Credential::Token(name) => granted(name, true),
+            Credential::TokenOfHost | Credential::DatabaseRole(_) | Credential::Node(_) => {
+                AccessRole::Admin
+            }
+        };
+        own.max(granted(ANONYMOUS, false))
+    }
+
+    /// Refuses a caller that lacks the role `needed`.
+    pub fn require(&self, needed: AccessRole, credential: &Credential) -> Result<(), String> {
+        let has = self.role_of(credential);
+        if has >= needed {
+            return Ok(());
+        }
+        Err(format!("this needs the role {needed}, and the role of {credential} is {has}"))
+    }
+
+    /// The grants of a new cluster. Monitoring for Patroni expects that everybody may look.
+    pub(super) fn grant_first_roles(&mut self, restored: Option<BTreeMap<String, Grant>>) {
+        let first = [ANONYMOUS.to_owned(), admin_name(&self.cluster)];
+        let roles = [AccessRole::Viewer, AccessRole::Admin];
+        let grants = roles.map(|role| Grant { role, token_hash: None });
+        self.grants = restored.unwrap_or_else(|| first.into_iter().zip(grants).collect());
+    }
+
+    pub(super) fn grant(&mut self, name: &str, grant: &Grant) -> Result<RequestOutcome, Refusal> {
+        let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_');
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
+            return refuse("a name has only small letters, digits, dots, `-` and `_`");
+        }
+        if parse_member_name(name).is_some() {
+            return refuse(format!("{name} is the name of a member, which has its rights as such"));
+        }
+        if name == ANONYMOUS && *grant != (Grant { role: AccessRole::Viewer, token_hash: None }) {
+            return refuse(format!("{ANONYMOUS} can have only the role viewer, and no token"));
+        }
+        if let Some(hash) = &grant.token_hash {
+            if hash.len() != 64 || !hash.bytes().all(|it| matches!(it, b'a'..=b'f' | b'0'..=b'9')) {
+                return refuse("the hash of a token is its SHA-256, in 64 hexadecimal digits");
+            }
+            if let Some(other) = self.token_named_by(hash).filter(|other| *other != name) {
+                return refuse(format!("this token has the name {other} already"));
+            }
+        }
+        if self.grants.len() >= GRANTS_MAX && !self.grants.contains_key(name) {
+            return refuse(format!("the cluster keeps at most {GRANTS_MAX} grants; revoke some"));
+        }
+        self.grants.insert(name.to_owned(), grant.clone());
+        Ok(RequestOutcome::Done(format!("{name} has the role {}", grant.role)))
+    }
+
+    pub(super) fn revoke(&mut self, name: &str) -> Result<RequestOutcome, Refusal> {
+        match self.grants.remove(name) {
+            Some(grant) => {
+                Ok(RequestOutcome::Done(format!("{name} has lost the role {}", grant.role)))
+            }
+            None => refuse("this name has no role; `pg_replica access list` shows the names"),
+        }
+    }
+
+    /// The name of the token with this hash.
+    #[must_use]
+    pub fn token_named_by(&self, hash: &str) -> Option<&str> {
+        let mut grants = self.grants.iter();
+        grants.find(|(_, it)| it.token_hash.as_deref() == Some(hash)).map(|(name, _)| &**name)
+    }
+}

@@ -1,0 +1,387 @@
+//! Operators' requests. Each is carried out at most once, and its outcome is recorded (I10).
+//!
+//! Most requests end at once. A switchover or a manual failover, here called a switchover, stays
+//! pending until another epoch has a promoted primary, or until the Raft leader gives it up because
+//! it takes too long. The removal of a synchronous standby stays pending, too (`removal`).
+
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
+use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
+use crate::rules::Rules;
+
+use super::access::Author;
+use super::apply::Applied;
+use super::command::{ClusterRequest, EndReason};
+use super::history::ClusterEvent;
+use super::refusal::{Refusal, refuse};
+use super::settings::{Mode, SettingsChange};
+use super::state::{
+    ControlState, MemberKind, PendingSwitchover, REQUESTS_MAX, RequestOutcome, RequestRecord,
+    ScheduledSwitchover, SwitchoverKind,
+};
+
+/// How many IDs are kept of requests whose outcomes were dropped.
+const FORGOTTEN_REQUESTS_MAX: usize = 256;
+/// How far the time in a request's ID may be ahead of the cluster's: one year. A clock that is
+/// wrong by hours or days then keeps nobody from giving requests.
+const ID_AHEAD_MAX_MS: u64 = 365 * 86_400_000;
+
+impl ControlState {
+    /// The later of a clock's time and that of the last entry of the history. It is about right
+    /// even if this clock is far behind.
+    #[must_use]
+    pub fn latest_time(&self, by_clock: UnixTime) -> UnixTime {
+        self.history.back().map_or(by_clock, |last| last.at.max(by_clock))
+    }
+
+    /// I10: carries out a request, unless the same request was received before.
+    pub(super) fn operate(
+        &mut self,
+        id: CommandId,
+        request: &ClusterRequest,
+        by: Option<&Author>,
+        at: UnixTime,
+        rules: Rules,
+    ) -> Applied {
+        if rules.carry_out_requests_once()
+            && let Some(answer) = self.answer_known_request(id, request, at)
+        {
+            return answer;
+        }
+        if id.wall_ms().saturating_sub(self.latest_time(at).0) > ID_AHEAD_MAX_MS {
+            return Applied::Refused(Refusal::from(format!(
+                "the request ID {} contains a time more than a year after {at}; correct the clock of \
+                 the client, or leave the ID out",
+                id.0
+            )));
+        }
+        let allowed = by.map_or(Ok(()), |by| self.require(request.needs(), &by.credential));
+        let result = allowed
+            .map_err(Refusal::from)
+            .and_then(|()| self.carry_out_or_defer(id, request, rules));
+        let outcome = result.clone().unwrap_or_else(RequestOutcome::Refused);
+        let record =
+            RequestRecord { id, request: request.clone(), by: by.map(Author::to_string), outcome };
+        self.note_request(&record);
+        self.version += 1;
+        self.remember_request(record, at, rules);
+        result.map_or_else(Applied::Refused, |_| Applied::Done)
+    }
+
+    pub(super) fn carry_out(
+        &mut self,
+        id: CommandId,
+        request: &ClusterRequest,
+        rules: Rules,
+    ) -> Result<RequestOutcome, Refusal> {
+        self.refuse_during_upgrade(request)?;
+        match request {
+            ClusterRequest::Switchover { to } => {
+                self.begin_switchover(id, SwitchoverKind::Switchover, *to)
+            }
+            ClusterRequest::Failover { to, accept_data_loss } => self.begin_switchover(
+                id,
+                SwitchoverKind::Failover { accept_data_loss: *accept_data_loss },
+                *to,
+            ),
+            ClusterRequest::Pause => self.set_paused(true),
+            ClusterRequest::Resume => self.set_paused(false),
+            ClusterRequest::Configure(change) => self.configure(change),
+            ClusterRequest::AddMember { node, member } => self.add_member(*node, member),
+            ClusterRequest::RemoveMember { node } => self.remove_member(*node, rules),
+            ClusterRequest::ScheduleSwitchover { at, from, to } => {
+                self.schedule_switchover(ScheduledSwitchover { id, at: *at, from: *from, to: *to })
+            }
+            ClusterRequest::CancelSwitchover { scheduled } => self.cancel_switchover(*scheduled),
+            ClusterRequest::BeginScheduledSwitchover { scheduled } => {
+                self.begin_scheduled_switchover(id, *scheduled)
+            }
+            ClusterRequest::ChangeMember { node, change } => self.change_member(*node, change),
+            ClusterRequest::Grant { name, grant } => self.grant(name, grant),
+            ClusterRequest::Revoke { name } => self.revoke(name),
+            ClusterRequest::Upgrade(plan) => self.begin_upgrade(id, plan),
+            ClusterRequest::CancelUpgrade => self.cancel_upgrade(),
+            ClusterRequest::FinalizeRelease => Ok(RequestOutcome::Pending),
+            ClusterRequest::RecordMemberRequest { outcome, .. } => Ok(outcome.clone()),
+            ClusterRequest::RecordStanza { stanza } => self.record_stanza(stanza),
+        }
+    }
+
+    /// The answer to a request whose ID was used before, or is so old that it may have been used.
+    fn answer_known_request(
+        &self,
+        id: CommandId,
+        request: &ClusterRequest,
+        at: UnixTime,
+    ) -> Option<Applied> {
+        if let Some(known) = self.requests.iter().find(|known| known.id == id) {
+            if known.request == *request {
+                return Some(Applied::Repeated(known.outcome.clone()));
+            }
+            return Some(Applied::Refused(Refusal::from(format!(
+                "the request ID {} belongs to another request ({}); use a new ID",
+                id.0, known.request
+            ))));
+        }
+        let is_too_old = self.newest_expired_request_at(at) >= Some(id);
+        (is_too_old || self.forgotten_requests.contains(&id)).then(|| {
+            Applied::Repeated(RequestOutcome::Unknown(format!(
+                "request {} is older than all requests that the cluster remembers, and may have been \
+                 carried out; check `pg_replica status` and, if it is still needed, repeat it with \
+                 a new ID",
+                id.0
+            )))
+        })
+    }
+
+    /// An ID from the future says nothing about the age of others. It would make every correct ID
+    /// look too old.
+    fn newest_expired_request_at(&self, at: UnixTime) -> Option<CommandId> {
+        self.newest_expired_request.filter(|id| id.wall_ms() <= at.0)
+    }
+
+    /// Records a switchover or failover. The Raft leader and the primary then carry it out.
+    fn begin_switchover(
+        &mut self,
+        id: CommandId,
+        kind: SwitchoverKind,
+        to: Option<NodeId>,
+    ) -> Result<RequestOutcome, Refusal> {
+        if !self.has_had_primary() {
+            return refuse("the cluster has had no primary yet; wait for the first one");
+        }
+        if let Some(other) = &self.switchover {
+            return refuse(format!(
+                "another request is in progress: {other}; wait until it has ended"
+            ));
+        }
+        if kind == SwitchoverKind::Switchover && self.has_no_primary() {
+            return refuse("the cluster has no primary to switch over from; use a failover");
+        }
+        if let Some(to) = to {
+            self.check_candidate(to)?;
+        }
+        self.abort_upgrade(&diagnostic!("a {} was requested", Diagnostic::public(&kind)));
+        let elected = &self.elected;
+        let (from, former) = (elected.epoch, elected.last_primary);
+        self.switchover = Some(PendingSwitchover { id, kind, from, former, to, begun: false });
+        Ok(RequestOutcome::Pending)
+    }
+
+    fn schedule_switchover(
+        &mut self,
+        scheduled: ScheduledSwitchover,
+    ) -> Result<RequestOutcome, Refusal> {
+        if let Some(to) = scheduled.to {
+            self.check_candidate(to)?;
+        }
+        self.scheduled_switchover = Some(scheduled);
+        Ok(RequestOutcome::Done(format!("the switchover begins {scheduled}")))
+    }
+
+    fn cancel_switchover(&mut self, id: Option<CommandId>) -> Result<RequestOutcome, Refusal> {
+        let is_meant = |known: &mut ScheduledSwitchover| id.is_none_or(|id| known.id == id);
+        let scheduled = self.scheduled_switchover.take_if(is_meant);
+        let scheduled = scheduled.ok_or(Refusal::NoSwitchoverScheduled)?;
+        Ok(RequestOutcome::Done(format!("the switchover {scheduled} was cancelled")))
+    }
+
+    /// Two Raft leaders may give this order, and only the first one finds the switchover. If it
+    /// cannot begin now, it is cancelled, and not tried again later.
+    fn begin_scheduled_switchover(
+        &mut self,
+        id: CommandId,
+        scheduled: CommandId,
+    ) -> Result<RequestOutcome, Refusal> {
+        let Some(due) = self.scheduled_switchover.take_if(|known| known.id == scheduled) else {
+            return refuse("this switchover was cancelled, or has begun already");
+        };
+        match (due.from, self.elected.primary) {
+            (Some(from), Some(primary)) if from != primary => {
+                refuse(format!("{primary} is the primary, not {from}"))
+            }
+            _ => self.begin_switchover(id, SwitchoverKind::Switchover, due.to),
+        }
+    }
+
+    fn check_candidate(&self, node: NodeId) -> Result<(), Refusal> {
+        match self.members.get(&node) {
+            None => Err(Refusal::NotAMember(node)),
+            Some(_) if self.elected.primary == Some(node) => {
+                refuse(format!("{node} is the primary already"))
+            }
+            Some(member) if member.kind == MemberKind::Witness => {
+                refuse(format!("{node} is a witness and has no data, so it cannot become primary"))
+            }
+            Some(member) if member.tags.no_vote => refuse(format!(
+                "{node} has the tag no_vote; remove the tag before you make it primary"
+            )),
+            Some(member) if member.no_failover => refuse(format!(
+                "{node} has the tag no_failover; remove the tag before you make it primary"
+            )),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// The epoch has ended. If an operator requested that, the switchover goes on with an election.
+    /// If the primary failed, a switchover is refused, because what follows is a failover. The
+    /// switchover's own shutdown may have caused the failure, so that election waits for the
+    /// primary's WAL, unless the primary was still running and could not serve.
+    pub(super) fn switchover_after_epoch_end(&mut self, epoch: Epoch, why: &EndReason) {
+        let Some(switchover) =
+            self.switchover.as_mut().filter(|switchover| switchover.from == epoch)
+        else {
+            return;
+        };
+        if *why == EndReason::Operator {
+            switchover.begun = true;
+        } else if switchover.kind == SwitchoverKind::Switchover {
+            let id = switchover.id;
+            self.switchover = None;
+            self.elected.interrupted_switchover = !self.sync.relies_on_standbys()
+                && self.timelines.contains_key(&epoch)
+                && !matches!(why, EndReason::CannotServe { .. });
+            let why = format!("the primary failed before the switchover: {why}");
+            self.record_outcome(id, RequestOutcome::refused(why));
+        }
+    }
+
+    /// An election has followed the epoch that the switchover is to end, so the next promoted
+    /// primary decides its outcome.
+    pub(super) fn switchover_after_election(&mut self, after: Epoch) {
+        if let Some(switchover) =
+            self.switchover.as_mut().filter(|switchover| switchover.from == after)
+        {
+            switchover.begun = true;
+        }
+    }
+
+    /// The promotion of `primary` in `epoch` ends a switchover from an earlier epoch. It is done
+    /// only if the new primary is the one that was requested or, if none was named, another one
+    /// than before.
+    pub(super) fn finish_switchover(&mut self, epoch: Epoch, primary: NodeId) {
+        // The request may have come between the election of its own epoch and this promotion.
+        let Some(switchover) = self.switchover.take_if(|switchover| switchover.from < epoch) else {
+            return;
+        };
+        let outcome = match switchover.to {
+            Some(to) if to != primary => RequestOutcome::refused(format!(
+                "{primary} became primary instead, because {to} had less WAL or did not respond"
+            )),
+            None if switchover.former == Some(primary) => RequestOutcome::refused(format!(
+                "{primary} became primary again, because no other member could take over"
+            )),
+            Some(_) | None => RequestOutcome::Done(format!("{primary} is primary")),
+        };
+        self.record_outcome(switchover.id, outcome);
+    }
+
+    /// Gives up a switchover. If its epoch has been ended already, the outcome is unknown and not
+    /// refused (I10): the election continues, and may still elect the member that was requested.
+    pub(super) fn end_switchover(
+        &mut self,
+        id: CommandId,
+        outcome: &RequestOutcome,
+    ) -> Result<(), Refusal> {
+        let Some(switchover) = self.switchover.take_if(|switchover| switchover.id == id) else {
+            return Err(Refusal::NotInProgress(id));
+        };
+        let outcome = match outcome {
+            RequestOutcome::Refused(why) if switchover.begun => RequestOutcome::Unknown(format!(
+                "the former primary has stepped down, and no other member is primary yet: {why}; \
+                 the election continues, see `pg_replica status`"
+            )),
+            RequestOutcome::Refused(_)
+            | RequestOutcome::Pending
+            | RequestOutcome::Done(_)
+            | RequestOutcome::Unknown(_) => outcome.clone(),
+        };
+        self.record_outcome(id, outcome);
+        Ok(())
+    }
+
+    fn set_paused(&mut self, paused: bool) -> Result<RequestOutcome, Refusal> {
+        if self.settings.paused == paused {
+            let state = if paused { "paused already" } else { "not paused" };
+            return refuse(format!("automatic failover is {state}"));
+        }
+        self.settings.paused = paused;
+        self.settings.version += 1;
+        let what = format!("automatic failover {}", if paused { "paused" } else { "resumed" });
+        self.note(ClusterEvent::SettingsChanged { version: self.settings.version }, what);
+        Ok(RequestOutcome::Done(String::new()))
+    }
+
+    pub(super) fn configure(&mut self, change: &SettingsChange) -> Result<RequestOutcome, Refusal> {
+        if change.expected_version.is_some_and(|v| v != self.settings.version) {
+            return refuse(format!(
+                "the settings were changed in the meantime and have version {} now; read them \
+                 again",
+                self.settings.version
+            ));
+        }
+        let next = self.settings.after(change)?;
+        if change.mode == Some(Mode::QuorumSync) && self.joined_candidates().count() < 2 {
+            return Err(Refusal::TooFewForQuorumSync);
+        }
+        self.quorum_sync_after_copy &= change.mode.is_none();
+        let before = std::mem::replace(&mut self.settings, next).backup;
+        // pgBackRest cannot change the passphrase of a stanza.
+        let differs = |name: &str| before.get(name) != self.settings.backup.get(name);
+        if differs("repository") || differs("cipher_pass") {
+            self.begin_backup_stanza();
+        }
+        let version = self.settings.version;
+        let what = format!("settings changed to version {version}: {change}");
+        self.note(ClusterEvent::SettingsChanged { version }, what);
+        Ok(RequestOutcome::Done(format!("the settings have version {version} now")))
+    }
+
+    fn note_request(&mut self, record: &RequestRecord) {
+        let RequestRecord { id, request, by, outcome } = record;
+        let (word, message) = outcome.parts();
+        let event = ClusterEvent::RequestSubmitted {
+            id: id.0,
+            request: request.to_string(),
+            by: by.clone(),
+            outcome: word.into(),
+            message,
+        };
+        let by = by.as_deref().unwrap_or("somebody");
+        let what = match outcome {
+            RequestOutcome::Pending | RequestOutcome::Done(_) => {
+                format!("{by} requested: {request}")
+            }
+            RequestOutcome::Refused(_) | RequestOutcome::Unknown(_) => {
+                format!("{by} requested: {request} ({outcome})")
+            }
+        };
+        self.note(event, what);
+    }
+
+    pub(super) fn record_outcome(&mut self, id: CommandId, outcome: RequestOutcome) {
+        let Some(known) = self.requests.iter_mut().find(|known| known.id == id) else { return };
+        let (word, message) = outcome.parts();
+        let event = ClusterEvent::RequestEnded { id: id.0, outcome: word.into(), message };
+        let what = format!("the request \"{}\" has ended: {outcome}", known.request);
+        known.outcome = outcome;
+        self.note(event, what);
+    }
+
+    /// Keeps the last [`REQUESTS_MAX`] requests, and every request that is still pending: if it
+    /// were dropped, a repetition would start it again (I10).
+    fn remember_request(&mut self, record: RequestRecord, now: UnixTime, rules: Rules) {
+        self.requests.retain(|known| known.id != record.id);
+        self.requests.push_back(record);
+        while self.requests.len() > rules.limit(REQUESTS_MAX)
+            && let Some(at) = self.requests.iter().position(RequestRecord::has_ended)
+            && let Some(oldest) = self.requests.remove(at)
+        {
+            self.forgotten_requests.push_back(oldest.id);
+        }
+        while self.forgotten_requests.len() > rules.limit(FORGOTTEN_REQUESTS_MAX) {
+            let expired = self.forgotten_requests.pop_front().filter(|id| id.wall_ms() <= now.0);
+            self.newest_expired_request = self.newest_expired_request_at(now).max(expired);
+        }
+    }
+}

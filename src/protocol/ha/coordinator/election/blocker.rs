@@ -1,0 +1,134 @@
+//! Why no primary can be elected, and what an operator can do about it.
+
+use std::collections::BTreeSet;
+
+use derive_more::Display;
+use itertools::Itertools;
+
+use crate::control::MissingEvidence;
+use crate::ids::{Moment, NodeId, SystemId};
+
+/// Why no primary can be elected now.
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+pub enum ElectionBlocker {
+    /// Reports are missing.
+    #[display("no primary can be elected yet: {_0}")]
+    Evidence(MissingEvidence),
+    /// The last primary may accept writes until then.
+    #[display(
+        "waiting until the lease of the last primary has expired: it may still accept writes"
+    )]
+    LeaseUntil(Moment),
+    /// These members are alive and have not detached yet.
+    #[display("waiting for the WAL position of {}", _0.iter().join(", "))]
+    AwaitingReports(BTreeSet<NodeId>),
+    /// Every standby is unfit, and this member, the last primary, may come back.
+    #[display(
+        "every standby is unfit to be primary, so the election waits for {_0} to return (up to \
+         unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
+    )]
+    AwaitingLastPrimary(NodeId),
+    /// This member was the primary during a switchover in async mode, and has not reported yet.
+    #[display(
+        "waiting for {_0} to recover from the switchover, because it may have commits that no \
+         standby has; to continue without them, run `pg_replica failover`"
+    )]
+    AwaitingOldPrimary(NodeId),
+    /// L6: only these members can show that no disk has lost commits in a restart.
+    #[display(
+        "waiting for {} to boot (up to election_wait_ms) and to finish crash recovery: other members \
+         have restarted, and their disks may have lost the last commits",
+        _0.iter().join(", ")
+    )]
+    Gathering(BTreeSet<NodeId>),
+    /// L6: the same, but this member has reported the most WAL, and is tagged `no_failover`.
+    #[display(
+        "{_0} has more WAL than the restarted members, but is tagged no_failover; run `pg_replica \
+         members tag {_0} --no-failover false` now; otherwise another member is elected after \
+         election_wait_ms, and the commits that only {_0} has are lost"
+    )]
+    GatheringFromBarred(NodeId),
+    /// No member that may become primary has reported.
+    #[display(
+        "no member that may become primary has reported its WAL position; start one, or remove \
+         the no_failover tag from a running one"
+    )]
+    NoCandidate,
+    /// An operator wants this member as the next primary, and it has not reported.
+    #[display(
+        "{_0}, which was requested as the new primary, has not reported its WAL position; start \
+         it, or run `pg_replica failover` with another member"
+    )]
+    RequestedIsSilent(NodeId),
+    /// I4: the best candidate would lose too much.
+    #[display(
+        "the best candidate, {best}, is {behind_bytes} bytes behind the last primary, and \
+         max_lag_bytes is {max_lag_bytes}; start the last primary again, or run `pg_replica \
+         failover --accept-data-loss`"
+    )]
+    TooFarBehind {
+        /// The best candidate.
+        best: NodeId,
+        /// How many bytes of WAL it lacks.
+        behind_bytes: u64,
+        /// How many it may lack.
+        max_lag_bytes: u64,
+    },
+    /// I4: these voters may know a later WAL position of the last primary.
+    #[display(
+        "no primary can be elected yet: the Raft leader has not heard from {} since the last \
+         primary failed, so it cannot tell how much WAL would be lost; check their nodes and \
+         network, or run `pg_replica failover --accept-data-loss`",
+        _0.iter().join(", ")
+    )]
+    UnheardVoters(BTreeSet<NodeId>),
+    /// It is not decided yet which version the next primary has.
+    #[display("a major upgrade is in progress; `pg_replica upgrade --cancel` ends it")]
+    Upgrade,
+    /// An operator has paused automatic failover.
+    #[display("automatic failover is paused; run `pg_replica resume` or `pg_replica failover`")]
+    Paused,
+    /// Bootstrap: these data members have not reported yet.
+    #[display(
+        "the first start of the cluster has to look at every data directory; start {}, or read \
+         there in the node's log why PostgreSQL cannot be observed",
+        _0.iter().join(", ")
+    )]
+    BootstrapAwaits(BTreeSet<NodeId>),
+    /// Bootstrap: this member has a database that is not the cluster's.
+    #[display(
+        "{_0} has a database of another origin; create the cluster from it (`pg_replica adopt`), \
+         or empty its data directory"
+    )]
+    BootstrapOverData(NodeId),
+    /// Bootstrap: no member that is alive has the database that the cluster takes over.
+    #[display(
+        "the cluster takes over the database with system identifier {}, and no running member has \
+         a copy with all commits that `pg_replica adopt` has prepared; start that member, or stop \
+         the node on the best copy and run that command there",
+        _0.0
+    )]
+    NothingToAdopt(SystemId),
+    /// These members have yet to take part in a recovery.
+    #[display(
+        "the recovery waits for {} to report; if that is not possible, switch the host off and \
+         name it in another `pg_replica force-quorum --lost`",
+        _0.iter().join(", ")
+    )]
+    RecoveryAwaits(BTreeSet<NodeId>),
+    /// Most voters have restarted, and these members may have gone on without them.
+    #[display(
+        "most voters have restarted, and there is no answer from {}: somebody may have run \
+         `pg_replica force-quorum` there; restore the link, or run `pg_replica failover` if you know \
+         that nobody has",
+        _0.iter().join(", ")
+    )]
+    MayHaveRecovered(BTreeSet<NodeId>),
+    /// The same, but this member runs and cannot be asked.
+    #[display(
+        "most voters have restarted, and {_0} runs, but TLS with it fails: somebody may have run \
+         `pg_replica force-quorum` there and replaced the CA; correct the certificates, or run \
+         `pg_replica failover` if you know that nobody has"
+    )]
+    Untrusted(NodeId),
+}
