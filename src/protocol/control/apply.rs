@@ -22,9 +22,9 @@ use super::outage::Writes;
 use super::refusal::{Refusal, refuse};
 use super::settings::{Mode, Settings};
 use super::state::{
-    ControlState, ElectedPrimary, Member, RequestOutcome, SwitchoverKind, TIMELINES_MAX,
-    TimelineRecord,
+    ControlState, ElectedPrimary, Member, RequestOutcome, TIMELINES_MAX, TimelineRecord,
 };
+use super::switchover::SwitchoverKind;
 
 /// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
@@ -295,8 +295,7 @@ impl ControlState {
     /// own report counts only in a switchover: after a crash, its disk may have lost writes.
     fn may_lose_commits(&self, election: &ProposedElection<'_>) -> bool {
         let end_of = |node| election.reports.get(&node).copied().flatten();
-        let switchover =
-            self.switchover.as_ref().filter(|it| it.kind == SwitchoverKind::Switchover);
+        let switchover = self.switchover.as_ref().filter(|it| it.kind == SwitchoverKind::Planned);
         let former = switchover.filter(|it| it.from == election.after).and_then(|it| it.former);
         let end = self.elected.shut_down_at.or(former.and_then(end_of));
         let has_all = end.is_some_and(|end| Some(end) <= end_of(election.primary));
@@ -546,7 +545,7 @@ impl ControlState {
         self.forced_quorum.as_ref().is_some_and(|recovery| recovery.epoch == epoch)
             || self.switchover.as_ref().is_some_and(|switchover| {
                 switchover.from == epoch
-                    && switchover.kind == SwitchoverKind::Failover { accept_data_loss: true }
+                    && switchover.kind == SwitchoverKind::ManualFailover { accept_data_loss: true }
             })
     }
 }

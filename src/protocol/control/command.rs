@@ -18,7 +18,8 @@ use crate::postgres::{SyncStandbys, TimelineOrigin};
 use super::access::{Author, Grant};
 use super::release::Release;
 use super::settings::{Settings, SettingsChange};
-use super::state::{Member, RequestOutcome, to_member, with_data_loss};
+use super::state::{Member, RequestOutcome};
+use super::switchover::{to_member, with_data_loss};
 use super::upgrade::{UpgradePlan, UpgradeStep};
 use super::zones::{cascades_sentence, zone_sentence};
 

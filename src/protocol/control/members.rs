@@ -346,13 +346,6 @@ impl ControlState {
         Ok(())
     }
 
-    fn require_no_switchover_to(&self, node: NodeId) -> Result<(), Refusal> {
-        let switchover = self.switchover.as_ref().filter(|it| it.to == Some(node));
-        switchover.map_or(Ok(()), |it| {
-            refuse(format!("{node} is to become primary: {it} is in progress"))
-        })
-    }
-
     fn even_number_of_voters(&self) -> Option<String> {
         let may_vote = self.may_vote();
         let last = may_vote.last().filter(|_| may_vote.len().is_multiple_of(2))?;

@@ -29,6 +29,7 @@ mod removal;
 mod requests;
 mod settings;
 mod state;
+mod switchover;
 #[cfg(test)]
 mod tests;
 mod upgrade;
@@ -54,9 +55,9 @@ pub use refusal::Refusal;
 pub use release::{Release, TooOld};
 pub use settings::{Mode, Settings, SettingsChange, Timing, TimingError};
 pub use state::{
-    ControlState, ElectedPrimary, Member, MemberKind, MemberTags, PendingSwitchover,
-    RequestOutcome, RequestRecord, ScheduledSwitchover, SwitchoverKind, SyncConfigs,
-    TimelineRecord,
+    ControlState, ElectedPrimary, Member, MemberKind, MemberTags, RequestOutcome, RequestRecord,
+    SyncConfigs, TimelineRecord,
 };
+pub use switchover::{PendingSwitchover, ScheduledSwitchover, SwitchoverKind};
 pub use upgrade::{FormerArchive, FormerVersion, Upgrade, UpgradePlan, UpgradeStep};
 pub use zones::check_zone;

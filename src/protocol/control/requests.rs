@@ -1,24 +1,19 @@
 //! Operators' requests. Each is carried out at most once, and its outcome is recorded (I10).
 //!
-//! Most requests end at once. A switchover or a manual failover, here called a switchover, stays
-//! pending until another epoch has a promoted primary, or until the Raft leader gives it up because
-//! it takes too long. The removal of a synchronous standby stays pending, too (`removal`).
+//! Most requests finish immediately. Some stay pending, such as a switchover (`switchover`) or the
+//! removal of a synchronous standby (`removal`).
 
-use crate::diagnostic;
-use crate::diagnostic::Diagnostic;
-use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
+use crate::ids::{CommandId, UnixTime};
 use crate::rules::Rules;
 
 use super::access::Author;
 use super::apply::Applied;
-use super::command::{ClusterRequest, EndReason};
+use super::command::ClusterRequest;
 use super::history::ClusterEvent;
 use super::refusal::{Refusal, refuse};
 use super::settings::{Mode, SettingsChange};
-use super::state::{
-    ControlState, MemberKind, PendingSwitchover, REQUESTS_MAX, RequestOutcome, RequestRecord,
-    ScheduledSwitchover, SwitchoverKind,
-};
+use super::state::{ControlState, REQUESTS_MAX, RequestOutcome, RequestRecord};
+use super::switchover::{ScheduledSwitchover, SwitchoverKind};
 
 /// How many IDs are kept of requests whose outcomes were dropped.
 const FORGOTTEN_REQUESTS_MAX: usize = 256;
@@ -77,11 +72,11 @@ impl ControlState {
         self.refuse_during_upgrade(request)?;
         match request {
             ClusterRequest::Switchover { to } => {
-                self.begin_switchover(id, SwitchoverKind::Switchover, *to)
+                self.begin_switchover(id, SwitchoverKind::Planned, *to)
             }
             ClusterRequest::Failover { to, accept_data_loss } => self.begin_switchover(
                 id,
-                SwitchoverKind::Failover { accept_data_loss: *accept_data_loss },
+                SwitchoverKind::ManualFailover { accept_data_loss: *accept_data_loss },
                 *to,
             ),
             ClusterRequest::Pause => self.set_paused(true),
@@ -138,166 +133,6 @@ impl ControlState {
     /// look too old.
     fn newest_expired_request_at(&self, at: UnixTime) -> Option<CommandId> {
         self.newest_expired_request.filter(|id| id.wall_ms() <= at.0)
-    }
-
-    /// Records a switchover or failover. The Raft leader and the primary then carry it out.
-    fn begin_switchover(
-        &mut self,
-        id: CommandId,
-        kind: SwitchoverKind,
-        to: Option<NodeId>,
-    ) -> Result<RequestOutcome, Refusal> {
-        if !self.has_had_primary() {
-            return refuse("the cluster has had no primary yet; wait for the first one");
-        }
-        if let Some(other) = &self.switchover {
-            return refuse(format!(
-                "another request is in progress: {other}; wait until it has ended"
-            ));
-        }
-        if kind == SwitchoverKind::Switchover && self.has_no_primary() {
-            return refuse("the cluster has no primary to switch over from; use a failover");
-        }
-        if let Some(to) = to {
-            self.check_candidate(to)?;
-        }
-        self.abort_upgrade(&diagnostic!("a {} was requested", Diagnostic::public(&kind)));
-        let elected = &self.elected;
-        let (from, former) = (elected.epoch, elected.last_primary);
-        self.switchover = Some(PendingSwitchover { id, kind, from, former, to, begun: false });
-        Ok(RequestOutcome::Pending)
-    }
-
-    fn schedule_switchover(
-        &mut self,
-        scheduled: ScheduledSwitchover,
-    ) -> Result<RequestOutcome, Refusal> {
-        if let Some(to) = scheduled.to {
-            self.check_candidate(to)?;
-        }
-        self.scheduled_switchover = Some(scheduled);
-        Ok(RequestOutcome::Done(format!("the switchover begins {scheduled}")))
-    }
-
-    fn cancel_switchover(&mut self, id: Option<CommandId>) -> Result<RequestOutcome, Refusal> {
-        let is_meant = |known: &mut ScheduledSwitchover| id.is_none_or(|id| known.id == id);
-        let scheduled = self.scheduled_switchover.take_if(is_meant);
-        let scheduled = scheduled.ok_or(Refusal::NoSwitchoverScheduled)?;
-        Ok(RequestOutcome::Done(format!("the switchover {scheduled} was cancelled")))
-    }
-
-    /// Two Raft leaders may give this order, and only the first one finds the switchover. If it
-    /// cannot begin now, it is cancelled, and not tried again later.
-    fn begin_scheduled_switchover(
-        &mut self,
-        id: CommandId,
-        scheduled: CommandId,
-    ) -> Result<RequestOutcome, Refusal> {
-        let Some(due) = self.scheduled_switchover.take_if(|known| known.id == scheduled) else {
-            return refuse("this switchover was cancelled, or has begun already");
-        };
-        match (due.from, self.elected.primary) {
-            (Some(from), Some(primary)) if from != primary => {
-                refuse(format!("{primary} is the primary, not {from}"))
-            }
-            _ => self.begin_switchover(id, SwitchoverKind::Switchover, due.to),
-        }
-    }
-
-    fn check_candidate(&self, node: NodeId) -> Result<(), Refusal> {
-        match self.members.get(&node) {
-            None => Err(Refusal::NotAMember(node)),
-            Some(_) if self.elected.primary == Some(node) => {
-                refuse(format!("{node} is the primary already"))
-            }
-            Some(member) if member.kind == MemberKind::Witness => {
-                refuse(format!("{node} is a witness and has no data, so it cannot become primary"))
-            }
-            Some(member) if member.tags.no_vote => refuse(format!(
-                "{node} has the tag no_vote; remove the tag before you make it primary"
-            )),
-            Some(member) if member.no_failover => refuse(format!(
-                "{node} has the tag no_failover; remove the tag before you make it primary"
-            )),
-            Some(_) => Ok(()),
-        }
-    }
-
-    /// The epoch has ended. If an operator requested that, the switchover goes on with an election.
-    /// If the primary failed, a switchover is refused, because what follows is a failover. The
-    /// switchover's own shutdown may have caused the failure, so that election waits for the
-    /// primary's WAL, unless the primary was still running and could not serve.
-    pub(super) fn switchover_after_epoch_end(&mut self, epoch: Epoch, why: &EndReason) {
-        let Some(switchover) =
-            self.switchover.as_mut().filter(|switchover| switchover.from == epoch)
-        else {
-            return;
-        };
-        if *why == EndReason::Operator {
-            switchover.begun = true;
-        } else if switchover.kind == SwitchoverKind::Switchover {
-            let id = switchover.id;
-            self.switchover = None;
-            self.elected.interrupted_switchover = !self.sync.relies_on_standbys()
-                && self.timelines.contains_key(&epoch)
-                && !matches!(why, EndReason::CannotServe { .. });
-            let why = format!("the primary failed before the switchover: {why}");
-            self.record_outcome(id, RequestOutcome::refused(why));
-        }
-    }
-
-    /// An election has followed the epoch that the switchover is to end, so the next promoted
-    /// primary decides its outcome.
-    pub(super) fn switchover_after_election(&mut self, after: Epoch) {
-        if let Some(switchover) =
-            self.switchover.as_mut().filter(|switchover| switchover.from == after)
-        {
-            switchover.begun = true;
-        }
-    }
-
-    /// The promotion of `primary` in `epoch` ends a switchover from an earlier epoch. It is done
-    /// only if the new primary is the one that was requested or, if none was named, another one
-    /// than before.
-    pub(super) fn finish_switchover(&mut self, epoch: Epoch, primary: NodeId) {
-        // The request may have come between the election of its own epoch and this promotion.
-        let Some(switchover) = self.switchover.take_if(|switchover| switchover.from < epoch) else {
-            return;
-        };
-        let outcome = match switchover.to {
-            Some(to) if to != primary => RequestOutcome::refused(format!(
-                "{primary} became primary instead, because {to} had less WAL or did not respond"
-            )),
-            None if switchover.former == Some(primary) => RequestOutcome::refused(format!(
-                "{primary} became primary again, because no other member could take over"
-            )),
-            Some(_) | None => RequestOutcome::Done(format!("{primary} is primary")),
-        };
-        self.record_outcome(switchover.id, outcome);
-    }
-
-    /// Gives up a switchover. If its epoch has been ended already, the outcome is unknown and not
-    /// refused (I10): the election continues, and may still elect the member that was requested.
-    pub(super) fn end_switchover(
-        &mut self,
-        id: CommandId,
-        outcome: &RequestOutcome,
-    ) -> Result<(), Refusal> {
-        let Some(switchover) = self.switchover.take_if(|switchover| switchover.id == id) else {
-            return Err(Refusal::NotInProgress(id));
-        };
-        let outcome = match outcome {
-            RequestOutcome::Refused(why) if switchover.begun => RequestOutcome::Unknown(format!(
-                "the former primary has stepped down, and no other member is primary yet: {why}; \
-                 the election continues, see `pg_replica status`"
-            )),
-            RequestOutcome::Refused(_)
-            | RequestOutcome::Pending
-            | RequestOutcome::Done(_)
-            | RequestOutcome::Unknown(_) => outcome.clone(),
-        };
-        self.record_outcome(id, outcome);
-        Ok(())
     }
 
     fn set_paused(&mut self, paused: bool) -> Result<RequestOutcome, Refusal> {

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
-use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::control::settings::{Mode, Settings};
-use crate::ids::{ClusterId, CommandId, Epoch, NodeId, StoreId, SystemId, UnixTime, WalPosition};
+use crate::ids::{ClusterId, CommandId, Epoch, NodeId, StoreId, SystemId, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::access::Grant;
@@ -19,6 +18,7 @@ use super::lost_majority::ForcedQuorum;
 use super::outage::Writes;
 use super::refusal::Refusal;
 use super::release::Release;
+use super::switchover::{PendingSwitchover, ScheduledSwitchover};
 use super::upgrade::{FormerVersion, Upgrade};
 
 /// How many requests are kept with their outcomes. An older request is answered with "unknown".
@@ -165,74 +165,6 @@ impl SyncConfigs {
     pub fn is_joint(&self) -> bool {
         self.configs.len() > 1
     }
-}
-
-/// The two ways in which an operator moves the primary.
-#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
-pub enum SwitchoverKind {
-    /// The primary shuts down cleanly first, so that no commit is lost.
-    #[display("switchover")]
-    Switchover,
-    /// The primary is replaced without its cooperation.
-    #[display("failover{}", with_data_loss(*accept_data_loss))]
-    Failover {
-        /// Whether the operator accepts the loss of commits that the new primary does not have.
-        accept_data_loss: bool,
-    },
-}
-
-/// A switchover or a manual failover that is in progress.
-#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
-#[display("{kind}{} (request {})", to_member(*to), id.0)]
-pub struct PendingSwitchover {
-    /// The ID of the operator's request.
-    pub id: CommandId,
-    /// Switchover or failover.
-    pub kind: SwitchoverKind,
-    /// The epoch that the request is to end.
-    pub from: Epoch,
-    /// The primary of that epoch, or its last primary if the epoch had ended already.
-    pub former: Option<NodeId>,
-    /// The member that is to become primary; `None` means the most advanced one.
-    pub to: Option<NodeId>,
-    /// Whether the epoch was ended for this request, or an election followed it. From then on the
-    /// request cannot be refused any more: its outcome depends on who becomes primary.
-    pub begun: bool,
-}
-
-/// A switchover that begins at a set time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScheduledSwitchover {
-    /// The ID of the request that scheduled it.
-    pub id: CommandId,
-    /// When it begins, by the clock of the Raft leader's host.
-    pub at: UnixTime,
-    /// The member that has to be the primary then; `None` means any.
-    pub from: Option<NodeId>,
-    /// The member that is to become primary; `None` means the most advanced one.
-    pub to: Option<NodeId>,
-}
-
-impl fmt::Display for ScheduledSwitchover {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(from) = self.from {
-            write!(f, "from {from} ")?;
-        }
-        if let Some(to) = self.to {
-            write!(f, "to {to} ")?;
-        }
-        write!(f, "at {}", self.at)
-    }
-}
-
-/// ` to n2`, or nothing if the operator named no member.
-pub(super) fn to_member(to: Option<NodeId>) -> String {
-    to.map(|node| format!(" to {node}")).unwrap_or_default()
-}
-
-/// The words that follow a failover that may lose commits.
-pub(super) fn with_data_loss(is_accepted: bool) -> &'static str {
-    if is_accepted { " with data loss accepted" } else { "" }
 }
 
 /// How a request ended.

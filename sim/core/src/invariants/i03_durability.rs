@@ -455,7 +455,7 @@ mod tests {
         check.acknowledged(&sync_commit(11, 1, 1, 2), &mut Findings::default());
         let mut forced = state(5, 2, Some(2));
         forced.settings.mode = Mode::QuorumSync;
-        let kind = SwitchoverKind::Failover { accept_data_loss: true };
+        let kind = SwitchoverKind::ManualFailover { accept_data_loss: true };
         let (id, from) = (CommandId(1), Epoch(1));
         forced.switchover =
             Some(PendingSwitchover { id, kind, from, former: None, to: None, begun: true });

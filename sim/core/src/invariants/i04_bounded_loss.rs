@@ -61,7 +61,7 @@ impl BoundedLoss {
         let bound = self.max_lag_bytes.entry(state.elected.epoch).or_default();
         *bound = (*bound).max(state.settings.max_lag_bytes);
         if let Some(switchover) = &state.switchover
-            && switchover.kind == (SwitchoverKind::Failover { accept_data_loss: true })
+            && switchover.kind == (SwitchoverKind::ManualFailover { accept_data_loss: true })
         {
             self.forced_epochs.insert(switchover.from);
         }

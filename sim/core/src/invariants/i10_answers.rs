@@ -215,7 +215,7 @@ mod tests {
         let mut state = state(version, 1, Some(1));
         let request = ClusterRequest::Switchover { to: None };
         state.requests.push_back(RequestRecord { id: ID, request, by: None, outcome });
-        let kind = SwitchoverKind::Switchover;
+        let kind = SwitchoverKind::Planned;
         let (from, former) = (Epoch(1), Some(NodeId(1)));
         let switchover = PendingSwitchover { id: ID, kind, from, former, to: None, begun: false };
         state.switchover = in_progress.then_some(switchover);

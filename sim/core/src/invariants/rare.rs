@@ -93,5 +93,5 @@ impl RareStates {
 }
 
 fn is_switchover(switchover: &pg_replica_protocol::control::PendingSwitchover) -> bool {
-    switchover.kind == pg_replica_protocol::control::SwitchoverKind::Switchover
+    switchover.kind == pg_replica_protocol::control::SwitchoverKind::Planned
 }

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use crate::control::{Command, EndReason, SwitchoverKind};
+use crate::control::{Command, EndReason};
 use crate::ids::{Moment, NodeId, millis};
 
 use super::cannot_serve::DOUBLINGS_MAX;
@@ -35,10 +35,7 @@ impl Coordinator {
     fn why_end_epoch(&self, now: Moment, primary: NodeId) -> Option<EndReason> {
         let control = &self.control;
         let epoch = control.elected.epoch;
-        let is_forced = control.switchover.as_ref().is_some_and(|switchover| {
-            switchover.from == epoch && matches!(switchover.kind, SwitchoverKind::Failover { .. })
-        });
-        if is_forced {
+        if control.is_failover_requested() {
             return Some(EndReason::Operator);
         }
         if control.settings.paused || !self.has_successor(now, primary) {

@@ -20,6 +20,7 @@ mod outage;
 mod raft_members;
 mod reports;
 mod requests;
+mod switchover;
 mod sync_standbys;
 mod upgrade;
 
@@ -175,7 +176,7 @@ impl Coordinator {
         if self.control.cluster.is_empty() {
             return None;
         }
-        // An operator always gets an answer, with or without a primary (`requests`).
+        // An operator always gets an answer, with or without a primary (`switchover`, `requests`).
         if let Some(end) =
             self.refuse_overdue_switchover(now).or_else(|| self.end_finalization(now))
         {

@@ -134,7 +134,7 @@ impl Coordinator {
             current.progressed_at = now;
         }
         if progress(report).is_some_and(|progress| Some(progress) != before) {
-            self.switchover_since = self.switchover_since.map(|_| now);
+            self.extend_switchover(now);
         }
     }
 

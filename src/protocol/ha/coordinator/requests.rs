@@ -1,4 +1,4 @@
-//! The end of the requests that stay pending: an overdue switchover, an update, and a removal.
+//! The end of the requests that stay pending: a release finalization and a removal.
 //!
 //! A removed member reports to no election and cannot come back. So the removal of a synchronous
 //! standby, or its tag `no_vote`, stays pending until a change of the synchronous standbys has
@@ -6,65 +6,18 @@
 
 use std::time::Duration;
 
-use crate::control::{Command, Release, RequestOutcome, RequestRecord, SwitchoverKind};
+use crate::control::{Command, Release, RequestRecord};
 use crate::ids::{Moment, NodeId};
 use crate::postgres::Process;
 
 use super::Coordinator;
 use crate::ha::report::report_limit;
 
-/// How long a switchover may take without progress of the primary before its request is refused, in
-/// addition to the planned stop.
-const SWITCHOVER_LIMIT: Duration = Duration::from_secs(8);
-/// How long a failover that an operator requested may wait for evidence before it is refused.
-const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
 /// How long the other standbys have to catch up, beyond the time for their reports. It is short,
 /// because commits wait for them meanwhile.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(4);
 
 impl Coordinator {
-    /// A switchover that takes too long is refused with its reason.
-    pub(super) fn refuse_overdue_switchover(&self, now: Moment) -> Option<Command> {
-        let switchover = self.control.switchover.as_ref()?;
-        let stop = Duration::from_millis(self.control.settings.timing.stop_ms);
-        let primary = self.control.elected.primary.filter(|_| !switchover.begun);
-        let report = primary.and_then(|primary| self.last_reports.get(&primary));
-        let is_stopping = report.is_some_and(|last| last.report.process != Process::Up);
-        let limit = match switchover.kind {
-            // A refusal cannot undo the shutdown, and the primary's own node limits that.
-            SwitchoverKind::Switchover if is_stopping => stop + FAILOVER_LIMIT,
-            SwitchoverKind::Switchover => stop + SWITCHOVER_LIMIT,
-            SwitchoverKind::Failover { .. } => FAILOVER_LIMIT,
-        };
-        (now.since(self.switchover_since?) > limit).then(|| Command::EndSwitchover {
-            id: switchover.id,
-            outcome: RequestOutcome::refused(self.why_not_handed_over(now, switchover.to)),
-        })
-    }
-
-    fn why_not_handed_over(&self, now: Moment, to: Option<NodeId>) -> String {
-        if let Some(blocker) = &self.blocker {
-            return blocker.to_string();
-        }
-        let Some(to) = to else {
-            return "no standby was close enough behind the primary in time".into();
-        };
-        let Some(report) = self.recent_report(to, now) else {
-            return format!("{to} does not answer");
-        };
-        if let Some(blocker) = report.blocker() {
-            return format!("{to} cannot take over: {}", blocker.detail);
-        }
-        match (self.current.primary_position, report.position) {
-            (Some(primary), Some(own)) => format!(
-                "{to} is {} bytes behind the primary, and max_lag_bytes is {}",
-                primary.flush_lsn.ahead_of(own.flush_lsn),
-                self.control.settings.max_lag_bytes
-            ),
-            _ => format!("{to} was not ready in time"),
-        }
-    }
-
     /// The answer to a request to finish an update. Earlier reports do not count: a member may have
     /// stopped since, to go back. It is waited for until it counts as dead.
     pub(super) fn end_finalization(&self, now: Moment) -> Option<Command> {

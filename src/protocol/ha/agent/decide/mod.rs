@@ -22,6 +22,7 @@ pub(super) mod remedies;
 mod standby;
 mod standing;
 pub(super) mod stop;
+mod switchover;
 pub(super) mod symptoms;
 mod upgrade;
 

@@ -1,9 +1,9 @@
 //! The steps of the elected primary: from any state of its PostgreSQL to a primary that accepts
 //! clients, or to the end of its epoch.
 
-use crate::control::{Command, EndReason, PendingSwitchover, SwitchoverKind, UpgradeStep};
+use crate::control::{Command, EndReason, UpgradeStep};
 use crate::diagnostic::Audience;
-use crate::ids::{CommandId, NodeId};
+use crate::ids::CommandId;
 use crate::postgres::{CheckFailure, Process, Side, StartMode, SyncStandbys};
 
 use super::reconcile::{
@@ -69,8 +69,8 @@ impl Situation<'_> {
     /// other WAL at the same LSNs, and they would confirm that without having received it. So it
     /// goes on in its epoch only after a clean shutdown that this node has watched.
     fn start_primary(&self) -> NextStep {
-        if switchover(self.cx).is_some() && self.may_complete_switchover() {
-            return self.end_epoch(EndReason::Operator);
+        if let Some(step) = self.step_down_for_switchover() {
+            return step;
         }
         if let (Some(id), Some(old_end)) = (stopping_upgrade(self.cx), self.seen.position())
             && matches!(self.last_run(), LastRun::StoppedCleanly)
@@ -130,15 +130,6 @@ impl Situation<'_> {
         }
     }
 
-    /// A switchover loses no commit, in any mode. In async mode this needs a clean shutdown, which
-    /// sends all WAL to the connected standbys. If one was cut off, the election sees that it has
-    /// less WAL than this member. After a kill, this member steps down as after any crash.
-    fn may_complete_switchover(&self) -> bool {
-        let is_clean = self.seen.process == Process::Down { clean: true };
-        let is_confirmed = self.cx.control.sync.relies_on_standbys();
-        is_clean || is_confirmed
-    }
-
     fn promote(&self) -> NextStep {
         if let Some(why) = &self.agent.primary.refused_promotion {
             return self.step_down(why);
@@ -189,16 +180,13 @@ impl Situation<'_> {
                 OBSERVE_SOON
             };
         }
-        match switchover(self.cx) {
-            Some(switchover) if self.is_successor_ready(switchover.to) => {
-                self.shut_down_after_checkpoint(StopReason::Switchover)
-            }
-            Some(_) => OBSERVE_SOON,
-            None if stopping_upgrade(self.cx).is_some() => {
-                self.shut_down_after_checkpoint(StopReason::Upgrade)
-            }
-            None => NextStep::Nothing,
+        if let Some(step) = self.shut_down_for_switchover() {
+            return step;
         }
+        if stopping_upgrade(self.cx).is_some() {
+            return self.shut_down_after_checkpoint(StopReason::Upgrade);
+        }
+        NextStep::Nothing
     }
 
     /// The next step of a planned shutdown. Clients cannot write during the shutdown itself, so a
@@ -235,18 +223,6 @@ impl Situation<'_> {
         confirmed.count() >= target.confirmations as usize
     }
 
-    /// Whether a standby is close enough behind for a switchover: the requested one, or any.
-    fn is_successor_ready(&self, requested: Option<NodeId>) -> bool {
-        let Some(end) = self.seen.flush_lsn else { return false };
-        let max_lag = self.cx.control.settings.max_lag_bytes;
-        self.seen.attached_standbys.iter().any(|standby| {
-            standby.epoch == self.cx.epoch()
-                && requested.is_none_or(|to| to == standby.node)
-                && self.cx.control.is_candidate(standby.node)
-                && end.ahead_of(standby.flush_lsn) <= max_lag
-        })
-    }
-
     /// Whether PostgreSQL has been down for longer than the cluster waits for it.
     fn is_down_too_long(&self) -> bool {
         let down_for = self.agent.primary.down_since.map(|since| self.cx.now.since(since));
@@ -257,7 +233,7 @@ impl Situation<'_> {
         self.end_epoch(EndReason::PostgresFailed(why.to_owned()))
     }
 
-    fn end_epoch(&self, why: EndReason) -> NextStep {
+    pub(super) fn end_epoch(&self, why: EndReason) -> NextStep {
         NextStep::Propose(self.agent.end_epoch(why, self.cx))
     }
 
@@ -272,13 +248,6 @@ impl Agent {
     pub(super) fn end_epoch(&self, why: EndReason, cx: &Context) -> Command {
         Command::StepDown { epoch: cx.epoch(), why, down_ms: self.down_ms(cx.now) }
     }
-}
-
-/// The switchover that is to end this epoch.
-pub(super) fn switchover(cx: &Context) -> Option<&PendingSwitchover> {
-    let switchover = cx.control.switchover.as_ref()?;
-    (switchover.from == cx.epoch() && switchover.kind == SwitchoverKind::Switchover)
-        .then_some(switchover)
 }
 
 /// The upgrade that waits for the primary's shutdown.

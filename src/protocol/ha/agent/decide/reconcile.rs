@@ -14,6 +14,7 @@ use crate::postgres::{Observation, Process, ReplayHold, Side, StartMode, StopMod
 
 use super::standby::{base_backup, primary_as_upstream};
 use super::stop::StopReason;
+use super::switchover::RESTART_POSTPONED;
 use crate::ha::action::Operation;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
@@ -29,10 +30,6 @@ pub(super) const OBSERVE_LATER: NextStep = NextStep::Observe(Duration::from_mill
 /// Start a standby without an upstream.
 pub(super) const START_DETACHED: NextStep =
     NextStep::Run(Operation::Start(StartMode::Standby { upstream: None }));
-
-/// How long the old primary of a switchover postpones its restart. The pause is short, because the
-/// standby that should confirm the first commits may fail to do so.
-const RESTART_POSTPONED: Duration = Duration::from_millis(400);
 
 /// The next step.
 #[derive(Debug, PartialEq)]
@@ -134,15 +131,6 @@ impl Agent {
         };
         matches!(cx.control.writes, Writes::Stopped { .. })
             && cx.now.since(self.epoch_since) < limit
-    }
-
-    /// Whether this member has handed over to a primary that has enough other standbys.
-    fn is_spare_old_primary(&self, cx: &Context) -> bool {
-        let has_enough = cx.control.sync.target().is_some_and(|sync| {
-            let others = sync.standbys.iter().filter(|standby| **standby != cx.me);
-            others.count() >= sync.confirmations as usize
-        });
-        has_enough && cx.should_stream() && self.continuity.may_resume()
     }
 }
 

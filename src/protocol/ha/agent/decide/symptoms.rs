@@ -201,7 +201,7 @@ impl Agent {
     pub(super) fn note_waits(&mut self, cx: &Context) {
         self.note_primary_down(cx);
         self.note_stall(cx);
-        let is_stop_planned = super::primary::switchover(cx).is_some()
+        let is_stop_planned = cx.control.planned_switchover().is_some()
             || cx.control.upgrade.is_some()
             || self.is_requested(MemberRequest::Restart);
         if self.is_free(cx) && !is_stop_planned {

@@ -26,13 +26,13 @@ mod first;
 mod known_wal;
 mod lag;
 mod rank;
+mod switchover;
 mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::control::{
-    Command, ControlState, EndReason, FencingProof, MissingEvidence, Positions, SwitchoverKind,
-    missing_evidence,
+    Command, ControlState, EndReason, FencingProof, MissingEvidence, Positions, missing_evidence,
 };
 use crate::ids::{Epoch, Moment, NodeId, WalPosition};
 use crate::postgres::SyncStandbys;
@@ -236,22 +236,11 @@ impl Election<'_> {
         self.control.accepts_data_loss(self.control.elected.epoch)
     }
 
-    /// The member that an operator wants as the next primary.
-    fn requested(&self) -> Option<NodeId> {
-        self.control.switchover.as_ref().and_then(|switchover| switchover.to)
-    }
-
     /// The last primary, if its epoch has ended only because its PostgreSQL has to restart.
     fn restarting(&self) -> Option<NodeId> {
         let elected = &self.control.elected;
         let has_crashed = elected.end_reason == Some(EndReason::PostgresStopped);
         elected.last_primary.filter(|_| has_crashed || elected.shut_down_at.is_some())
-    }
-
-    /// The primary that a switchover replaces.
-    fn leaving(&self) -> Option<NodeId> {
-        let switchover = self.control.switchover.as_ref()?;
-        switchover.former.filter(|_| switchover.kind == SwitchoverKind::Switchover)
     }
 }
 

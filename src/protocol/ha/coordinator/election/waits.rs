@@ -6,14 +6,12 @@ use std::time::Duration;
 use crate::control::holds_without;
 use crate::ids::NodeId;
 
+use super::switchover::SUCCESSOR_GRACE;
 use super::{Election, ElectionBlocker};
 
 /// How long an election waits for members that are alive and have not detached yet. One of them may
 /// be the best candidate.
 const REPORT_GRACE: Duration = Duration::from_millis(600);
-/// How long a switchover waits for the WAL position of a member that could take over. After that
-/// the former primary is elected again.
-const SUCCESSOR_GRACE: Duration = Duration::from_secs(2);
 
 /// Why a member may have commits that the best candidate lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,38 +93,6 @@ impl Election<'_> {
         if are_unfit && may_wait { Err(ElectionBlocker::AwaitingLastPrimary(last)) } else { Ok(()) }
     }
 
-    /// The old primary of a switchover, if it may have acknowledged commits that no standby has.
-    pub(super) fn primary_of_async_switchover(&self) -> Option<NodeId> {
-        let elected = &self.control.elected;
-        let is_needed = match &self.control.switchover {
-            // With `pg_replica failover`, an operator has chosen not to wait.
-            Some(switchover) => self.leaving().is_some() && switchover.from == elected.epoch,
-            None => elected.interrupted_switchover,
-        };
-        if !is_needed || self.control.sync.relies_on_standbys() {
-            return None;
-        }
-        elected.last_primary.filter(|last| self.control.keeps_data(*last))
-    }
-
-    /// A planned switchover must lose no commit, even if its shutdown goes wrong.
-    ///
-    /// Suppose that n1's shutdown is killed while n2 is 100 kB behind. An ordinary failover would
-    /// give n1 only `restart_ms` to recover, and then elect n2. Here the election waits for as long
-    /// as n1 is working on its recovery, and n1 then wins by having the most WAL. If n1 is silent
-    /// or reports that it cannot recover, the wait ends after `election_wait_ms`.
-    pub(super) fn await_primary_of_switchover(&self) -> Result<(), ElectionBlocker> {
-        let Some(old) = self.primary_of_async_switchover() else { return Ok(()) };
-        if self.positions.contains_key(&old) || !self.rules.await_primary_of_switchover() {
-            return Ok(());
-        }
-        let is_recovering = self.alive.get(old).is_some_and(|report| report.blocker().is_none());
-        if is_recovering || !self.has_waited_enough_for(old) {
-            return Err(ElectionBlocker::AwaitingOldPrimary(old));
-        }
-        Ok(())
-    }
-
     pub(super) fn await_other_reports(&self) -> Result<(), ElectionBlocker> {
         let restarts =
             |node: &NodeId| self.alive.contains(*node) && !self.positions.contains_key(node);
@@ -150,23 +116,6 @@ impl Election<'_> {
             return Ok(());
         }
         Err(ElectionBlocker::AwaitingReports(late))
-    }
-
-    /// `false` if a switchover has stopped the primary, and no member that could replace it has
-    /// reported its WAL position.
-    fn has_successor(&self) -> bool {
-        let Some(leaving) = self.leaving() else { return true };
-        if self.control.switchover.as_ref().is_some_and(|o| o.from != self.control.elected.epoch) {
-            // A successor was elected and failed. The next election does not wait for it again.
-            return true;
-        }
-        let requested = self.requested();
-        self.positions.iter().any(|(node, position)| {
-            position.is_some()
-                && *node != leaving
-                && requested.is_none_or(|requested| requested == *node)
-                && self.control.is_candidate(*node)
-        })
     }
 
     /// L6: a disk that has lost only its last seconds looks like any other. So the election does
@@ -206,7 +155,7 @@ impl Election<'_> {
         (is_empty && control.known_wal.contains_key(&node)).then_some(Awaited::Emptied)
     }
 
-    fn has_waited_enough_for(&self, node: NodeId) -> bool {
+    pub(super) fn has_waited_enough_for(&self, node: NodeId) -> bool {
         // Raft may have waited for the same member, and the two waits must not add up.
         let raft_has_waited = !self.alive.contains(node)
             && self.alive.reports().any(|report| report.awaited_voters.contains(&node));

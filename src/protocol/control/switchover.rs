@@ -1,0 +1,288 @@
+//! The switchover: moving the primary role to another member on request, without losing a commit.
+//!
+//! A switchover is an ordinary change of epoch that the old primary cooperates with, so it relies
+//! on the same election and the same proof as a failover. Suppose that an operator moves the
+//! primary role from n1 to n2 in epoch 7:
+//!
+//! 1. The request is recorded in the control state as a [`PendingSwitchover`] (this file).
+//! 2. n1 keeps serving until n2 is within `max_lag_bytes`. It then writes a checkpoint, shuts
+//!    PostgreSQL down, which sends the remaining WAL to the standbys, and ends epoch 7
+//!    (`ha/agent/decide/switchover.rs`).
+//! 3. The members detach and report their WAL positions. The election waits for n2, and prefers it
+//!    among the members with the most WAL (`ha/coordinator/election/switchover.rs`). There is no
+//!    need to wait for n1's lease to expire, because n1 has reported that it is stopped.
+//! 4. n2 is promoted in epoch 8, which completes the request (this file). n1 restarts as a standby.
+//!
+//! If a step stalls, the Raft leader times the request out (`ha/coordinator/switchover.rs`).
+//!
+//! A manual failover uses the same record, but skips step 2: the Raft leader ends the epoch without
+//! waiting for the primary.
+
+use std::fmt;
+
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
+use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
+
+use super::command::EndReason;
+use super::refusal::{Refusal, refuse};
+use super::state::{ControlState, MemberKind, RequestOutcome};
+
+/// The two ways in which an operator moves the primary.
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+pub enum SwitchoverKind {
+    /// The primary shuts down cleanly first, so that no commit is lost.
+    #[display("switchover")]
+    Planned,
+    /// The primary is replaced without its cooperation.
+    #[display("failover{}", with_data_loss(*accept_data_loss))]
+    ManualFailover {
+        /// Whether the operator accepts the loss of commits that the new primary does not have.
+        accept_data_loss: bool,
+    },
+}
+
+/// A switchover or a manual failover that is in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[display("{kind}{} (request {})", to_member(*to), id.0)]
+pub struct PendingSwitchover {
+    /// The ID of the operator's request.
+    pub id: CommandId,
+    /// Switchover or failover.
+    pub kind: SwitchoverKind,
+    /// The epoch that the request is to end.
+    pub from: Epoch,
+    /// The primary of that epoch, or its last primary if the epoch had ended already.
+    pub former: Option<NodeId>,
+    /// The member that is to become primary; `None` means the most advanced one.
+    pub to: Option<NodeId>,
+    /// Whether the epoch was ended for this request, or an election followed it. From then on the
+    /// request cannot be refused any more: its outcome depends on who becomes primary.
+    pub begun: bool,
+}
+
+/// A switchover that begins at a set time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledSwitchover {
+    /// The ID of the request that scheduled it.
+    pub id: CommandId,
+    /// When it begins, by the clock of the Raft leader's host.
+    pub at: UnixTime,
+    /// The member that has to be the primary then; `None` means any.
+    pub from: Option<NodeId>,
+    /// The member that is to become primary; `None` means the most advanced one.
+    pub to: Option<NodeId>,
+}
+
+impl fmt::Display for ScheduledSwitchover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(from) = self.from {
+            write!(f, "from {from} ")?;
+        }
+        if let Some(to) = self.to {
+            write!(f, "to {to} ")?;
+        }
+        write!(f, "at {}", self.at)
+    }
+}
+
+/// ` to n2`, or nothing if the operator named no member.
+pub(super) fn to_member(to: Option<NodeId>) -> String {
+    to.map(|node| format!(" to {node}")).unwrap_or_default()
+}
+
+/// The words that follow a failover that may lose commits.
+pub(super) fn with_data_loss(is_accepted: bool) -> &'static str {
+    if is_accepted { " with data loss accepted" } else { "" }
+}
+
+impl ControlState {
+    /// The pending switchover, if it is a planned one and no election has followed it yet.
+    pub(crate) fn planned_switchover(&self) -> Option<&PendingSwitchover> {
+        self.switchover.as_ref().filter(|switchover| {
+            switchover.from == self.elected.epoch && switchover.kind == SwitchoverKind::Planned
+        })
+    }
+
+    /// Whether a manual failover is waiting for the current epoch to end.
+    pub(crate) fn is_failover_requested(&self) -> bool {
+        self.switchover.as_ref().is_some_and(|switchover| {
+            switchover.from == self.elected.epoch && switchover.kind != SwitchoverKind::Planned
+        })
+    }
+
+    /// Records a switchover or failover. The Raft leader and the primary then carry it out.
+    pub(super) fn begin_switchover(
+        &mut self,
+        id: CommandId,
+        kind: SwitchoverKind,
+        to: Option<NodeId>,
+    ) -> Result<RequestOutcome, Refusal> {
+        if !self.has_had_primary() {
+            return refuse("the cluster has had no primary yet; wait for the first one");
+        }
+        if let Some(other) = &self.switchover {
+            return refuse(format!(
+                "another request is in progress: {other}; wait until it has ended"
+            ));
+        }
+        if kind == SwitchoverKind::Planned && self.has_no_primary() {
+            return refuse("the cluster has no primary to switch over from; use a failover");
+        }
+        if let Some(to) = to {
+            self.check_candidate(to)?;
+        }
+        self.abort_upgrade(&diagnostic!("a {} was requested", Diagnostic::public(&kind)));
+        let elected = &self.elected;
+        let (from, former) = (elected.epoch, elected.last_primary);
+        self.switchover = Some(PendingSwitchover { id, kind, from, former, to, begun: false });
+        Ok(RequestOutcome::Pending)
+    }
+
+    pub(super) fn schedule_switchover(
+        &mut self,
+        scheduled: ScheduledSwitchover,
+    ) -> Result<RequestOutcome, Refusal> {
+        if let Some(to) = scheduled.to {
+            self.check_candidate(to)?;
+        }
+        self.scheduled_switchover = Some(scheduled);
+        Ok(RequestOutcome::Done(format!("the switchover begins {scheduled}")))
+    }
+
+    pub(super) fn cancel_switchover(
+        &mut self,
+        id: Option<CommandId>,
+    ) -> Result<RequestOutcome, Refusal> {
+        let is_meant = |known: &mut ScheduledSwitchover| id.is_none_or(|id| known.id == id);
+        let scheduled = self.scheduled_switchover.take_if(is_meant);
+        let scheduled = scheduled.ok_or(Refusal::NoSwitchoverScheduled)?;
+        Ok(RequestOutcome::Done(format!("the switchover {scheduled} was cancelled")))
+    }
+
+    /// Two Raft leaders may give this order, and only the first one finds the switchover. If it
+    /// cannot begin now, it is cancelled, and not tried again later.
+    pub(super) fn begin_scheduled_switchover(
+        &mut self,
+        id: CommandId,
+        scheduled: CommandId,
+    ) -> Result<RequestOutcome, Refusal> {
+        let Some(due) = self.scheduled_switchover.take_if(|known| known.id == scheduled) else {
+            return refuse("this switchover was cancelled, or has begun already");
+        };
+        match (due.from, self.elected.primary) {
+            (Some(from), Some(primary)) if from != primary => {
+                refuse(format!("{primary} is the primary, not {from}"))
+            }
+            _ => self.begin_switchover(id, SwitchoverKind::Planned, due.to),
+        }
+    }
+
+    fn check_candidate(&self, node: NodeId) -> Result<(), Refusal> {
+        match self.members.get(&node) {
+            None => Err(Refusal::NotAMember(node)),
+            Some(_) if self.elected.primary == Some(node) => {
+                refuse(format!("{node} is the primary already"))
+            }
+            Some(member) if member.kind == MemberKind::Witness => {
+                refuse(format!("{node} is a witness and has no data, so it cannot become primary"))
+            }
+            Some(member) if member.tags.no_vote => refuse(format!(
+                "{node} has the tag no_vote; remove the tag before you make it primary"
+            )),
+            Some(member) if member.no_failover => refuse(format!(
+                "{node} has the tag no_failover; remove the tag before you make it primary"
+            )),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// The epoch has ended. If an operator requested that, the switchover goes on with an election.
+    /// If the primary failed, a switchover is refused, because what follows is a failover. The
+    /// switchover's own shutdown may have caused the failure, so that election waits for the
+    /// primary's WAL, unless the primary was still running and could not serve.
+    pub(super) fn switchover_after_epoch_end(&mut self, epoch: Epoch, why: &EndReason) {
+        let Some(switchover) =
+            self.switchover.as_mut().filter(|switchover| switchover.from == epoch)
+        else {
+            return;
+        };
+        if *why == EndReason::Operator {
+            switchover.begun = true;
+        } else if switchover.kind == SwitchoverKind::Planned {
+            let id = switchover.id;
+            self.switchover = None;
+            self.elected.interrupted_switchover = !self.sync.relies_on_standbys()
+                && self.timelines.contains_key(&epoch)
+                && !matches!(why, EndReason::CannotServe { .. });
+            let why = format!("the primary failed before the switchover: {why}");
+            self.record_outcome(id, RequestOutcome::refused(why));
+        }
+    }
+
+    /// An election has followed the epoch that the switchover is to end, so the next promoted
+    /// primary decides its outcome.
+    pub(super) fn switchover_after_election(&mut self, after: Epoch) {
+        if let Some(switchover) =
+            self.switchover.as_mut().filter(|switchover| switchover.from == after)
+        {
+            switchover.begun = true;
+        }
+    }
+
+    /// The promotion of `primary` in `epoch` ends a switchover from an earlier epoch. It is done
+    /// only if the new primary is the one that was requested or, if none was named, another one
+    /// than before.
+    pub(super) fn finish_switchover(&mut self, epoch: Epoch, primary: NodeId) {
+        // The request may have come between the election of its own epoch and this promotion.
+        let Some(switchover) = self.switchover.take_if(|switchover| switchover.from < epoch) else {
+            return;
+        };
+        let outcome = match switchover.to {
+            Some(to) if to != primary => RequestOutcome::refused(format!(
+                "{primary} became primary instead, because {to} had less WAL or did not respond"
+            )),
+            None if switchover.former == Some(primary) => RequestOutcome::refused(format!(
+                "{primary} became primary again, because no other member could take over"
+            )),
+            Some(_) | None => RequestOutcome::Done(format!("{primary} is primary")),
+        };
+        self.record_outcome(switchover.id, outcome);
+    }
+
+    /// Gives up a switchover. If its epoch has been ended already, the outcome is unknown and not
+    /// refused (I10): the election continues, and may still elect the member that was requested.
+    pub(super) fn end_switchover(
+        &mut self,
+        id: CommandId,
+        outcome: &RequestOutcome,
+    ) -> Result<(), Refusal> {
+        let Some(switchover) = self.switchover.take_if(|switchover| switchover.id == id) else {
+            return Err(Refusal::NotInProgress(id));
+        };
+        let outcome = match outcome {
+            RequestOutcome::Refused(why) if switchover.begun => RequestOutcome::Unknown(format!(
+                "the former primary has stepped down, and no other member is primary yet: {why}; \
+                 the election continues, see `pg_replica status`"
+            )),
+            RequestOutcome::Refused(_)
+            | RequestOutcome::Pending
+            | RequestOutcome::Done(_)
+            | RequestOutcome::Unknown(_) => outcome.clone(),
+        };
+        self.record_outcome(id, outcome);
+        Ok(())
+    }
+
+    pub(super) fn require_no_switchover_to(&self, node: NodeId) -> Result<(), Refusal> {
+        if let Some(switchover) = &self.switchover
+            && switchover.to == Some(node)
+        {
+            return refuse(format!("{node} is to become primary: {switchover} is in progress"));
+        }
+        Ok(())
+    }
+}
