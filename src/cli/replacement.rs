@@ -58,19 +58,21 @@ impl Replacement {
 
     /// No two members have the same name or address, so the old one gives them up first.
     fn make_room_or_add(&self, old: &MemberStatus) -> ApiRequest {
-        let (address, postgres) = (self.address.to_string(), self.postgres.as_ref());
-        let postgres = postgres.map(ToString::to_string);
-        let is_in_the_way = old.address == address || Some(&old.postgres) == postgres.as_ref();
+        let address = self.address.to_string();
+        let postgres = self.postgres.as_ref().map(ToString::to_string);
+        let has_same_address = old.address == address || Some(&old.postgres) == postgres.as_ref();
         let name = name_before(old);
-        if name == old.node || is_in_the_way {
-            let lost = |at: &Address| format!("{}:{}", lost_host(old, at.host()), at.port());
-            let given_up = MemberChange {
+        if name == old.node || has_same_address {
+            let lost = |at: &Address| format!("{}:{}", placeholder_host(old, at.host()), at.port());
+            let mut release = MemberChange {
                 name: Some(name_after(name, old.number)),
-                address: Some(lost(&self.address)).filter(|_| is_in_the_way),
-                postgres: self.postgres.as_ref().map(lost).filter(|_| is_in_the_way),
                 ..MemberChange::default()
             };
-            return change(old, given_up);
+            if has_same_address {
+                release.address = Some(lost(&self.address));
+                release.postgres = self.postgres.as_ref().map(lost);
+            }
+            return change(old, release);
         }
         let new = AddMember {
             node: self.new.to_string(),
@@ -114,7 +116,7 @@ pub(crate) fn host_before(member: &MemberStatus) -> String {
 }
 
 /// No name in the domain `invalid` ever has an address. A name cannot have the colons of IPv6.
-fn lost_host(member: &MemberStatus, host: &str) -> String {
+fn placeholder_host(member: &MemberStatus, host: &str) -> String {
     format!("{}.{}.invalid", member.number, host.replace(':', "_-"))
 }
 
@@ -127,7 +129,8 @@ mod tests {
 
     fn member(number: u64, name: &str, host: &str) -> MemberStatus {
         let [address, postgres] = [7400, 5432].map(|port| format!("{host}:{port}"));
-        let (node, number) = (name.to_owned(), NodeId(number));
+        let node = name.to_owned();
+        let number = NodeId(number);
         MemberStatus { node, number, address, postgres, priority: 7, ..MemberStatus::default() }
     }
 
@@ -152,7 +155,8 @@ mod tests {
     fn a_dead_member_gives_up_its_name_and_address_and_is_removed_at_once() {
         let lost = member(3, "db3.old-3", "n3.fd00_-_-3.invalid");
         assert_eq!((name_before(&lost), &*host_before(&lost)), ("db3", "fd00::3"));
-        let (host, new) = ("[fd00::3]", member(4, "db3", "[fd00::3]"));
+        let host = "[fd00::3]";
+        let new = member(4, "db3", host);
         let first = step(host, &[member(3, "db3", host)]);
         assert_eq!(first, format!("PATCH /members/n3 db3.old-3 {}", lost.address));
         assert_eq!(step(host, std::slice::from_ref(&lost)), "POST /members db3 [fd00::3]:7400 7");

@@ -44,7 +44,8 @@ pub(super) struct CertsArgs {
 
 impl CertsArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
-        crate::config::check_cluster_name(&self.cluster).map_err(CliError::usage)?;
+        crate::config::check_cluster_name(&self.cluster)
+            .map_err(|why| CliError::usage(why.to_string()))?;
         let mut hosts: Vec<_> = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned())).collect();
         for host in &self.hosts {
             hosts.push(self.host_of_member(host)?);
@@ -56,8 +57,12 @@ impl CertsArgs {
             directory: self.dir,
             users: self.users,
         };
-        let secret =
-            self.secret_file.as_deref().map(read_secret).transpose().map_err(CliError::usage)?;
+        let secret = self
+            .secret_file
+            .as_deref()
+            .map(read_secret)
+            .transpose()
+            .map_err(|why| CliError::usage(format!("{why:#}")))?;
         let files = provide_with(&wanted, secret.as_ref())?;
         for provided in files {
             let action = if provided.kept { "kept   " } else { "created" };

@@ -36,7 +36,10 @@ impl ConfigArgs {
     /// error. A typo that reaches all hosts then stops none of them.
     pub(crate) fn last_good(&self, error: &ConfigError) -> Option<LoadedConfig> {
         let is_in_file = matches!(error.set_at, ConfigSource::Line { .. } | ConfigSource::File(_));
-        let config = Some(last_good_file().filter(|_| is_in_file)?);
+        if !is_in_file {
+            return None;
+        }
+        let config = Some(last_good_file()?);
         let good = Self { config, ..self.clone() }.load().ok()?;
         eprintln!("{error}; starting with the last good version of that file");
         let notice = format!(

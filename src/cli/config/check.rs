@@ -15,7 +15,7 @@ use super::error::ConfigError;
 use super::{Config, MemberConfig};
 
 /// The first words of lines in `pg_hba.conf`.
-const HBA_STARTS: &[&str] =
+const HBA_RECORD_TYPES: &[&str] =
     &["local", "host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc", "#"];
 
 /// The longest path of a Unix socket on Linux.
@@ -106,8 +106,10 @@ fn voters(config: &Config) -> Checked {
     if config.join {
         return Ok(());
     }
-    let is_idle = |member: &MemberConfig| member.no_vote && member.kind == MemberKind::Witness;
-    if let Some((node, _)) = config.members.iter().find(|(_, member)| is_idle(member)) {
+    let is_non_voting_witness =
+        |member: &MemberConfig| member.no_vote && member.kind == MemberKind::Witness;
+    if let Some((node, _)) = config.members.iter().find(|(_, member)| is_non_voting_witness(member))
+    {
         let why = "a witness does nothing but vote; remove this line, or the member";
         return Err(config.error(&format!("members.{}.no_vote", node.0), why));
     }
@@ -181,7 +183,8 @@ fn addresses(config: &Config) -> Checked {
     let [own_peers, own_postgres] =
         ["peers", "postgres"].map(|key| format!("members.{}.{key}", config.node.0));
     let postgres = config.me().postgres.as_ref();
-    let (peers_listen, api_listen) = (&config.peers_listen(), &config.api_listen());
+    let peers_listen = &config.peers_listen();
+    let api_listen = &config.api_listen();
     let pairs = [
         ("api.listen", api_listen, "peers.listen", Some(peers_listen)),
         ("api.listen", api_listen, &own_postgres, postgres),
@@ -270,27 +273,27 @@ fn timings(config: &Config) -> Checked {
         let set = names.find(|name| config.entries.has(name));
         config.error(set.as_deref().unwrap_or("settings"), wrong.why)
     })?;
-    let pace = &config.raft;
-    if pace.election_min_ms < pace.heartbeat_ms * 2 {
+    let raft = &config.raft;
+    if raft.election_min_ms < raft.heartbeat_ms * 2 {
         return Err(config.error(
             "raft.election_min_ms",
             format!(
                 "election_min_ms is {} and heartbeat_ms is {}: election_min_ms must be at least \
                  two heartbeats, or one lost message starts a Raft election",
-                pace.election_min_ms, pace.heartbeat_ms
+                raft.election_min_ms, raft.heartbeat_ms
             ),
         ));
     }
-    if pace.election_max_ms < pace.election_min_ms + pace.heartbeat_ms / 2 {
+    if raft.election_max_ms < raft.election_min_ms + raft.heartbeat_ms / 2 {
         return Err(config.error(
             "raft.election_max_ms",
             format!(
                 "election_max_ms is {} and election_min_ms is {}: election_max_ms must be at least \
                  half a heartbeat ({} ms) longer, or several members start an election at the \
                  same time",
-                pace.election_max_ms,
-                pace.election_min_ms,
-                pace.heartbeat_ms / 2
+                raft.election_max_ms,
+                raft.election_min_ms,
+                raft.heartbeat_ms / 2
             ),
         ));
     }
@@ -300,7 +303,7 @@ fn timings(config: &Config) -> Checked {
 fn hba(config: &Config, key: &str, rules: &[String]) -> Checked {
     for line in rules {
         let start = line.split_whitespace().next().unwrap_or_default();
-        if !HBA_STARTS.contains(&start) && !start.starts_with('#') {
+        if !HBA_RECORD_TYPES.contains(&start) && !start.starts_with('#') {
             return Err(config.error(
                 key,
                 format!(
@@ -388,7 +391,9 @@ impl Config {
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let (api, listen, peers) = (self.api_listen(), self.peers_listen(), &self.me().peers);
+        let api = self.api_listen();
+        let listen = self.peers_listen();
+        let peers = &self.me().peers;
         if self.tls.allow_cleartext && !api.is_loopback() {
             warnings.push(format!(
                 "allow_cleartext: {api} accepts tokens without TLS; everybody in this network can \
@@ -400,8 +405,8 @@ impl Config {
                 "other members connect to {peers}, but this node listens only at {listen}"
             ));
         }
-        let is_of_server = |key: &String| key.starts_with("postgres.") && key != "postgres.user";
-        let has_postgres = self.entries.sources().keys().any(is_of_server);
+        let is_server_key = |key: &String| key.starts_with("postgres.") && key != "postgres.user";
+        let has_postgres = self.entries.sources().keys().any(is_server_key);
         if self.me().kind == MemberKind::Witness && has_postgres {
             warnings.push("this member is a witness, so [postgres] is ignored".into());
         }

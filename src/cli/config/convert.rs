@@ -1,5 +1,6 @@
 //! The parts of the configuration that the runtime, the network, the disk and the guard need.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use pg_replica_host::guard::GuardPlan;
@@ -15,8 +16,8 @@ impl Config {
     /// existing cluster.
     #[must_use]
     pub fn node_config(&self) -> NodeConfig {
-        let initial_members = self.members.iter().filter(|_| !self.join).map(|(node, member)| {
-            let initial_members = Member {
+        let members = self.members.iter().map(|(node, member)| {
+            let member = Member {
                 name: member.name.clone(),
                 kind: member.kind,
                 address: member.peers.to_string(),
@@ -27,14 +28,14 @@ impl Config {
                 store_id: StoreId::default(),
                 zone: None,
             };
-            (*node, initial_members)
+            (*node, member)
         });
         let addresses = self.members.iter().map(|(node, member)| {
             let postgres = member.postgres.as_ref().map(ToString::to_string).unwrap_or_default();
             (*node, Addresses { node: member.peers.to_string(), postgres })
         });
         NodeConfig {
-            initial_members: initial_members.collect(),
+            initial_members: if self.join { BTreeMap::new() } else { members.collect() },
             zone: self.zone.clone(),
             addresses: addresses.collect(),
             settings: self.initial_settings(),
@@ -50,7 +51,8 @@ impl Config {
     fn initial_settings(&self) -> Settings {
         let SettingsConfig { mode, max_lag_bytes, wait_for_all, hba, timing } =
             self.settings.clone();
-        let (longest_lease_ms, parameters) = (timing.lease_ms, self.postgres.parameters.clone());
+        let longest_lease_ms = timing.lease_ms;
+        let parameters = self.postgres.parameters.clone();
         Settings {
             mode,
             max_lag_bytes,

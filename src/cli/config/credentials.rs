@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use anyhow::{Context, anyhow, ensure};
 use pg_replica_host::postgres::ServerTls;
 use pg_replica_node::api::token_hash;
 use pg_replica_node::certificate_authority::SharedSecret;
@@ -28,7 +29,8 @@ pub struct Credentials {
 impl Credentials {
     /// Reads and checks them. If the secret is that of `before`, its certificate is kept.
     pub fn read(config: &Config, before: Option<&Self>) -> Result<Self, ConfigError> {
-        let (node, cluster) = (config.node, &config.cluster);
+        let node = config.node;
+        let cluster = &config.cluster;
         let (member, secret) = match &config.tls_files() {
             Some(files) => {
                 let check = |read: &Certificates| read.check_as_member(node, cluster);
@@ -61,10 +63,14 @@ impl Credentials {
 }
 
 /// Reads a file with a shared secret.
-pub(crate) fn read_secret(file: &Path) -> Result<SharedSecret, String> {
+pub(crate) fn read_secret(file: &Path) -> anyhow::Result<SharedSecret> {
     let (text, _) = text_and_owner(file)?;
     check_permissions(file)?;
-    SharedSecret::new(&text)
+    parse_secret(&text)
+}
+
+fn parse_secret(text: &str) -> anyhow::Result<SharedSecret> {
+    SharedSecret::new(text).map_err(|why| anyhow!(why))
 }
 
 /// The hash of the token in `api.token_file`.
@@ -73,8 +79,8 @@ pub(super) fn token(config: &Config) -> Result<Option<String>, ConfigError> {
     let error = |why: String| config.error("api.token_file", why);
     let (text, _) = text_and_owner(file).map_err(|why| {
         error(format!(
-            "{}: {why}; create a token with `openssl rand -hex 32 > FILE && chmod 600 FILE`, and \
-             give the file to the user {}",
+            "{}: {why:#}; create a token with `openssl rand -hex 32 > FILE && chmod 600 FILE`, and \
+             make user {} the owner of the file",
             file.display(),
             config.postgres.user
         ))
@@ -87,7 +93,7 @@ pub(super) fn token(config: &Config) -> Result<Option<String>, ConfigError> {
             file.display()
         )));
     }
-    check_permissions(file).map_err(error)?;
+    check_permissions(file).map_err(|why| error(why.to_string()))?;
     Ok(Some(token_hash(token)))
 }
 
@@ -102,7 +108,9 @@ fn from_files(
             |(_, path)| matches!(&error, TlsError::File { file, .. } if Path::new(file) == *path),
         );
         let (key, path) = named.unwrap_or(("cert", &files.cert));
-        let (cluster, user, shown) = (&config.cluster, &config.postgres.user, path.display());
+        let cluster = &config.cluster;
+        let user = &config.postgres.user;
+        let shown = path.display();
         let remedy = if path.exists() && fs::File::open(path).is_err() {
             format!("run `chgrp {user} {shown} && chmod 640 {shown}`")
         } else {
@@ -113,29 +121,28 @@ fn from_files(
     };
     let certificates = Certificates::read(&files.ca, &files.cert, &files.key).map_err(refusal)?;
     check(&certificates).map_err(refusal)?;
-    check_permissions(&files.key).map_err(|why| config.error(&format!("{prefix}key"), why))?;
+    check_permissions(&files.key)
+        .map_err(|why| config.error(&format!("{prefix}key"), why.to_string()))?;
     Ok(certificates)
 }
 
 /// The secret of `tls.secret_file`. A container has it in its environment instead.
 fn secret(config: &Config) -> Result<SharedSecret, ConfigError> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let in_file = |file: &Path, read: Result<SharedSecret, String>| {
-        read.map_err(|why| format!("{}: {why}", file.display()))
-    };
     let secret = if let Some(file) = &config.tls.secret_file {
-        in_file(file, read_secret(file))
+        read_secret(file).with_context(|| file.display().to_string())
     } else if let Some(text) = variable("CLUSTER_SECRET") {
-        SharedSecret::new(&text)
+        parse_secret(&text)
     } else if let Some(file) = variable("CLUSTER_SECRET_FILE") {
         // The engine chooses the mode of this file, and the container has no other user.
-        let file = Path::new(&file);
-        in_file(file, text_and_owner(file).and_then(|(text, _)| SharedSecret::new(&text)))
+        text_and_owner(Path::new(&file)).and_then(|(text, _)| parse_secret(&text)).context(file)
     } else {
-        Err("members need certificates: set `ca`, `cert` and `key` in `[tls]`, or `secret_file`"
-            .into())
+        Err(anyhow!(
+            "no certificates are configured; in `[tls]`, set either `ca`, `cert` and `key`, or \
+             `secret_file`"
+        ))
     };
-    secret.map_err(|why| config.error("tls.secret_file", why))
+    secret.map_err(|why| config.error("tls.secret_file", format!("{why:#}")))
 }
 
 fn derive(config: &Config, secret: &SharedSecret) -> Result<Certificates, ConfigError> {
@@ -148,10 +155,8 @@ fn derive(config: &Config, secret: &SharedSecret) -> Result<Certificates, Config
 }
 
 /// Refuses a file with a secret that every user of the host can read or write.
-fn check_permissions(file: &Path) -> Result<(), String> {
+fn check_permissions(file: &Path) -> anyhow::Result<()> {
     let mode = fs::metadata(file).map(|found| found.permissions().mode()).unwrap_or_default();
-    if mode & 0o007 == 0 {
-        return Ok(());
-    }
-    Err(format!("every user of this host can access {}; run `chmod o= {0}`", file.display()))
+    ensure!(mode & 0o007 == 0, "{} is accessible to all users; run `chmod o= {0}`", file.display());
+    Ok(())
 }

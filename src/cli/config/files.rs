@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, ensure};
 use pg_replica_host::account::Account;
 use pg_replica_host::mounts::{self, Disks, is_mount_point};
 use pg_replica_host::postgres::{Installation, PostgresInstance, replace_file, sibling};
@@ -46,10 +47,11 @@ impl LoadedConfig {
     /// The second half of [`load`]: checks the paths, and reads the files that `config` names.
     pub(super) fn of(file: PathBuf, config: Config) -> Result<Self, ConfigError> {
         check::directories(&config, &resolved)?;
-        check_programs(&config)?;
+        check_bin_dir(&config)?;
         check_mount_point(&config)?;
         check_watchdog(&config)?;
-        let (credentials, token_hash) = (Credentials::read(&config, None)?, token(&config)?);
+        let credentials = Credentials::read(&config, None)?;
+        let token_hash = token(&config)?;
         Ok(Self { file, config, credentials, token_hash, notice: None })
     }
 
@@ -63,7 +65,8 @@ impl LoadedConfig {
     /// The configuration for PostgreSQL; `None` for a witness. This searches for PostgreSQL's
     /// programs.
     pub fn postgres_instance(&self) -> Result<Option<PostgresInstance>, ConfigError> {
-        let (config, postgres) = (&self.config, &self.config.postgres);
+        let config = &self.config;
+        let postgres = &config.postgres;
         let (Some(data_dir), Some(address)) = (&postgres.data_dir, &config.me().postgres) else {
             return Ok(None);
         };
@@ -104,7 +107,10 @@ impl LoadedConfig {
 /// Only systemd names the state directory without the configuration. Root must not read the copy,
 /// because the node's account can change it.
 pub(super) fn last_good_file() -> Option<PathBuf> {
-    let directory = std::env::var_os("STATE_DIRECTORY").filter(|_| !geteuid().is_root())?;
+    if geteuid().is_root() {
+        return None;
+    }
+    let directory = std::env::var_os("STATE_DIRECTORY")?;
     Some(Path::new(&directory).join("last-good.toml"))
 }
 
@@ -116,16 +122,16 @@ pub(crate) fn file_beside_data() -> Option<PathBuf> {
 
 /// Reads a file with settings of the cluster, in TOML or JSON. An error quotes no line, because
 /// that may have a secret.
-pub(crate) fn read_settings_file(file: &Path) -> Result<Map<String, Value>, String> {
+pub(crate) fn read_settings_file(file: &Path) -> anyhow::Result<Map<String, Value>> {
     let name = file.display();
-    let (text, _) = text_and_owner(file).map_err(|why| format!("{name}: {why}"))?;
+    let (text, _) = text_and_owner(file).with_context(|| name.to_string())?;
     if text.trim_start().starts_with('{') {
-        return serde_json::from_str(&text).map_err(|why| format!("{name}: {why}"));
+        return serde_json::from_str(&text).with_context(|| name.to_string());
     }
     toml::from_str(&text).map_err(|why| {
         let before = text.bytes().take(why.span().map_or(0, |it| it.start));
         let line = before.filter(|it| *it == b'\n').count() + 1;
-        format!("{name} line {line}: {}", why.message())
+        anyhow!("{name} line {line}: {}", why.message())
     })
 }
 
@@ -163,7 +169,7 @@ pub(super) fn read_file(
     let (text, owner) = text_and_owner(&file).map_err(|why| {
         ConfigError::at(
             ConfigSource::File(name.clone()),
-            format!("{why}; `pg_replica init` writes a new one"),
+            format!("{why:#}; create a configuration file with `pg_replica init`"),
         )
     })?;
     Ok((file, read(&name, &text, overrides)?, owner))
@@ -197,19 +203,19 @@ fn default_file() -> Result<PathBuf, ConfigError> {
     })
 }
 
-pub(super) fn text_and_owner(file: &Path) -> Result<(String, u32), String> {
-    let opened =
-        File::open(file).map_err(|error| format!("the file cannot be opened ({error})"))?;
-    let unreadable = |error| format!("the file cannot be read ({error})");
-    let (owner, mut bytes) = (opened.metadata().map_err(unreadable)?.uid(), Vec::new());
-    opened.take(FILE_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() as u64 > FILE_MAX {
-        return Err(format!("the file is longer than {FILE_MAX} bytes; name the right file"));
-    }
+pub(super) fn text_and_owner(file: &Path) -> anyhow::Result<(String, u32)> {
+    let opened = File::open(file).context("could not open the file")?;
+    let owner = opened.metadata().context("could not stat the file")?.uid();
+    let mut bytes = Vec::new();
+    opened.take(FILE_MAX + 1).read_to_end(&mut bytes).context("could not read the file")?;
+    ensure!(
+        bytes.len() as u64 <= FILE_MAX,
+        "the file is longer than {FILE_MAX} bytes; check the path"
+    );
     let text = String::from_utf8(bytes).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("line {line} is not UTF-8")
+        anyhow!("line {line} is not valid UTF-8")
     })?;
     Ok((text, owner))
 }
@@ -227,7 +233,7 @@ pub(crate) fn resolved(path: &Path) -> PathBuf {
     path.to_owned()
 }
 
-fn check_programs(config: &Config) -> Result<(), ConfigError> {
+fn check_bin_dir(config: &Config) -> Result<(), ConfigError> {
     let Some(bin_dir) = &config.postgres.bin_dir else { return Ok(()) };
     Installation::find(Some(bin_dir), None).map(|_| ()).map_err(|error| {
         config.error(
@@ -340,11 +346,11 @@ mod tests {
             let loaded = load(Some(&directory.path(name)), &Overrides::default());
             loaded.err().expect("the file is accepted").to_string()
         };
-        assert!(error("none.toml").contains("cannot be opened"), "{}", error("none.toml"));
+        assert!(error("none.toml").contains("could not open"), "{}", error("none.toml"));
         assert!(error("none.toml").contains("`pg_replica init`"));
-        assert!(error("data").contains("cannot be read"), "{}", error("data"));
+        assert!(error("data").contains("could not read"), "{}", error("data"));
         directory.write("latin.toml", b"a = 1\nb = \"\xfc\"\n", 0o644);
-        assert!(error("latin.toml").contains("line 2 is not UTF-8"));
+        assert!(error("latin.toml").contains("line 2 is not valid UTF-8"));
         directory.write("long.toml", vec![b'#'; 2 << 20], 0o644);
         assert!(error("long.toml").contains("longer than 1048576 bytes"));
     }
@@ -381,11 +387,11 @@ mod tests {
         certificates_for(&directory, "main");
         let key = directory.path("t/n1.key");
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-        directory.assert_refused(TLS, 7, &["every user of this host", "chmod o="]);
+        directory.assert_refused(TLS, 7, &["accessible to all users", "chmod o="]);
         let line = "api.token_file = \"@/token\"";
-        directory.assert_refused(line, 7, &["token", "cannot be opened", "openssl rand"]);
+        directory.assert_refused(line, 7, &["token", "could not open", "openssl rand"]);
         directory.write("token", "0123456789abcdef\n", 0o644);
-        directory.assert_refused(line, 7, &["every user of this host"]);
+        directory.assert_refused(line, 7, &["accessible to all users"]);
         directory.write("token", "short\n", 0o600);
         directory.assert_refused(line, 7, &["does not contain a valid token"]);
         directory.write("token", "0123456789abcdef\n", 0o640);
@@ -418,7 +424,7 @@ mod tests {
     fn a_missing_weak_or_unprotected_secret_is_refused() {
         let directory = ConfigDirectory::new("password");
         directory.write("secret", SECRET, 0o604);
-        directory.assert_refused("", 6, &["every user of this host"]);
+        directory.assert_refused("", 6, &["accessible to all users"]);
         directory.write("secret", "a".repeat(32), 0o600);
         directory.assert_refused("", 6, &["too weak", "openssl rand"]);
         fs::remove_file(directory.path("secret")).unwrap();

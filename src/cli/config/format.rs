@@ -220,9 +220,10 @@ fn default_priority() -> u32 {
 
 impl MemberConfig {
     /// A data member on this host, with the ports of its node and of its PostgreSQL.
-    pub fn on_host(host: &str, peers_port: u16, postgres_port: u16) -> Result<Self, String> {
+    pub fn on_host(host: &str, peers_port: u16, postgres_port: u16) -> anyhow::Result<Self> {
         let peers = address::parse(&host_and_port(host, peers_port))?;
-        let (kind, priority) = (default_kind(), default_priority());
+        let kind = default_kind();
+        let priority = default_priority();
         let postgres = Some(peers.at_port(postgres_port));
         Ok(Self { name: None, kind, peers, postgres, priority, no_failover: false, no_vote: false })
     }
@@ -230,11 +231,10 @@ impl MemberConfig {
 
 impl ConfigFile {
     /// The text of the file. It leaves the defaults out, so that a later version can change them.
-    pub fn to_toml(&self) -> Result<String, String> {
-        let table = |file| serde_json::to_value(file).map_err(|why| why.to_string());
-        let (mut own, defaults) = (table(self)?, Self::default());
-        remove_defaults(&mut own, &table(&defaults)?);
-        toml::to_string(&own).map_err(|why| why.to_string())
+    pub fn to_toml(&self) -> anyhow::Result<String> {
+        let mut table = serde_json::to_value(self)?;
+        remove_defaults(&mut table, &serde_json::to_value(Self::default())?);
+        Ok(toml::to_string(&table)?)
     }
 }
 
@@ -254,8 +254,8 @@ pub(super) fn host_and_port(host: &str, port: u16) -> String {
 mod address {
     use super::*;
 
-    pub(super) fn parse(text: &str) -> Result<Address, String> {
-        text.parse().map_err(|why| format!("{} {why}", quoted(text)))
+    pub(super) fn parse(text: &str) -> anyhow::Result<Address> {
+        text.parse().map_err(|why| anyhow::anyhow!("{} {why}", quoted(text)))
     }
 
     pub(super) fn serialize<S: Serializer>(

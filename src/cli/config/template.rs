@@ -33,17 +33,17 @@ pub struct TemplateInput {
 }
 
 impl TemplateInput {
-    fn first_members(&self) -> u64 {
+    fn initial_member_count(&self) -> u64 {
         if self.hosts.is_empty() { MEMBERS } else { self.hosts.len() as u64 }
     }
 
     fn joins(&self) -> bool {
-        self.node > self.first_members() || !self.present.is_empty()
+        self.node > self.initial_member_count() || !self.present.is_empty()
     }
 
     fn listed_members(&self) -> Vec<u64> {
         match (self.joins(), self.hosts.is_empty()) {
-            (false, _) => (1..=self.first_members()).collect(),
+            (false, _) => (1..=self.initial_member_count()).collect(),
             (true, true) => (1..=MEMBERS).chain([self.node]).collect(),
             (true, false) => [self.node].into_iter().chain(self.present.keys().copied()).collect(),
         }
@@ -122,13 +122,13 @@ impl TemplateInput {
 
 /// The text of the file. It is a valid configuration if the networks are.
 #[must_use]
-pub fn template(outline: &TemplateInput) -> String {
-    write_all(outline, &outline.values())
+pub fn template(input: &TemplateInput) -> String {
+    render(input, &input.values())
 }
 
 /// The file of a member that joins: the settings of the valid file `model`, without what belongs to
 /// that member, its host or the first start of the cluster.
-pub(crate) fn for_new_member(model: &str, outline: &TemplateInput) -> String {
+pub(crate) fn for_new_member(model: &str, input: &TemplateInput) -> String {
     const OWN: [&str; 10] = [
         "node",
         "zone",
@@ -148,8 +148,8 @@ pub(crate) fn for_new_member(model: &str, outline: &TemplateInput) -> String {
         |value: &String| ["\"*\"", "\"0.0.0.0"].iter().any(|it| value.starts_with(it));
     values
         .retain(|key, value| !is_own(key) && (!key.ends_with(".listen") || is_for_any_host(value)));
-    values.extend(outline.values().into_iter().filter(|(key, _)| is_own(key)));
-    write_all(outline, &values)
+    values.extend(input.values().into_iter().filter(|(key, _)| is_own(key)));
+    render(input, &values)
 }
 
 /// Collects the keys of a table by their full names, with their values as TOML.
@@ -162,16 +162,16 @@ fn flatten(prefix: &str, table: &toml::Table, values: &mut BTreeMap<String, Stri
     }
 }
 
-fn write_all(outline: &TemplateInput, values: &BTreeMap<String, String>) -> String {
+fn render(input: &TemplateInput, values: &BTreeMap<String, String>) -> String {
     let mut paragraphs = Vec::new();
     for section in SECTIONS.iter() {
         let names = match section.name {
             "members.N" => {
-                outline.listed_members().iter().map(|it| format!("members.{it}")).collect()
+                input.listed_members().iter().map(|it| format!("members.{it}")).collect()
             }
             name => vec![name.to_owned()],
         };
-        paragraphs.push(described(section, &names[0], values));
+        paragraphs.push(render_section(section, &names[0], values));
         // Only the first member's section has descriptions, and keys that are not set.
         for name in &names[1..] {
             let lines = section.keys.iter().filter_map(|key| line(name, key.name, values));
@@ -182,7 +182,7 @@ fn write_all(outline: &TemplateInput, values: &BTreeMap<String, String>) -> Stri
 }
 
 /// A section under this name, with all of its keys and their descriptions.
-fn described(section: &Section, name: &str, values: &BTreeMap<String, String>) -> String {
+fn render_section(section: &Section, name: &str, values: &BTreeMap<String, String>) -> String {
     let mut keys = section.keys.iter().map(|key| {
         let text = if key.is_parameter() {
             let set = values.iter().filter_map(|(name, value)| {

@@ -107,7 +107,7 @@ impl ValueKind {
             _ if text.trim().is_empty() => {
                 return Err("the value is empty; set a value, or leave the key out".into());
             }
-            Self::ClusterName => check_cluster_name(text)?,
+            Self::ClusterName => check_cluster_name(text).map_err(|why| why.to_string())?,
             Self::Path => check_path(text)?,
             Self::Address => check_address(text)?,
             Self::Choice(words) if words.contains(&text) => {}
@@ -134,7 +134,7 @@ impl ValueKind {
 }
 
 /// Whether this can be the name of a cluster. If not, the error says what a valid name is.
-pub fn check_cluster_name(name: &str) -> Result<(), String> {
+pub fn check_cluster_name(name: &str) -> anyhow::Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let is_valid = (1..=CLUSTER_NAME_MAX).contains(&name.len())
         && name.bytes().all(is_allowed)
@@ -143,7 +143,7 @@ pub fn check_cluster_name(name: &str) -> Result<(), String> {
     if is_valid {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow::anyhow!(
         "{} is not a valid cluster name; use up to {CLUSTER_NAME_MAX} characters a-z, 0-9 and \
          hyphens, with no hyphen at the start or end",
         quoted(name)

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use anyhow::anyhow;
 use clap::Args;
 use itertools::Itertools;
 use pg_replica_host::OsClock;
@@ -35,7 +36,7 @@ use crate::service::restored::{self, BackupChoice};
 /// The name of a cluster that is configured in `postgresql.conf`.
 pub(super) const CLUSTER: &str = "main";
 /// How often the other members are asked for the database that the cluster begins with.
-const ASK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The arguments of `pg_replica take-over`: the settings `pg_replica.*` of `postgresql.conf`, and
 /// what the server knows about itself.
@@ -109,9 +110,10 @@ impl BecomeMemberArgs {
     /// Everything that a member needs for its first start. The configuration file comes last, so
     /// an interrupted attempt is repeated.
     fn create_member(&self, state: &Path, file: &Path) -> Result<(), CliError> {
-        let in_settings = |why: String| CliError::usage(format!("{}: {why}", self.source()));
+        let in_settings =
+            |why: anyhow::Error| CliError::usage(format!("{}: {why:#}", self.source()));
         if !(1..=self.peers.len() as u64).contains(&self.node) {
-            return Err(in_settings(format!(
+            return Err(in_settings(anyhow!(
                 "pg_replica.node_id is {}, but pg_replica.peers has {} hosts",
                 self.node,
                 self.peers.iter().filter(|host| !host.is_empty()).count()
@@ -119,7 +121,7 @@ impl BecomeMemberArgs {
         }
         if self.in_container.is_none() {
             read_secret(Path::new(&self.secret_file)).map_err(|why| {
-                in_settings(format!("pg_replica.secret_file = '{}': {why}", self.secret_file))
+                in_settings(anyhow!("pg_replica.secret_file = '{}': {why:#}", self.secret_file))
             })?;
         }
         fs::create_dir_all(state).map_err(|why| {
@@ -131,11 +133,11 @@ impl BecomeMemberArgs {
         })?;
         let text = self.configuration(state, None).map_err(in_settings)?;
         read(&file.display().to_string(), &text, &Overrides::default())
-            .map_err(|why| in_settings(why.what))?;
+            .map_err(|why| in_settings(anyhow!(why.what)))?;
         // The file gets its final name when the member's database is ready.
         let unfinished = sibling(file, "unfinished");
         let write = |text: &str| {
-            replace_file(&unfinished, text.as_bytes()).map_err(cannot_write(&unfinished))
+            replace_file(&unfinished, text.as_bytes()).map_err(write_error(&unfinished))
         };
         write(&text)?;
         if self.joins_as().is_none() {
@@ -143,8 +145,9 @@ impl BecomeMemberArgs {
             let system_id = runtime.block_on(self.find_database(&unfinished))?;
             write(&self.configuration(state, Some(system_id)).map_err(in_settings)?)?;
         }
-        fs::rename(&unfinished, file).map_err(cannot_write(file))?;
-        let (source, file) = (self.source(), file.display());
+        fs::rename(&unfinished, file).map_err(write_error(file))?;
+        let source = self.source();
+        let file = file.display();
         tracing::info!("this member is configured in {file}; {source} no longer count");
         Ok(())
     }
@@ -169,7 +172,7 @@ impl BecomeMemberArgs {
     }
 
     /// The text of the configuration file.
-    fn configuration(&self, state: &Path, adopt: Option<SystemId>) -> Result<String, String> {
+    fn configuration(&self, state: &Path, adopt: Option<SystemId>) -> anyhow::Result<String> {
         let mut config = match &self.in_container {
             Some(container) => ConfigFile::clone(&container.config),
             None => ConfigFile::default(),
@@ -188,8 +191,7 @@ impl BecomeMemberArgs {
         let own = |number| vec![(self.own_host(), number)];
         for (host, number) in self.joins_as().map_or_else(all, own) {
             let member = MemberConfig::on_host(host, self.raft_port, self.port);
-            let wrong =
-                |why: String| format!("{hosts}: {why}; list only host names or IP addresses");
+            let wrong = |why| anyhow!("{hosts}: {why}; list only host names or IP addresses");
             config.members.insert(NodeId(number), member.map_err(wrong)?);
         }
         // A container keeps the secret out of its volume.
@@ -201,7 +203,7 @@ impl BecomeMemberArgs {
         config.postgres.data_dir = Some(self.data_dir.clone());
         // The next image may have another version.
         config.postgres.bin_dir = self.in_container.is_none().then(|| self.bin_dir.clone());
-        config.settings.mode = self.mode.parse().map_err(|why: String| format!("{mode}: {why}"))?;
+        config.settings.mode = self.mode.parse().map_err(|why| anyhow!("{mode}: {why}"))?;
         config.settings.timing.lease_ms = self.lease_ms;
         Ok(format!(
             "# Created from {}, which no longer count.\n\
@@ -220,7 +222,7 @@ impl BecomeMemberArgs {
         {
             let config = &loaded.config;
             let mut plan = choice.plan(config, &instance, Purpose::NewCluster, false).await?;
-            restored::grant_operator(config, &mut plan.cluster);
+            restored::grant_admin(config, &mut plan.cluster);
             print_line(&plan_text(&plan, config, Purpose::NewCluster));
             restored::check_host(&plan, &instance).await?;
             restored::for_new_cluster(&plan, config, &mut instance).await?;
@@ -248,7 +250,7 @@ impl BecomeMemberArgs {
                     return Ok(system_id);
                 }
             }
-            OsClock.sleep_until(OsClock.now() + ASK_INTERVAL).await;
+            OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         }
     }
 }
@@ -266,18 +268,18 @@ pub(super) fn connector(certificates: &Certificates) -> Result<TlsConnector, Cli
 async fn database_of(host: &str, tls: &TlsConnector) -> Option<SystemId> {
     let request = HttpRequest::get("/patroni");
     let address = format!("{host}:{API_PORT}");
-    let answer = request.send(&address, Some(tls), ASK_INTERVAL * 2).await.ok()?;
-    let member: Value = serde_json::from_slice(&answer.body).ok()?;
+    let response = request.send(&address, Some(tls), POLL_INTERVAL * 2).await.ok()?;
+    let member: Value = serde_json::from_slice(&response.body).ok()?;
     Some(SystemId(member["database_system_identifier"].as_str()?.parse().ok()?))
 }
 
-fn cannot_write(file: &Path) -> impl FnOnce(io::Error) -> CliError {
+fn write_error(file: &Path) -> impl FnOnce(io::Error) -> CliError {
     move |why| CliError::failed(format!("cannot write {}: {why}", file.display()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::cluster::own_keys;
+    use super::super::cluster::container_keys;
     use super::*;
 
     /// The file of the second member, and what it means.
@@ -297,10 +299,10 @@ mod tests {
             bootstrap: false,
             in_container,
         };
-        meaning(&member.configuration(Path::new("/v/own"), adopt).unwrap(), "")
+        parse(&member.configuration(Path::new("/v/own"), adopt).unwrap(), "")
     }
 
-    fn meaning(lines: &str, more: &str) -> ConfigFile {
+    fn parse(lines: &str, more: &str) -> ConfigFile {
         ConfigFile::clone(&read("file", &format!("{lines}{more}"), &Overrides::default()).unwrap())
     }
 
@@ -323,13 +325,13 @@ mod tests {
     fn the_settings_of_plugin_mode_become_a_configuration_file() {
         let expected =
             format!("{INITIAL_MEMBER}tls.secret_file = '/secret'\npostgres.bin_dir = '/bin'");
-        assert_eq!(written(None, Some(SystemId(u64::MAX))), meaning(SHARED, &expected));
+        assert_eq!(written(None, Some(SystemId(u64::MAX))), parse(SHARED, &expected));
     }
 
     #[test]
     fn the_variables_and_options_of_a_container_become_a_configuration_file() {
         let options = ["-c", "work_mem=8MB", "--auto_explain.log_format=a'\"=b"].map(Into::into);
-        let mut config = own_keys(&options, Some(Path::new("/wal"))).unwrap();
+        let mut config = container_keys(&options, Some(Path::new("/wal"))).unwrap();
         config.members.insert(NodeId(1), MemberConfig::on_host("db1", 7401, 5433).unwrap());
         let container = |joins_as| {
             Some(InContainer { config: config.clone().into(), joins_as, restores: None })
@@ -342,12 +344,12 @@ mod tests {
             postgres.parameters = { work_mem = "8MB", auto_explain.log_format = "a'\"=b" }
         "#;
         let initial = format!("{own}{INITIAL_MEMBER}wait_for_first_standby = true");
-        assert_eq!(written(container(None), Some(SystemId(u64::MAX))), meaning(SHARED, &initial));
+        assert_eq!(written(container(None), Some(SystemId(u64::MAX))), parse(SHARED, &initial));
         let joining = format!(
             "{own}node = 5\njoin = true\n\
              members.1 = {{ peers = 'db1:7401', postgres = 'db1:5433' }}\n\
              members.5 = {{ peers = 'db2:7401', postgres = 'db2:5433' }}"
         );
-        assert_eq!(written(container(Some(5)), None), meaning(SHARED, &joining));
+        assert_eq!(written(container(Some(5)), None), parse(SHARED, &joining));
     }
 }

@@ -21,21 +21,22 @@ use crate::service::restored::BackupChoice;
 use super::database::{self, DatabaseOptions, TemporaryServer};
 use super::environment::Environment;
 use super::first_start::{self, FirstStart, Hosts, Volume};
-use super::{CliError, LocalServer, SOCKET_DIRECTORY, failed, replacement, say};
+use super::{CliError, LocalServer, SOCKET_DIRECTORY, failed, log, replacement};
 
 pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError> {
     let (members, node) = wait_until_listed(environment)?;
-    let (secret, lease_ms) = (secret(environment)?, lease_ms(environment)?);
+    let secret = secret(environment)?;
+    let lease_ms = lease_ms(environment)?;
     priority::lower_programs();
     check_parent(&server.data)?;
-    let config = own_keys(&server.options, server.wal_parent.as_deref())?;
+    let config = container_keys(&server.options, server.wal_parent.as_deref())?;
     let mut in_container = InContainer { config: Box::new(config), joins_as: None, restores: None };
     let state = sibling(&server.data, "pg_replica");
     let hosts = Hosts { all: members.clone(), position: node };
     let mut is_first_primary = false;
     if !state.join("pg_replica.toml").exists() {
         let volume = Volume::of(server)?;
-        match first_start::find_out(&hosts, volume, &secret)? {
+        match first_start::discover(&hosts, volume, &secret)? {
             FirstStart::FirstPrimary => {
                 in_container.restores = backup_choice(environment)?.map(Box::new);
                 if in_container.restores.is_none() {
@@ -52,10 +53,10 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         }
     }
     replacement::finish(hosts, state, &secret)?;
-    let programs = server.programs.program("postgres");
+    let postgres = server.installation.program("postgres");
     let member = BecomeMemberArgs {
         data_dir: server.data.clone(),
-        bin_dir: programs.parent().unwrap_or(Path::new("/")).to_owned(),
+        bin_dir: postgres.parent().unwrap_or(Path::new("/")).to_owned(),
         config_dir: server.data.clone(),
         listen: vec!["*".into()],
         port: POSTGRES_PORT,
@@ -84,7 +85,7 @@ pub(crate) fn access_by_secret() -> Option<(Vec<String>, [Pem; 3])> {
     let environment = Environment::of_process();
     let members = environment.text("CLUSTER_MEMBERS").ok()??;
     let api = members.split(',').map(|host| format!("https://{}:{API_PORT}", host.trim()));
-    Some((api.collect(), first_start::as_operator(&secret(&environment).ok()?).ok()?.pem()))
+    Some((api.collect(), first_start::admin_certificates(&secret(&environment).ok()?).ok()?.pem()))
 }
 
 fn backup_choice(environment: &Environment) -> Result<Option<BackupChoice>, CliError> {
@@ -112,20 +113,20 @@ fn lease_ms(environment: &Environment) -> Result<u64, CliError> {
 /// The members, and the number of this one. If the list is in a file, it can change: then a
 /// container that is not listed waits. Kubernetes would only restart it, more and more slowly.
 fn wait_until_listed(environment: &Environment) -> Result<(Vec<String>, u64), CliError> {
-    let mut has_said = false;
+    let mut has_logged = false;
     loop {
         let members = environment.text_or("CLUSTER_MEMBERS", "")?;
         let members: Vec<String> = members.split(',').map(|host| host.trim().to_owned()).collect();
         match own_number(&members, environment) {
             Ok(number) => return Ok((members, number)),
             Err(why) if environment.text("CLUSTER_MEMBERS_FILE")?.is_none() => return Err(why),
-            Err(_) if has_said => {}
-            Err(_) => say(
+            Err(_) if has_logged => {}
+            Err(_) => log(
                 "waiting: CLUSTER_MEMBERS_FILE does not list this container's host name; add it \
                  there, or with Helm, run `helm upgrade` with a higher value of `members`",
             ),
         }
-        has_said = true;
+        has_logged = true;
         sleep(Duration::from_secs(1));
     }
 }
@@ -187,14 +188,17 @@ fn prepare_first_primary(
              replica: name the host of the primary first",
         ));
     }
-    say("the cluster begins with the database of this container");
+    log("the cluster begins with the database of this container");
     // The last container may have been killed.
     TemporaryServer::start(server, &[])?.stop()
 }
 
 /// The keys that only a container sets. Its options `-c name=value` become the first parameters of
 /// the cluster.
-pub(super) fn own_keys(options: &[OsString], wal: Option<&Path>) -> Result<ConfigFile, CliError> {
+pub(super) fn container_keys(
+    options: &[OsString],
+    wal: Option<&Path>,
+) -> Result<ConfigFile, CliError> {
     let mut config = ConfigFile::default();
     config.peers.listen = format!("0.0.0.0:{PEERS_PORT}").parse().ok();
     config.api.listen = format!("0.0.0.0:{API_PORT}").parse().ok();

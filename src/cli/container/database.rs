@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use crate::config::{POSTGRES_PORT, resolved};
 
 use super::environment::Environment;
-use super::{CliError, DATA, LocalServer, SOCKET_DIRECTORY, failed, say};
+use super::{CliError, DATA, LocalServer, SOCKET_DIRECTORY, failed, log};
 
 /// This file in the directory `new` says that everything there is complete.
 const COMPLETE: &str = "complete";
@@ -69,7 +69,7 @@ impl DatabaseOptions {
 /// Creates the directories that the server needs, and gives them to its account. The directory
 /// above the data directory changes its owner only if it is the volume, or new: it may be
 /// `/var/lib`.
-pub(super) fn give_directories_to(
+pub(super) fn chown_directories(
     account: &Account,
     data: &Path,
     wal: Option<&Path>,
@@ -80,12 +80,12 @@ pub(super) fn give_directories_to(
     if !parent.exists() || is_mount_point(parent) {
         directories.insert(0, parent);
     }
-    directories.into_iter().try_for_each(|directory| give_directory_to(account, directory))
+    directories.into_iter().try_for_each(|directory| chown_directory(account, directory))
 }
 
 /// The account may have replaced any part of the path by a link to a directory of root. So this
 /// follows only links of root, and changes nothing behind another link.
-fn give_directory_to(account: &Account, directory: &Path) -> io::Result<()> {
+fn chown_directory(account: &Account, directory: &Path) -> io::Result<()> {
     let mut reached = openat(CWD, ".", OFlags::PATH, Mode::empty())?;
     for part in directory {
         let open = |flags| openat(&reached, part, OFlags::PATH | flags, Mode::empty());
@@ -102,7 +102,8 @@ fn give_directory_to(account: &Account, directory: &Path) -> io::Result<()> {
             (true, _) => return Ok(()),
         };
     }
-    let (user, group) = (Uid::from_raw(account.user), Gid::from_raw(account.group));
+    let user = Uid::from_raw(account.user);
+    let group = Gid::from_raw(account.group);
     // With ".", this fails for a file, which could be a hard link to a file of root.
     Ok(chownat(&reached, ".", Some(user), Some(group), AtFlags::empty())?)
 }
@@ -110,11 +111,13 @@ fn give_directory_to(account: &Account, directory: &Path) -> io::Result<()> {
 /// Fails if the database would be lost together with the container, or if there is one of the
 /// official `postgres` image that PGDATA does not name.
 pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
-    let (other, data) = (Path::new("/var/lib/postgresql/data"), server.data.display());
-    let is_kept = |directory: &Path| mount_points_of(&resolved(directory)).next().is_some();
-    let (shown, parent) = (other.display(), server.data.parent().unwrap_or(other).display());
+    let other = Path::new("/var/lib/postgresql/data");
+    let data = server.data.display();
+    let is_on_volume = |directory: &Path| mount_points_of(&resolved(directory)).next().is_some();
+    let shown = other.display();
+    let parent = server.data.parent().unwrap_or(other).display();
     // A member whose volume for the WAL was replaced takes a base backup.
-    let can_heal = |wal: &Path| is_member(&server.data) && wal.parent().is_some_and(is_kept);
+    let can_heal = |wal: &Path| is_member(&server.data) && wal.parent().is_some_and(is_on_volume);
     let why = if !server.data.starts_with(other) && other.join("PG_VERSION").exists() {
         format!(
             "there is a database in {shown}, but PGDATA is {data}: set PGDATA={shown} to use it"
@@ -134,12 +137,12 @@ pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
             "a volume is mounted at {shown}, but the database would be in {data}: mount the volume \
              at {parent} instead"
         )
-    } else if !is_kept(&server.data) {
+    } else if !is_on_volume(&server.data) {
         format!(
             "no volume is mounted at {parent}, so the database would be lost with the container: \
              add `--volume NAME:{parent}`, or `--tmpfs {parent}:uid=999` for a test"
         )
-    } else if let Some(wal) = server.wal_parent.as_ref().filter(|wal| !is_kept(wal)) {
+    } else if let Some(wal) = server.wal_parent.as_ref().filter(|wal| !is_on_volume(wal)) {
         format!(
             "no volume is mounted at POSTGRES_INITDB_WALDIR={}, so the WAL would be lost with the \
              container: mount one there, or unset the variable",
@@ -159,14 +162,17 @@ fn is_member(data: &Path) -> bool {
 /// Where `pg_wal` links to, if nothing is there.
 fn missing_wal_directory(data: &Path) -> Option<PathBuf> {
     let link = data.join("pg_wal");
-    fs::read_link(&link).ok().filter(|_| !link.exists())
+    if link.exists() { None } else { fs::read_link(&link).ok() }
 }
 
 /// A database elsewhere on the volume, if nobody has chosen PGDATA. A member of a cluster creates
 /// no second database: it copies the cluster's.
 fn overlooked_database(data: &Path) -> Option<PathBuf> {
     let is_first_start = data == Path::new(DATA) && !is_member(data);
-    let volume = data.parent().filter(|_| is_first_start)?;
+    if !is_first_start {
+        return None;
+    }
+    let volume = data.parent()?;
     let inside = |directory: &PathBuf| {
         let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| !path.starts_with(data))
@@ -178,7 +184,7 @@ fn overlooked_database(data: &Path) -> Option<PathBuf> {
 
 /// PostgreSQL refuses a data directory that others can enter. Kubernetes gives the group of a
 /// volume access to everything in it.
-pub(super) fn protect(data: &Path) -> io::Result<()> {
+pub(super) fn restrict_permissions(data: &Path) -> io::Result<()> {
     const GROUP_WRITES_OR_OTHERS: u32 = 0o027;
     match fs::metadata(data) {
         Ok(found) if found.mode() & GROUP_WRITES_OR_OTHERS != 0 => {
@@ -224,7 +230,7 @@ pub(super) fn refuse_member_of_cluster(server: &LocalServer) -> Result<(), CliEr
 pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
     let new = empty_new_directory(server)?;
     server.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal).map_err(CliError::usage)?;
-    say(&format!("creating a database in {}", server.data.display()));
+    log(&format!("creating a database in {}", server.data.display()));
     initdb(server, &new, options)?;
     let unfinished = LocalServer { data: new, ..server.clone() };
     let temporary = TemporaryServer::start(&unfinished, &[])?;
@@ -234,24 +240,24 @@ pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<
     }
     run_init_files(&unfinished, options)?;
     temporary.stop()?;
-    move_up(server)
+    move_into_place(server)
 }
 
 /// An empty directory for a new database, in the data directory.
 pub(super) fn empty_new_directory(server: &LocalServer) -> Result<PathBuf, CliError> {
-    let cannot = |why: io::Error| {
+    let create_error = |why: io::Error| {
         CliError::failed(format!("cannot create a database in {}: {why}", server.data.display()))
     };
     let new = server.data.join("new");
-    fs::create_dir_all(&server.data).map_err(cannot)?;
+    fs::create_dir_all(&server.data).map_err(create_error)?;
     // An interrupted attempt has left these behind.
     let wal = fs::read_link(new.join("pg_wal")).ok();
     let wal = wal.filter(|wal| wal.parent() == server.wal_parent.as_deref());
     for directory in wal.iter().chain([&new]).filter(|directory| directory.exists()) {
-        fs::remove_dir_all(directory).map_err(cannot)?;
+        fs::remove_dir_all(directory).map_err(create_error)?;
     }
-    for entry in fs::read_dir(&server.data).map_err(cannot)? {
-        let name = entry.map_err(cannot)?.file_name();
+    for entry in fs::read_dir(&server.data).map_err(create_error)? {
+        let name = entry.map_err(create_error)?.file_name();
         // `lost+found` is in every new file system.
         if name != "lost+found" {
             return Err(CliError::usage(format!(
@@ -261,18 +267,18 @@ pub(super) fn empty_new_directory(server: &LocalServer) -> Result<PathBuf, CliEr
             )));
         }
     }
-    fs::DirBuilder::new().mode(0o700).create(&new).map_err(cannot)?;
+    fs::DirBuilder::new().mode(0o700).create(&new).map_err(create_error)?;
     Ok(new)
 }
 
 /// Makes the database in the directory `new` the one of the data directory.
-pub(super) fn move_up(server: &LocalServer) -> Result<(), CliError> {
+pub(super) fn move_into_place(server: &LocalServer) -> Result<(), CliError> {
     let marker = server.data.join("new").join(COMPLETE);
     replace_file(&marker, b"").map_err(failed(&format!("cannot write {}", marker.display())))?;
     finish_interrupted_move(server)
 }
 
-/// Moves what [`move_up`] has not moved yet.
+/// Moves what [`move_into_place`] has not moved yet.
 pub(super) fn finish_interrupted_move(server: &LocalServer) -> Result<(), CliError> {
     let new = server.data.join("new");
     if !new.join(COMPLETE).exists() {
@@ -288,7 +294,7 @@ pub(super) fn finish_interrupted_move(server: &LocalServer) -> Result<(), CliErr
         }
         fs::File::open(&server.data)?.sync_all()?;
         fs::remove_dir_all(&new)?;
-        protect(&server.data)
+        restrict_permissions(&server.data)
     };
     moved().map_err(failed(&format!("cannot complete the database in {}", server.data.display())))
 }
@@ -322,15 +328,15 @@ pub(super) fn run(what: &str, command: &mut Command) -> Result<(), CliError> {
 
 /// The same, with this text on its standard input: other users can read arguments.
 fn run_with_input(what: &str, command: &mut Command, input: Option<&str>) -> Result<(), CliError> {
-    let cannot_run = failed(&format!("cannot run {what}"));
+    let run_error = failed(&format!("cannot run {what}"));
     if input.is_some() {
         command.stdin(Stdio::piped());
     }
-    let mut child = command.spawn().map_err(&cannot_run)?;
+    let mut child = command.spawn().map_err(&run_error)?;
     if let (Some(mut pipe), Some(input)) = (child.stdin.take(), input) {
-        pipe.write_all(input.as_bytes()).map_err(&cannot_run)?;
+        pipe.write_all(input.as_bytes()).map_err(&run_error)?;
     }
-    let status = child.wait().map_err(&cannot_run)?;
+    let status = child.wait().map_err(&run_error)?;
     if status.success() {
         return Ok(());
     }
@@ -415,13 +421,13 @@ fn run_init_files(server: &LocalServer, options: &DatabaseOptions) -> Result<(),
                 command.arg("--file").arg(&file);
                 command
             }
-            Some(_) => unpacked(&file, &psql(server, options, &options.database).0),
+            Some(_) => pipe_from_gzip(&file, &psql(server, options, &options.database).0),
             None => {
-                say(&format!("ignoring {name}: it is neither *.sql, *.sql.gz nor *.sh"));
+                log(&format!("ignoring {name}: it is neither *.sql, *.sql.gz nor *.sh"));
                 continue;
             }
         };
-        say(&format!("running {name}"));
+        log(&format!("running {name}"));
         command
             .env("PGDATA", &server.data)
             .env("PGHOST", &server.data)
@@ -432,8 +438,8 @@ fn run_init_files(server: &LocalServer, options: &DatabaseOptions) -> Result<(),
     Ok(())
 }
 
-/// The command with the unpacked file as its standard input.
-fn unpacked(file: &Path, reader: &Command) -> Command {
+/// The command with the pipe_from_gzip file as its standard input.
+fn pipe_from_gzip(file: &Path, reader: &Command) -> Command {
     let mut command = Command::new("bash");
     command.args(["-c", "set -o pipefail; gzip -dc \"$0\" | \"$@\""]).arg(file);
     command.arg(reader.get_program()).args(reader.get_args());
@@ -458,7 +464,7 @@ mod tests {
             std::os::unix::fs::lchown(path(link), Some(owner), None).unwrap();
         }
         for data in ["planted", "planted/", "planted/main", "wanted/18/main"] {
-            give_directory_to(&account, &path(data)).unwrap();
+            chown_directory(&account, &path(data)).unwrap();
         }
         let directories = ["of_root", "of_root/main", "of_root/18/main"];
         let owners = directories.map(|it| fs::metadata(path(it)).unwrap().uid());

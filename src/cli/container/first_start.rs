@@ -11,6 +11,7 @@ use std::io::Read;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use anyhow::bail;
 use axum::Router;
 use axum::http::StatusCode;
 use futures_util::future::join_all;
@@ -32,10 +33,10 @@ use crate::error::start_runtime;
 use crate::replacement::{host_before, is_alive};
 
 use super::become_member::{CLUSTER, connector};
-use super::{CliError, LocalServer, database, failed, say};
+use super::{CliError, LocalServer, database, failed, log};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const IF_CLUSTER_IS_GONE: &str = "see docs/on-call/majority-lost.md";
 
 /// How a container becomes a member.
@@ -63,10 +64,10 @@ pub(super) enum Volume {
     OfCluster,
 }
 
-/// What another container answers to `GET /status`.
+/// What another container responses to `GET /status`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
-enum Answer {
+enum ProbeResponse {
     Node(Box<Status>),
     Waiting { volume: Volume },
 }
@@ -87,7 +88,8 @@ impl Volume {
             return Ok(Self::OfCluster);
         }
         // The control file begins with the system identifier.
-        let (file, mut first) = (server.data.join("global/pg_control"), [0; 8]);
+        let file = server.data.join("global/pg_control");
+        let mut first = [0; 8];
         let read = File::open(&file).and_then(|mut file| file.read_exact(&mut first));
         read.map_err(failed(&format!("cannot read {}", file.display())))?;
         // An interrupted first start may have made a standby of the first primary.
@@ -107,52 +109,53 @@ impl Hosts {
         self.all.iter().map(String::as_str).filter(|host| *host != self.own())
     }
 
-    /// The status as the Raft leader has it; `None` if no leader answers.
+    /// The status as the Raft leader has it; `None` if no leader responses.
     pub(super) async fn status_of_leader(&self, tls: &TlsConnector) -> Option<Status> {
-        status_of_leader(&ask(self.all.iter().map(String::as_str), tls).await).cloned()
+        status_of_leader(&probe(self.all.iter().map(String::as_str), tls).await).cloned()
     }
 
     /// The first of this host's numbers that the cluster has not used. Of three hosts, the second
-    /// one has 2, 5, 8 and so on. So containers that ask at the same time get different numbers.
+    /// one has 2, 5, 8 and so on. So containers that probe at the same time get different numbers.
     fn next_number(&self, status: &Status) -> u64 {
         let step = self.all.len() as u64;
         self.position + status.next_number.saturating_sub(self.position).next_multiple_of(step)
     }
 }
 
-/// Asks the other containers until their answers are enough. That has no time limit.
-pub(super) fn find_out(
+/// Asks the other containers until their responses are enough. That has no time limit.
+pub(super) fn discover(
     hosts: &Hosts,
     own: Volume,
     secret: &SharedSecret,
 ) -> Result<FirstStart, CliError> {
     let as_server = issue(secret, &member_name(NodeId(hosts.position), CLUSTER))?;
-    let tls = connector(&as_operator(secret)?)?;
+    let tls = connector(&admin_certificates(secret)?)?;
     start_runtime(Builder::new_current_thread())?.block_on(async {
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, API_PORT)).await;
         let listener = listener.map_err(failed(&format!("cannot listen on port {API_PORT}")))?;
-        let answer = serde_json::to_string(&Answer::Waiting { volume: own });
-        let answer = (StatusCode::SERVICE_UNAVAILABLE, answer.expect("it has no map with keys"));
-        let router = Router::new().fallback(async move || answer);
+        let response = serde_json::to_string(&ProbeResponse::Waiting { volume: own });
+        let response =
+            (StatusCode::SERVICE_UNAVAILABLE, response.expect("it has no map with keys"));
+        let router = Router::new().fallback(async move || response);
         // It ends with the runtime, before the node needs the port.
         drop(tokio::spawn(http::serve::<Tcp>(listener, router, Some(as_server))));
-        let mut said = String::new();
+        let mut last_logged = String::new();
         loop {
-            match decide(hosts, own, &ask(hosts.others(), &tls).await) {
+            match decide(hosts, own, &probe(hosts.others(), &tls).await) {
                 Ok(start) => return Ok(start),
-                Err(why) if why == said => {}
+                Err(why) if why.to_string() == last_logged => {}
                 Err(why) => {
-                    say(&format!("waiting: {why}"));
-                    said = why;
+                    log(&format!("waiting: {why}"));
+                    last_logged = why.to_string();
                 }
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     })
 }
 
 /// The certificate with which a container that is no member yet talks to the cluster.
-pub(super) fn as_operator(secret: &SharedSecret) -> Result<Certificates, CliError> {
+pub(super) fn admin_certificates(secret: &SharedSecret) -> Result<Certificates, CliError> {
     issue(secret, &admin_name(CLUSTER))
 }
 
@@ -160,67 +163,74 @@ fn issue(secret: &SharedSecret, name: &str) -> Result<Certificates, CliError> {
     secret.issue(CLUSTER, name, &[]).map_err(|why| CliError::failed(why.to_string()))
 }
 
-/// The answers of these hosts; `None` for a silent one.
-async fn ask(hosts: impl Iterator<Item = &str>, tls: &TlsConnector) -> Vec<Option<Answer>> {
-    let ask = async |host: &str| {
+/// The responses of these hosts; `None` for a silent one.
+async fn probe(
+    hosts: impl Iterator<Item = &str>,
+    tls: &TlsConnector,
+) -> Vec<Option<ProbeResponse>> {
+    let probe = async |host: &str| {
         let request = HttpRequest::get("/status");
-        let answer = request.send(&format!("{host}:{API_PORT}"), Some(tls), TIMEOUT).await.ok()?;
-        serde_json::from_slice(&answer.body).ok()
+        let response =
+            request.send(&format!("{host}:{API_PORT}"), Some(tls), TIMEOUT).await.ok()?;
+        serde_json::from_slice(&response.body).ok()
     };
-    join_all(hosts.map(ask)).await
+    join_all(hosts.map(probe)).await
 }
 
 /// An error says what the container waits for.
-fn decide(hosts: &Hosts, own: Volume, answers: &[Option<Answer>]) -> Result<FirstStart, String> {
-    if let Some(status) = status_of_leader(answers).filter(|status| status.epoch > 0) {
+fn decide(
+    hosts: &Hosts,
+    own: Volume,
+    responses: &[Option<ProbeResponse>],
+) -> anyhow::Result<FirstStart> {
+    if let Some(status) = status_of_leader(responses).filter(|status| status.epoch > 0) {
         return join(hosts, status);
     }
-    let others = || hosts.others().zip(answers);
-    let is_member =
-        |answer: &Option<Answer>| matches!(answer, Some(Answer::Node(it)) if it.epoch > 0);
-    if let Some((host, _)) = others().find(|(_, answer)| is_member(answer)) {
-        return Err(format!(
+    let others = || hosts.others().zip(responses);
+    let is_member = |response: &Option<ProbeResponse>| matches!(response, Some(ProbeResponse::Node(it)) if it.epoch > 0);
+    if let Some((host, _)) = others().find(|(_, response)| is_member(response)) {
+        bail!(
             "{host} is a member of a cluster whose Raft leader does not answer; start the other \
              members with their volumes, or {IF_CLUSTER_IS_GONE}"
-        ));
+        );
     }
     if own == Volume::OfCluster {
-        return Err(format!(
+        bail!(
             "this volume has the database of a cluster, but no member of it answers; start them, \
              or {IF_CLUSTER_IS_GONE}"
-        ));
+        );
     }
     if hosts.position > 1 {
-        return match answers.first() {
-            Some(Some(Answer::Node(first))) if is_first(first) => Ok(FirstStart::Standby),
-            _ => Err(format!(
+        return match responses.first() {
+            Some(Some(ProbeResponse::Node(first))) if is_first(first) => Ok(FirstStart::Standby),
+            _ => bail!(
                 "{} has not begun the cluster yet, or has another CLUSTER_SECRET; see its log",
                 hosts.all[0]
-            )),
+            ),
         };
     }
-    for (host, answer) in others() {
-        let Some(answer) = answer else {
-            return Err(format!(
+    for (host, response) in others() {
+        let Some(response) = response else {
+            bail!(
                 "{host} does not answer on port {API_PORT}, and may have the data; a new cluster \
                  begins only when all of CLUSTER_MEMBERS run with the same CLUSTER_SECRET"
-            ));
+            );
         };
-        match (answer, own) {
-            (Answer::Waiting { volume: Volume::Empty }, _) => {}
-            (Answer::Waiting { volume: Volume::Replica(of) }, Volume::Primary(id)) if *of == id => {
-            }
-            (Answer::Waiting { volume: Volume::Primary(_) | Volume::Replica(_) }, _) => {
-                return Err(format!(
+        match (response, own) {
+            (ProbeResponse::Waiting { volume: Volume::Empty }, _) => {}
+            (ProbeResponse::Waiting { volume: Volume::Replica(of) }, Volume::Primary(id))
+                if *of == id => {}
+            (ProbeResponse::Waiting { volume: Volume::Primary(_) | Volume::Replica(_) }, _) => {
+                bail!(
                     "{host} has a database that a new cluster would replace; name the host with \
                      the present primary first in CLUSTER_MEMBERS, or empty the volume of {host}"
-                ));
+                );
             }
-            (Answer::Waiting { volume: Volume::OfCluster } | Answer::Node(_), _) => {
-                return Err(format!(
+            (ProbeResponse::Waiting { volume: Volume::OfCluster } | ProbeResponse::Node(_), _) => {
+                bail!(
                     "{host} belongs to an earlier cluster, and may have the only copy of its data; \
                      empty the volume of {host} if you do not need it, or {IF_CLUSTER_IS_GONE}"
-                ));
+                );
             }
         }
     }
@@ -228,10 +238,10 @@ fn decide(hosts: &Hosts, own: Volume, answers: &[Option<Answer>]) -> Result<Firs
 }
 
 /// Only the Raft leader certainly knows all numbers that were used.
-fn status_of_leader(answers: &[Option<Answer>]) -> Option<&Status> {
-    let statuses = answers.iter().flatten().filter_map(|answer| match answer {
-        Answer::Node(status) => Some(&**status),
-        Answer::Waiting { .. } => None,
+fn status_of_leader(responses: &[Option<ProbeResponse>]) -> Option<&Status> {
+    let statuses = responses.iter().flatten().filter_map(|response| match response {
+        ProbeResponse::Node(status) => Some(&**status),
+        ProbeResponse::Waiting { .. } => None,
     });
     let leaders = statuses.filter(|status| status.raft_leader.as_ref() == Some(&status.node));
     leaders.max_by_key(|status| status.raft_term)
@@ -242,21 +252,21 @@ fn is_first(status: &Status) -> bool {
     status.node == status.member("n1").map_or("n1", |member| &member.node)
 }
 
-fn join(hosts: &Hosts, status: &Status) -> Result<FirstStart, String> {
+fn join(hosts: &Hosts, status: &Status) -> anyhow::Result<FirstStart> {
     let is_at = |member: &MemberStatus, host: &str| host_before(member).eq_ignore_ascii_case(host);
     let own: Vec<_> = status.members.iter().filter(|it| is_at(it, hosts.own())).collect();
     if let Some(alive) = own.iter().find(|member| is_alive(member)) {
-        return Err(format!("another container runs as {} at {}", alive.node, alive.address));
+        bail!("another container runs as {} at {}", alive.node, alive.address);
     }
     // Otherwise a wrong name for the own host would add a member.
     let is_listed = |member: &&MemberStatus| hosts.all.iter().any(|host| is_at(member, host));
     if let Some(other) = status.members.iter().find(|it| own.is_empty() && !is_listed(it)) {
-        return Err(format!(
+        bail!(
             "the cluster runs, and has no member at {}; to add one, CLUSTER_MEMBERS must also list \
              {}",
             hosts.own(),
             host_before(other)
-        ));
+        );
     }
     let present = hosts.others().filter_map(|host| {
         let member = status.members.iter().rfind(|it| is_at(it, host))?;
@@ -274,13 +284,18 @@ mod tests {
         Hosts { all: (1..=count).map(|number| format!("db{number}")).collect(), position }
     }
 
-    fn waiting(volume: Volume) -> Option<Answer> {
-        let text = serde_json::to_string(&Answer::Waiting { volume }).unwrap();
+    fn waiting(volume: Volume) -> Option<ProbeResponse> {
+        let text = serde_json::to_string(&ProbeResponse::Waiting { volume }).unwrap();
         Some(serde_json::from_str(&text).unwrap())
     }
 
     /// The node `number` of five members, of which n1 has just reported.
-    fn node(number: u64, epoch: u64, leader: Option<u64>, next_number: u64) -> Option<Answer> {
+    fn node(
+        number: u64,
+        epoch: u64,
+        leader: Option<u64>,
+        next_number: u64,
+    ) -> Option<ProbeResponse> {
         let member = |number: u64| MemberStatus {
             node: format!("n{number}"),
             address: format!("db{number}:7400"),
@@ -288,7 +303,7 @@ mod tests {
             report_age_ms: (number == 1).then_some(100),
             ..MemberStatus::default()
         };
-        Some(Answer::Node(Box::new(Status {
+        Some(ProbeResponse::Node(Box::new(Status {
             node: format!("n{number}"),
             raft_leader: leader.map(|leader| format!("n{leader}")),
             members: (1..=5).map(member).collect(),
@@ -302,7 +317,7 @@ mod tests {
     fn a_cluster_begins_only_when_all_others_have_said_that_they_have_no_other_data() {
         let first = |own, third| decide(&hosts(1, 3), own, &[waiting(Empty), third]);
         for (own, third) in [(Empty, Empty), (Primary(7), Empty), (Primary(7), Replica(7))] {
-            assert_eq!(first(own, waiting(third)), Ok(FirstStart::FirstPrimary));
+            assert_eq!(first(own, waiting(third)).unwrap(), FirstStart::FirstPrimary);
         }
         for (own, third, why) in [
             (Empty, None, "db3 does not answer"),
@@ -315,14 +330,14 @@ mod tests {
             (Empty, node(3, 4, None, 4), "Raft leader does not answer"),
             (OfCluster, waiting(Empty), "this volume has the database of a cluster"),
         ] {
-            let found = first(own, third).unwrap_err();
+            let found = first(own, third).unwrap_err().to_string();
             assert!(found.contains(why), "{found}");
         }
     }
 
     #[test]
     fn the_others_wait_for_the_node_of_the_first_host() {
-        let second = |own, answers: [_; 2]| decide(&hosts(2, 3), own, &answers).ok();
+        let second = |own, responses: [_; 2]| decide(&hosts(2, 3), own, &responses).ok();
         assert_eq!(second(Empty, [node(1, 0, None, 1), None]), Some(FirstStart::Standby));
         assert_eq!(second(Empty, [waiting(Empty), node(3, 0, None, 1)]), None);
         assert_eq!(second(Empty, [node(4, 0, None, 1), None]), None, "n4 is about to join");
@@ -332,8 +347,8 @@ mod tests {
     #[test]
     fn containers_that_lose_their_volumes_at_once_get_different_numbers() {
         let start = |position, next_number| {
-            let answers = [None, node(3, 1, Some(3), next_number), None, None];
-            decide(&hosts(position, 5), Empty, &answers)
+            let responses = [None, node(3, 1, Some(3), next_number), None, None];
+            decide(&hosts(position, 5), Empty, &responses)
         };
         for (position, next_number, expected) in [(4, 6, 9), (5, 6, 10), (4, 9, 9), (4, 11, 14)] {
             let Ok(FirstStart::Joins(number, present)) = start(position, next_number) else {
@@ -341,15 +356,20 @@ mod tests {
             };
             assert_eq!((number, present.len()), (expected, 4));
         }
-        assert!(start(1, 6).unwrap_err().contains("another container runs as n1"));
+        assert!(start(1, 6).unwrap_err().to_string().contains("another container runs as n1"));
     }
 
     #[test]
     fn a_new_host_joins_only_if_its_list_has_all_members() {
         let mut seven = hosts(7, 7);
-        let answers = [node(1, 1, Some(1), 6)];
-        assert!(matches!(decide(&seven, Empty, &answers), Ok(FirstStart::Joins(7, _))));
+        let responses = [node(1, 1, Some(1), 6)];
+        assert!(matches!(decide(&seven, Empty, &responses), Ok(FirstStart::Joins(7, _))));
         seven.all[2] = "typo".into();
-        assert!(decide(&seven, Empty, &answers).unwrap_err().contains("must also list db3"));
+        assert!(
+            decide(&seven, Empty, &responses)
+                .unwrap_err()
+                .to_string()
+                .contains("must also list db3")
+        );
     }
 }

@@ -97,7 +97,7 @@ docs/install/docker.md describes them.";
 /// What the modes have in common.
 #[derive(Clone)]
 struct LocalServer {
-    programs: Installation,
+    installation: Installation,
     data: PathBuf,
     /// Where a new database keeps its WAL; `None`: in the data directory.
     wal_parent: Option<PathBuf>,
@@ -108,7 +108,7 @@ struct LocalServer {
 impl LocalServer {
     /// A program of PostgreSQL, which finds the server of this container.
     fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(self.programs.program(program));
+        let mut command = Command::new(self.installation.program(program));
         command.env("PGHOST", SOCKET_DIRECTORY).env("PGDATA", &self.data).env_remove("PGPASSWORD");
         // After a crash, a start may take hours.
         command.env("PGCTLTIMEOUT", PGCTLTIMEOUT);
@@ -139,33 +139,39 @@ impl ContainerArgs {
         let wal_parent = environment.text("POSTGRES_INITDB_WALDIR")?.map(PathBuf::from);
         let stop_file = supervisor::stop_file(&data);
         if self.print_ca {
-            let [authority, ..] = first_start::as_operator(&cluster::secret(&environment)?)?.pem();
+            let [authority, ..] =
+                first_start::admin_certificates(&cluster::secret(&environment)?)?.pem();
             print(&String::from_utf8_lossy(&authority.text));
             return Ok(());
         }
         let serves = !(self.promote || self.stop || self.start || self.is_ready);
         if geteuid().is_root() || (serves && std::env::var_os(SUPERVISED).is_none()) {
-            let command = second_process(&data, wal_parent.as_deref())?;
-            return supervisor::supervise(command, Some(&*data).filter(|_| serves));
+            let command = child_command(&data, wal_parent.as_deref())?;
+            return supervisor::supervise(command, serves.then_some(&*data));
         }
-        let programs = Installation::find(None, Some(&data));
-        let programs = programs.map_err(|why| CliError::usage(why.to_string()))?;
+        let installation = Installation::find(None, Some(&data));
+        let installation = installation.map_err(|why| CliError::usage(why.to_string()))?;
         let words = self.command.into_iter();
         let options = words.skip_while(|word| word == "postgres").collect();
-        let server = LocalServer { programs, data, wal_parent, options };
-        match () {
-            () if self.promote => return native::promote(&server),
-            () if self.stop => return supervisor::stop(&stop_file),
-            () if self.start => return supervisor::start(&stop_file),
-            () if self.is_ready => return check_ready(&server, &environment),
-            () => {}
+        let server = LocalServer { installation, data, wal_parent, options };
+        if self.promote {
+            return native::promote(&server);
+        }
+        if self.stop {
+            return supervisor::stop(&stop_file);
+        }
+        if self.start {
+            return supervisor::start(&stop_file);
+        }
+        if self.is_ready {
+            return check_ready(&server, &environment);
         }
         if std::env::var_os(FRESH).is_some() {
             let removed = database::remove_stale_locks(&server.data);
             removed.map_err(failed("cannot remove the lock files of the last container"))?;
         }
         database::finish_interrupted_move(&server)?;
-        let protected = database::protect(&server.data);
+        let protected = database::restrict_permissions(&server.data);
         protected.map_err(failed(&format!("cannot run chmod 700 {}", server.data.display())))?;
         database::check_volumes(&server)?;
         start(&server, &environment)
@@ -173,14 +179,14 @@ impl ContainerArgs {
 }
 
 /// The same command again, for a process that is not root. This process gives up root, too.
-fn second_process(data: &Path, wal_parent: Option<&Path>) -> Result<Command, CliError> {
+fn child_command(data: &Path, wal_parent: Option<&Path>) -> Result<Command, CliError> {
     let program = std::env::current_exe().map_err(failed("cannot find this program"))?;
     let mut command = Command::new(program);
     command.args(std::env::args_os().skip(1)).env(SUPERVISED, "1");
     if geteuid().is_root() {
         let account = Account::named(USER)
             .ok_or_else(|| CliError::usage(format!("there is no user {USER}")))?;
-        let given = database::give_directories_to(&account, data, wal_parent);
+        let given = database::chown_directories(&account, data, wal_parent);
         given.map_err(failed(&format!("cannot give {} to {USER}", data.display())))?;
         // Only root may be able to read the files with passwords.
         for (name, value) in Environment::of_process().secrets_in_files()? {
@@ -201,13 +207,14 @@ fn check_ready(server: &LocalServer, environment: &Environment) -> Result<(), Cl
     if environment.text("CLUSTER_MEMBERS")?.is_none() {
         return database::run("pg_isready", server.command("pg_isready").arg("--host=localhost"));
     }
-    let (request, address) = (HttpRequest::get("/readiness"), format!("127.0.0.1:{API_PORT}"));
+    let request = HttpRequest::get("/readiness");
+    let address = format!("127.0.0.1:{API_PORT}");
     let runtime = start_runtime(Builder::new_current_thread())?;
-    let answer = runtime.block_on(request.send(&address, None, HEALTH_TIMEOUT));
-    match answer.map_err(|why| CliError::failed(why.to_string()))? {
-        answer if answer.status == 200 => Ok(()),
-        answer => {
-            let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let response = runtime.block_on(request.send(&address, None, HEALTH_TIMEOUT));
+    match response.map_err(|why| CliError::failed(why.to_string()))? {
+        response if response.status == 200 => Ok(()),
+        response => {
+            let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
             Err(CliError::failed(body["error"].as_str().unwrap_or("the node is not ready")))
         }
     }
@@ -232,7 +239,7 @@ fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError
             if database::is_missing(server) {
                 database::create(server, &DatabaseOptions::read(environment)?)?;
             } else if database::is_standby(server) {
-                say(
+                log(
                     "HA_MODE is not set, but this is the database of a replica: promoting it to a \
                      single server, which no longer follows its primary",
                 );
@@ -247,7 +254,7 @@ fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError
     }
 }
 
-fn say(what: &str) {
+fn log(what: &str) {
     eprintln!("pg_replica: {what}");
 }
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 use pg_replica_host::postgres::{new_wal_option, remove_file};
 
 use super::database::{
-    self, DatabaseOptions, TemporaryServer, empty_new_directory, move_up, psql, run,
+    self, DatabaseOptions, TemporaryServer, empty_new_directory, move_into_place, psql, run,
 };
 use super::environment::Environment;
-use super::{CliError, LocalServer, failed, say};
+use super::{CliError, LocalServer, failed, log};
 
 /// This file in the data directory marks a replica that was promoted. Its variables still say that
 /// it is a replica.
@@ -75,7 +75,7 @@ fn start_primary(
     if database::is_missing(server) {
         database::create(server, options)?;
     } else if database::is_standby(server) {
-        say("REPLICATION_ROLE is now `primary`: promoting this replica");
+        log("REPLICATION_ROLE is now `primary`: promoting this replica");
         promote_stopped(server)?;
     }
     forget_promotion(&server.data)?;
@@ -125,7 +125,7 @@ fn start_replica(
     } else if database::is_standby(server) {
         // It continues where it was.
     } else if server.data.join(PROMOTED).exists() {
-        say("this replica was promoted and stays a primary: set REPLICATION_ROLE=primary");
+        log("this replica was promoted and stays a primary: set REPLICATION_ROLE=primary");
         return serve_primary(server);
     } else {
         return Err(CliError::usage(format!(
@@ -144,19 +144,19 @@ fn copy_primary(
     host: &str,
     port: &str,
 ) -> Result<(), CliError> {
-    let answers = || {
+    let is_ready = || {
         let mut command = server.command("pg_isready");
         command.args(["--quiet", "--host", host, "--port", port]).stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     };
-    if !answers() {
-        say(&format!("waiting for the primary at {host}:{port}"));
-        while !answers() {
+    if !is_ready() {
+        log(&format!("waiting for the primary at {host}:{port}"));
+        while !is_ready() {
             sleep(Duration::from_secs(1));
         }
     }
     let new = empty_new_directory(server)?;
-    say(&format!("copying the database of {host}"));
+    log(&format!("copying the database of {host}"));
     let mut command = server.command("pg_basebackup");
     command
         .args(["--format=plain", "--wal-method=stream", "--write-recovery-conf"])
@@ -167,7 +167,7 @@ fn copy_primary(
         .env("PGPASSWORD", &replication.password);
     run("pg_basebackup", &mut command)?;
     forget_promotion(&new)?;
-    move_up(server)
+    move_into_place(server)
 }
 
 fn forget_promotion(data: &Path) -> Result<(), CliError> {
@@ -188,7 +188,7 @@ pub(super) fn promote(server: &LocalServer) -> Result<(), CliError> {
     let marker = server.data.join(PROMOTED);
     fs::write(&marker, "").map_err(failed(&format!("cannot write {}", marker.display())))?;
     promote_running(server)?;
-    say("promoted. Set REPLICATION_ROLE=primary here, and PRIMARY_HOST on the other replicas");
+    log("promoted. Set REPLICATION_ROLE=primary here, and PRIMARY_HOST on the other replicas");
     Ok(())
 }
 

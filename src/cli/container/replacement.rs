@@ -23,16 +23,16 @@ use crate::error::start_runtime;
 use crate::replacement::{Replacement, ReplacementStep, host_before};
 
 use super::become_member::connector;
-use super::first_start::{Hosts, as_operator};
-use super::{CliError, failed, say};
+use super::first_start::{Hosts, admin_certificates};
+use super::{CliError, failed, log};
 
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The file with the number of the new member, beside the configuration file.
 const FILE: &str = "joins_as";
 
 /// Remembers what [`finish`] has to do. `state` is the directory of the configuration file.
 pub(super) fn begin(number: u64, state: &Path) -> Result<(), CliError> {
-    say("the cluster runs, and this volume has no Raft state: joining it as a new member");
+    log("the cluster runs, and this volume has no Raft state: joining it as a new member");
     let number = NodeId(number).to_string();
     let written =
         fs::create_dir_all(state).and_then(|()| replace_file(&state.join(FILE), number.as_bytes()));
@@ -52,10 +52,10 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
     let address: Address = format!("{}:{PEERS_PORT}", hosts.own())
         .parse()
         .map_err(|why| CliError::usage(format!("CLUSTER_MEMBERS: {} {why}", hosts.own())))?;
-    let certificates = as_operator(secret)?;
+    let certificates = admin_certificates(secret)?;
     let apis = hosts.others().map(|host| format!("https://{host}:{API_PORT}")).collect();
-    let (client, tls) =
-        (ApiClient::with_certificate(apis, certificates.pem()), connector(&certificates)?);
+    let client = ApiClient::with_certificate(apis, certificates.pem());
+    let tls = connector(&certificates)?;
     let join = async move {
         let mut last_failure = String::new();
         loop {
@@ -69,12 +69,12 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
                 Some(ReplacementStep::Done) => break,
             };
             if let Some(why) = failure.filter(|why| *why != last_failure) {
-                say(&format!("cannot join the cluster yet: {why}"));
+                log(&format!("cannot join the cluster yet: {why}"));
                 last_failure = why;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
-        say("this container has joined the cluster");
+        log("this container has joined the cluster");
         let _ = remove_file(&file);
     };
     let runtime = start_runtime(Builder::new_current_thread())?;
@@ -87,13 +87,20 @@ fn next_step(status: &Status, address: &Address, new: NodeId) -> ReplacementStep
     let postgres = address.at_port(POSTGRES_PORT);
     let mut others = status.members.iter().filter(|member| member.number != new);
     if let Some(old) = others.rfind(|member| host_before(member) == address.host()) {
-        let (old, address, postgres) = (old.number, address.clone(), Some(postgres));
-        return Replacement { old, new, address, postgres }.next_step(status);
+        let replacement = Replacement {
+            old: old.number,
+            new,
+            address: address.clone(),
+            postgres: Some(postgres),
+        };
+        return replacement.next_step(status);
     }
     if status.member(&new.to_string()).is_some() {
         return ReplacementStep::Done;
     }
-    let (node, address, postgres) = (new.to_string(), address.to_string(), postgres.to_string());
-    let more = AddMember { node, address, postgres: Some(postgres), ..AddMember::default() };
-    ReplacementStep::Send(more.into())
+    let node = new.to_string();
+    let address = address.to_string();
+    let postgres = postgres.to_string();
+    let request = AddMember { node, address, postgres: Some(postgres), ..AddMember::default() };
+    ReplacementStep::Send(request.into())
 }

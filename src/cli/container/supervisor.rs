@@ -16,7 +16,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use super::{CliError, failed, say};
+use super::{CliError, failed, log};
 use crate::error::start_runtime;
 
 /// How often the file is looked at.
@@ -32,12 +32,12 @@ pub(super) fn stop_file(data: &Path) -> PathBuf {
 
 /// `pg_replica container --stop`: returns when the server has stopped.
 pub(super) fn stop(file: &Path) -> Result<(), CliError> {
-    let cannot = failed(&format!("cannot use {}", file.display()));
-    fs::write(file, "").map_err(&cannot)?;
-    while fs::read(file).map_err(&cannot)?.is_empty() {
+    let file_error = failed(&format!("cannot use {}", file.display()));
+    fs::write(file, "").map_err(&file_error)?;
+    while fs::read(file).map_err(&file_error)?.is_empty() {
         thread::sleep(INTERVAL);
     }
-    say("PostgreSQL has stopped; `pg_replica container --start` starts it again");
+    log("PostgreSQL has stopped; `pg_replica container --start` starts it again");
     Ok(())
 }
 
@@ -54,12 +54,14 @@ pub(super) fn supervise(command: Command, data: Option<&Path>) -> Result<(), Cli
 }
 
 async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
-    let mut ended = signal(SignalKind::child())?;
+    let mut child_exited = signal(SignalKind::child())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut quit = signal(SignalKind::quit())?;
-    let (mut child, mut is_stopping, mut must_end) = (None, true, false);
+    let mut child = None;
+    let mut is_stopping = true;
+    let mut must_exit = false;
     loop {
         let mut to_send = None;
         match (data.filter(|data| stop_file(data).exists()), child) {
@@ -68,12 +70,13 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
                 is_stopping = false;
             }
             (Some(_), Some(_)) if !is_stopping => {
-                (to_send, is_stopping) = (Some(Signal::INT), true)
+                to_send = Some(Signal::INT);
+                is_stopping = true;
             }
             (Some(data), None) => {
                 // A repair may start a server, whose lock file is then not stale.
                 command.env_remove(super::FRESH);
-                note_stopped(data, std::mem::take(&mut is_stopping));
+                acknowledge_stop(data, std::mem::take(&mut is_stopping));
             }
             (_, Some(_)) => {}
         }
@@ -81,7 +84,7 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
             Some(signal) => Some(signal),
             None => tokio::select! {
                 () = sleep(INTERVAL) => None,
-                _ = ended.recv() => None,
+                _ = child_exited.recv() => None,
                 // After SIGTERM, PostgreSQL would wait for its clients.
                 _ = terminate.recv() => Some(Signal::INT),
                 _ = interrupt.recv() => Some(Signal::INT),
@@ -89,16 +92,16 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
                 _ = quit.recv() => Some(Signal::QUIT),
             },
         };
-        must_end |= to_send.is_none() && received.is_some_and(|signal| signal != Signal::HUP);
+        must_exit |= to_send.is_none() && received.is_some_and(|signal| signal != Signal::HUP);
         match (child, received) {
-            (None, _) if must_end => return Ok(0),
-            // An error means that it has just ended.
+            (None, _) if must_exit => return Ok(0),
+            // An error means that it has just child_exited.
             (Some(child), Some(signal)) => drop(kill_process(child, signal)),
             (None | Some(_), _) => {}
         }
         // Any child: PostgreSQL's processes and the guard have process groups of their own.
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
-            if child.take_if(|child| *child == pid).is_some() && (must_end || !is_stopping) {
+            if child.take_if(|child| *child == pid).is_some() && (must_exit || !is_stopping) {
                 let by_signal = || status.terminating_signal().map_or(1, |signal| 128 + signal);
                 let code = status.exit_status().unwrap_or_else(by_signal);
                 return Ok(u8::try_from(code).unwrap_or(1));
@@ -108,12 +111,12 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
 }
 
 /// Answers [`stop`]. The file is not created again if somebody has just removed it.
-fn note_stopped(data: &Path, is_news: bool) {
+fn acknowledge_stop(data: &Path, just_stopped: bool) {
     let file = &stop_file(data);
-    if is_news {
+    if just_stopped {
         // The server of an interrupted first start. That start will begin again.
         kill_postgres(&data.join("new"));
-        say("stopped for repairs, until `pg_replica container --start`");
+        log("stopped for repairs, until `pg_replica container --start`");
     }
     if fs::metadata(file).is_ok_and(|found| found.len() == 0) {
         let opened = fs::OpenOptions::new().write(true).open(file);

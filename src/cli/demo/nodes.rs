@@ -155,7 +155,8 @@ impl DemoCluster {
             ConfigFile { cluster: "demo".into(), node, state_dir, ..Default::default() };
         for member in 1..=MEMBERS {
             let (peers, postgres) = (ports[member - 1], ports[2 * MEMBERS + member - 1]);
-            let addresses = MemberConfig::on_host(&self.host(member), peers, postgres)?;
+            let addresses = MemberConfig::on_host(&self.host(member), peers, postgres)
+                .map_err(|why| why.to_string())?;
             config.members.insert(NodeId(member as u64), addresses);
         }
         config.api.listen = Some(config.members[&node].peers.at_port(ports[MEMBERS + number - 1]));
@@ -168,7 +169,7 @@ impl DemoCluster {
             config.postgres.parameters.insert(name.into(), value.into());
         }
         config.settings.mode = self.mode;
-        config.to_toml()
+        config.to_toml().map_err(|why| why.to_string())
     }
 
     pub(super) fn directory(&self) -> &Path {

@@ -26,18 +26,23 @@ const DAY_MS: u64 = 86_400_000;
 /// Gives PostgreSQL the members and the certificates: at once if the members change, and otherwise
 /// as often as the certificates are read. That also restores files that somebody has deleted.
 pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgres) {
-    let (mut told, mut told_at, mut has_failed) = (BTreeSet::new(), Instant::now(), false);
+    let mut written = BTreeSet::new();
+    let mut written_at = Instant::now();
+    let mut has_failed = false;
     loop {
         let members: BTreeSet<NodeId> = board.snapshot().control.data_members().collect();
         // A node that has just started knows no members, and its server keeps the last ones.
-        if !members.is_empty() && (members != told || told_at.elapsed() >= FILES_INTERVAL) {
-            (told, told_at) = (members.clone(), Instant::now());
+        if !members.is_empty() && (members != written || written_at.elapsed() >= FILES_INTERVAL) {
+            written.clone_from(&members);
+            written_at = Instant::now();
             let postgres = postgres.clone();
             let Ok(result) = spawn_blocking(move || postgres.update_logins(&members)).await else {
                 return;
             };
             let had_failed = std::mem::replace(&mut has_failed, result.is_err());
-            if let Some(why) = result.err().filter(|_| !had_failed) {
+            if let Err(why) = result
+                && !had_failed
+            {
                 tracing::warn!("cannot tell PostgreSQL who may log in: {why}; retrying");
             }
         }
@@ -49,7 +54,9 @@ pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgre
 /// somebody has changed the file with it.
 pub(super) async fn update_hba(board: Arc<StatusBoard>, postgres: OsPostgres) {
     // Due at first: the last node may have kept new rules, and died before PostgreSQL had them.
-    let (mut is_due, mut compared, mut compared_at) = (true, None, Instant::now());
+    let mut is_due = true;
+    let mut compared = None;
+    let mut compared_at = Instant::now();
     loop {
         OsClock.tick(MEMBERS_INTERVAL).await;
         let control = board.snapshot().control.clone();
@@ -58,7 +65,8 @@ pub(super) async fn update_hba(board: Arc<StatusBoard>, postgres: OsPostgres) {
         if control.cluster.is_empty() || (is_known && !is_due) {
             continue;
         }
-        (compared, compared_at) = (Some(rules.clone()), Instant::now());
+        compared = Some(rules.clone());
+        compared_at = Instant::now();
         if is_due || postgres.lacks_hba(rules).await {
             is_due = !postgres.use_hba(rules).await.unwrap_or_default();
         }
@@ -72,9 +80,11 @@ pub(super) async fn renew_certificates(
     mut in_use: Credentials,
     board: Arc<StatusBoard>,
 ) {
-    let (config, mut last_problem) = (Arc::new(config), None);
+    let config = Arc::new(config);
+    let mut last_problem = None;
     loop {
-        let (config, before) = (config.clone(), in_use.clone());
+        let config = config.clone();
+        let before = in_use.clone();
         let Ok(read) = spawn_blocking(move || Credentials::read(&config, Some(&before))).await
         else {
             return;
@@ -83,7 +93,9 @@ pub(super) async fn renew_certificates(
         if read.is_ok_and(|new| in_use.replace(new)) {
             tracing::info!("the certificates have changed; new connections use the new ones");
         }
-        if let Some(why) = problem.as_ref().filter(|_| problem != last_problem) {
+        if let Some(why) = &problem
+            && problem != last_problem
+        {
             tracing::warn!("keeping the certificates that are in use: {why}");
         }
         let expiry =

@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, ensure};
 use pg_replica_host::guard::{GuardPlan, OsGuard};
 use pg_replica_host::hooks::{self, Hook};
 use pg_replica_host::postgres::{OsPostgres, PostgresInstance};
@@ -57,38 +58,34 @@ enum ServiceError {
     #[error("{0}")]
     Node(#[from] RunError),
     /// A port or a directory cannot be used, or PostgreSQL cannot be stopped.
-    #[error("{0}")]
-    Host(String),
+    #[error("{0:#}")]
+    Host(#[from] anyhow::Error),
 }
 
 /// Runs the node until a signal arrives, and then stops its PostgreSQL.
 ///
 /// With `with_parent`, the node and its guard also end when the standard input is closed.
 async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError> {
-    let mut signals = Signals::listen(with_parent)
-        .map_err(|cause| ServiceError::Host(format!("cannot handle signals: {cause}")))?;
+    let mut signals = Signals::listen(with_parent).context("could not install signal handlers")?;
     let config = &loaded.config;
-    let node_config = restored::node_config(config).map_err(ServiceError::Host)?;
+    let node_config = restored::node_config(config)?;
     let instance = instance_to_run(&loaded).await?;
-    let postgres = match &instance {
-        Some(instance) => {
-            Some(OsPostgres::new(instance.clone()).map_err(directory(config.home_dir()))?)
-        }
-        None => None,
-    };
-    let disk = OsDisk::new(&config.store_dir()).map_err(directory(config.store_dir()))?;
-    let program = std::env::current_exe().map_err(directory(PathBuf::from("/proc/self/exe")))?;
+    let postgres = instance.clone().map(OsPostgres::new).transpose();
+    let postgres = postgres.map_err(path_error(config.home_dir()))?;
+    let disk = OsDisk::new(&config.store_dir()).map_err(path_error(config.store_dir()))?;
+    let binary = std::env::current_exe().map_err(path_error(PathBuf::from("/proc/self/exe")))?;
     let plan = config.guard_plan().map(|plan| GuardPlan { with_node: with_parent, ..plan });
-    let guard = plan.map(|plan| OsGuard::new(&program, plan));
-    let (peers_listen, api_listen) = (config.peers_listen(), config.api_listen());
+    let guard = plan.map(|plan| OsGuard::new(&binary, plan));
+    let peers_listen = config.peers_listen();
+    let api_listen = config.api_listen();
     let peers = resolve(&peers_listen, PEERS).await?;
     let tls = &loaded.credentials.tls.member;
     let network = OsNetwork::bind(config.identity(), peers, tls.clone())
         .await
-        .map_err(cannot_listen(&peers_listen, PEERS))?;
+        .map_err(listen_error(&peers_listen, PEERS))?;
     let api_address = resolve(&api_listen, HTTP_API).await?;
     let api_listener =
-        TcpListener::bind(api_address).await.map_err(cannot_listen(&api_listen, HTTP_API))?;
+        TcpListener::bind(api_address).await.map_err(listen_error(&api_listen, HTTP_API))?;
 
     let board = StatusBoard::new(config.node, &*config.cluster, OsClock.now());
     let board = board.with_api_address(config.api_urls().swap_remove(0));
@@ -99,12 +96,13 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let backend = Arc::new(backend.with_host(host));
     let router = api::router(board.clone(), backend.clone(), access(&loaded));
     if let (Some(instance), Some(postgres)) = (&instance, &postgres) {
-        spawn_upkeep(postgres, &board, backend.clone());
+        spawn_maintenance(postgres, &board, backend.clone());
         serve_sql_functions(instance, board.clone(), backend.clone())?;
     }
     spawn_watchers(&loaded, &board, backend.clone());
     let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, Some(tls.clone())));
-    let (hooks, no_more_changes) = (hooks(config), CancellationToken::new());
+    let hooks = hooks(config);
+    let no_more_changes = CancellationToken::new();
     // At the shutdown the hooks may still run for one role change, and then run for the last one.
     let hooks_timeout = 2 * hooks.iter().map(|hook| hook.limit).sum::<Duration>();
     let ended = no_more_changes.clone().cancelled_owned();
@@ -123,7 +121,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     if let Some(postgres) = postgres {
         postgres.retire();
         let limit = Duration::from_millis(board.snapshot().control.settings.timing.stop_ms);
-        stop_postgres(&postgres, limit).await.map_err(ServiceError::Host)?;
+        stop_postgres(&postgres, limit).await?;
         postgres.archive_before_exit(&board).await;
     }
     if let Some(guard) = guard {
@@ -191,14 +189,16 @@ fn serve_sql_functions(
     backend: Arc<dyn Backend>,
 ) -> Result<(), ServiceError> {
     let listener =
-        instance.listen_for_sql_functions().map_err(directory(instance.socket_directory()))?;
+        instance.listen_for_sql_functions().map_err(path_error(instance.socket_directory()))?;
     let router = api::router(board, backend, Access::ForDatabase);
     drop(tokio::spawn(http::serve::<Local>(listener, router, None)));
     Ok(())
 }
 
 fn log_start(config: &Config) {
-    let (node, cluster, peers_listen) = (config.node, &config.cluster, config.peers_listen());
+    let node = config.node;
+    let cluster = &config.cluster;
+    let peers_listen = config.peers_listen();
     let postgres = match &config.me().postgres {
         Some(postgres) => format!("PostgreSQL at {postgres}"),
         None => "witness without PostgreSQL".into(),
@@ -214,7 +214,7 @@ fn log_start(config: &Config) {
 }
 
 /// Starts the tasks that look after PostgreSQL beside the node's loop.
-fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: Arc<dyn Backend>) {
+fn spawn_maintenance(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: Arc<dyn Backend>) {
     drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
     drop(tokio::spawn(logins::update_hba(board.clone(), postgres.clone())));
     drop(tokio::spawn(postgres.clone().make_backups(board.clone(), backend)));
@@ -231,7 +231,8 @@ fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: Arc<dy
 /// Starts the tasks that tell the board about this host, and the one that logs failing checks.
 fn spawn_watchers(loaded: &LoadedConfig, board: &Arc<StatusBoard>, backend: Arc<dyn Backend>) {
     drop(tokio::spawn(monitor_health(board.clone(), backend)));
-    let (config, in_use) = (loaded.config.clone(), loaded.credentials.clone());
+    let config = loaded.config.clone();
+    let in_use = loaded.credentials.clone();
     drop(tokio::spawn(disks::watch(config.clone(), board.clone())));
     drop(tokio::spawn(logins::renew_certificates(config, in_use, board.clone())));
     board.note(|host| host.config_notice.clone_from(&loaded.notice));
@@ -252,36 +253,39 @@ fn hooks(config: &Config) -> Vec<Hook> {
     config.hooks.on_role_change.iter().map(|line| Hook::shell(line, limit)).collect()
 }
 
-fn directory(directory: PathBuf) -> impl FnOnce(io::Error) -> ServiceError {
+fn path_error(directory: PathBuf) -> impl FnOnce(io::Error) -> ServiceError {
     move |cause| {
-        ServiceError::Host(format!(
+        ServiceError::Host(anyhow!(
             "cannot use {}: {cause}; the user that runs the node must be able to write there",
             directory.display()
         ))
     }
 }
 
-fn cannot_listen(address: &Address, purpose: &str) -> impl FnOnce(io::Error) -> ServiceError {
-    move |cause| ServiceError::Host(format!("cannot listen on {address} for {purpose}: {cause}"))
+fn listen_error(address: &Address, purpose: &str) -> impl FnOnce(io::Error) -> ServiceError {
+    move |cause| ServiceError::Host(anyhow!("cannot listen on {address} for {purpose}: {cause}"))
 }
 
 async fn resolve(address: &Address, purpose: &str) -> Result<SocketAddr, ServiceError> {
     let found = lookup_host((address.host(), address.port()))
         .await
-        .map_err(cannot_listen(address, purpose))?;
+        .map_err(listen_error(address, purpose))?;
     let found: Vec<SocketAddr> = found.collect();
     reachable(address.is_loopback(), &found)
-        .map_err(|why| cannot_listen(address, purpose)(io::Error::other(why)))
+        .map_err(|why| listen_error(address, purpose)(io::Error::other(why)))
 }
 
 async fn instance_to_run(loaded: &LoadedConfig) -> Result<Option<PostgresInstance>, ServiceError> {
     let Some(instance) = loaded.postgres_instance()? else { return Ok(None) };
-    Ok(Some(PostgresInstance { listen: without_names(&instance.listen).await?, ..instance }))
+    Ok(Some(PostgresInstance {
+        listen: resolve_listen_addresses(&instance.listen).await?,
+        ..instance
+    }))
 }
 
 /// PostgreSQL's `listen_addresses`, with the IP addresses of each host name in its place. A server
 /// that starts while DNS is down only warns, and then never listens at that name.
-async fn without_names(listen: &str) -> Result<String, ServiceError> {
+async fn resolve_listen_addresses(listen: &str) -> Result<String, ServiceError> {
     let mut addresses = BTreeSet::new();
     for host in listen.split(',').map(str::trim) {
         if matches!(host, "" | "*" | "localhost") || host.parse::<IpAddr>().is_ok() {
@@ -289,7 +293,7 @@ async fn without_names(listen: &str) -> Result<String, ServiceError> {
             continue;
         }
         let found = lookup_host((host, 0)).await.map_err(|cause| {
-            ServiceError::Host(format!(
+            ServiceError::Host(anyhow!(
                 "cannot listen on {host} for PostgreSQL: {cause}; correct that name in the \
                  configuration, or add it to /etc/hosts"
             ))
@@ -301,15 +305,14 @@ async fn without_names(listen: &str) -> Result<String, ServiceError> {
 
 /// The first address that other hosts can reach; any address if the configuration names a loopback
 /// address itself.
-fn reachable(loopback: bool, found: &[SocketAddr]) -> Result<SocketAddr, &'static str> {
+fn reachable(loopback: bool, found: &[SocketAddr]) -> anyhow::Result<SocketAddr> {
+    ensure!(!found.is_empty(), "the host name does not resolve to any address");
     let is_reachable = |address: &&SocketAddr| loopback || !address.ip().is_loopback();
-    found.iter().find(is_reachable).copied().ok_or(if found.is_empty() {
-        "the host name has no address"
-    } else {
+    found.iter().find(is_reachable).copied().context(
         // Debian's installer adds such a line to /etc/hosts for the host's own name.
         "the host name resolves to a loopback address, which other hosts cannot reach; correct \
-         /etc/hosts, or set peers.listen, api.listen and postgres.listen to an IP address"
-    })
+         /etc/hosts, or set peers.listen, api.listen and postgres.listen to an IP address",
+    )
 }
 
 #[cfg(test)]
@@ -320,9 +323,10 @@ mod tests {
     fn a_host_name_must_resolve_to_an_address_that_other_hosts_can_reach() {
         let [own, far]: [SocketAddr; 2] =
             ["127.0.1.1:7400", "10.0.0.1:7400"].map(|at| at.parse().unwrap());
-        assert_eq!(reachable(false, &[own, far]), Ok(far));
-        assert!(reachable(false, &[own]).unwrap_err().contains("/etc/hosts"));
-        assert_eq!(reachable(true, &[own]), Ok(own));
-        assert_eq!(reachable(false, &[]), Err("the host name has no address"));
+        assert_eq!(reachable(false, &[own, far]).unwrap(), far);
+        assert!(reachable(false, &[own]).unwrap_err().to_string().contains("/etc/hosts"));
+        assert_eq!(reachable(true, &[own]).unwrap(), own);
+        let error = reachable(false, &[]).unwrap_err();
+        assert_eq!(error.to_string(), "the host name does not resolve to any address");
     }
 }

@@ -77,7 +77,7 @@ impl BackupChoice {
     fn settings(&self) -> Result<Settings> {
         let from = self.from.clone().unwrap_or_default();
         if Path::new(&from).is_file() {
-            let file = read_settings_file(from.as_ref()).map_err(anyhow::Error::msg)?;
+            let file = read_settings_file(from.as_ref())?;
             return read_settings(&file).map_err(anyhow::Error::msg);
         }
         Ok(Settings { backup: [("repository".into(), from)].into(), ..Settings::default() })
@@ -240,7 +240,7 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
 
 /// Without this grant, no command in a container could reach the cluster. The operator's key
 /// follows from the containers' secret, so this gives nobody access that they would not have.
-pub(crate) fn grant_operator(config: &Config, cluster: &mut SavedCluster) {
+pub(crate) fn grant_admin(config: &Config, cluster: &mut SavedCluster) {
     let admin = Grant { role: AccessRole::Admin, token_hash: None };
     cluster.grants.entry(admin_name(&config.cluster)).or_insert(admin);
 }
@@ -279,7 +279,7 @@ pub(crate) fn is_complete(config: &Config, instance: &PostgresInstance) -> bool 
 }
 
 /// The configuration of the runtime, with what a restore has left.
-pub(super) fn node_config(config: &Config) -> Result<NodeConfig, String> {
+pub(super) fn node_config(config: &Config) -> Result<NodeConfig> {
     let file = file(config);
     let mut node = config.node_config();
     if !file.exists() {
@@ -287,7 +287,7 @@ pub(super) fn node_config(config: &Config) -> Result<NodeConfig, String> {
     }
     let saved = fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     let saved: SavedCluster =
-        saved.map_err(|why| format!("cannot read {}: {why}", file.display()))?;
+        saved.with_context(|| format!("could not read {}", file.display()))?;
     for (number, member) in &saved.members {
         let known = Addresses { node: member.address.clone(), postgres: member.postgres.clone() };
         node.addresses.entry(*number).or_insert(known);

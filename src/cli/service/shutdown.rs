@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use pg_replica_host::OsClock;
 use pg_replica_host::postgres::OsPostgres;
 use pg_replica_node::api::{Backend, RequestEnd, StatusBoard, WaitUntil};
@@ -19,9 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// By then the Raft leader knows which nodes are about to shut down: members report five times a
 /// second.
-const ANNOUNCED_AFTER: Duration = Duration::from_millis(600);
+const ANNOUNCE_DELAY: Duration = Duration::from_millis(600);
 /// Older reports do not count: that node has shut down or cannot be reached.
-const RECENT: Duration = Duration::from_secs(1);
+const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
 /// How long one sync may take during the shutdown of PostgreSQL.
 const SLOW_SYNC: Duration = Duration::from_secs(10);
 /// A switchover without progress for so long is given up.
@@ -50,7 +51,7 @@ impl Signals {
 
     /// Waits for the next signal.
     pub(super) async fn next(&mut self) {
-        let parent_ends = async {
+        let parent_exit = async {
             match &mut self.parent {
                 Some(parent) => drop(parent.recv().await),
                 None => std::future::pending().await,
@@ -59,7 +60,7 @@ impl Signals {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
-            () = parent_ends => {}
+            () = parent_exit => {}
         }
     }
 }
@@ -84,7 +85,7 @@ pub(super) async fn prepare(
     wait_ms: Option<u64>,
 ) {
     board.announce_leaving();
-    sleep(ANNOUNCED_AFTER).await;
+    sleep(ANNOUNCE_DELAY).await;
     if let Some(limit) = wait_ms.map(Duration::from_millis) {
         drop(timeout(limit, until_not_needed(board, backend)).await);
     }
@@ -95,7 +96,8 @@ pub(super) async fn prepare(
         }
         sleep(CHECK_INTERVAL).await;
     }
-    let (control, reports) = (board.snapshot().control.clone(), reports(board, backend).await);
+    let control = board.snapshot().control.clone();
+    let reports = reports(board, backend).await;
     let stays = |it: &&Report| !it.leaving && it.receiver.is_some();
     let is_fit = |it: &Report| control.is_candidate(it.node) && it.unfitness().is_none();
     if reports.iter().filter(stays).any(is_fit) {
@@ -133,23 +135,28 @@ pub(super) async fn prepare(
 /// Waits until writes would go on without this member, or until the whole cluster is stopping. In
 /// an outage that lasts, the restart may be the remedy.
 async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
-    let (mut said, mut served_at) = (String::new(), Instant::now());
-    while served_at.elapsed() < STALLED_AFTER {
-        let (reports, seen) = (reports(board, backend).await, board.snapshot());
-        let (node, forecaster) = (seen.node, Forecaster::new(&seen.control, &reports, None));
+    let mut last_logged = String::new();
+    let mut last_writable = Instant::now();
+    while last_writable.elapsed() < STALLED_AFTER {
+        let reports = reports(board, backend).await;
+        let seen = board.snapshot();
+        let node = seen.node;
+        let forecaster = Forecaster::new(&seen.control, &reports, None);
         // A new Raft leader has no reports yet.
-        let is_heard = reports.iter().any(|it| it.node == node);
-        let all_leave = reports.len() > 1 && reports.iter().all(|it| it.leaving);
-        match forecaster.why_needed(node, &seen.raft.voters).filter(|_| !all_leave) {
-            None if is_heard => return,
-            Some(why) if why != said => {
+        let has_own_report = reports.iter().any(|it| it.node == node);
+        let all_stopping = reports.len() > 1 && reports.iter().all(|it| it.leaving);
+        let why_needed =
+            if all_stopping { None } else { forecaster.why_needed(node, &seen.raft.voters) };
+        match why_needed {
+            None if has_own_report => return,
+            Some(why) if why != last_logged => {
                 tracing::warn!(%node, "not shutting down yet, because writes would stop: {why}");
-                said = why;
+                last_logged = why;
             }
             None | Some(_) => {}
         }
-        if is_heard && seen.control.writes == Writes::Possible {
-            served_at = Instant::now();
+        if has_own_report && seen.control.writes == Writes::Possible {
+            last_writable = Instant::now();
         }
         sleep(CHECK_INTERVAL).await;
     }
@@ -159,11 +166,11 @@ async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
 async fn reports(board: &StatusBoard, backend: &dyn Backend) -> Vec<Report> {
     if let Some(reports) = &board.snapshot().reports {
         let now = OsClock.now();
-        let recent = reports.values().filter(|(_, sent)| now.since(*sent) < RECENT);
+        let recent = reports.values().filter(|(_, sent)| now.since(*sent) < MAX_REPORT_AGE);
         return recent.map(|(report, _)| report.clone()).collect();
     }
     let heard = backend.reports().await.map(|reports| reports.heard).unwrap_or_default();
-    let recent = heard.into_iter().filter(|it| Duration::from_millis(it.age_ms) < RECENT);
+    let recent = heard.into_iter().filter(|it| Duration::from_millis(it.age_ms) < MAX_REPORT_AGE);
     recent.map(|member| member.report).collect()
 }
 
@@ -225,7 +232,7 @@ async fn no_progress(board: &StatusBoard) {
 
 /// Shuts PostgreSQL down with a checkpoint, or immediately if it makes no progress for `limit`. One
 /// sync of a busy disk may take longer.
-pub(super) async fn stop_postgres(postgres: &impl Postgres, limit: Duration) -> Result<(), String> {
+pub(super) async fn stop_postgres(postgres: &impl Postgres, limit: Duration) -> anyhow::Result<()> {
     let progress = async || postgres.observe().await.ok().and_then(|seen| seen.progress);
     let mut stopping = std::pin::pin!(postgres.stop(StopMode::Fast));
     let mut last = None;
@@ -256,5 +263,5 @@ pub(super) async fn stop_postgres(postgres: &impl Postgres, limit: Duration) -> 
     }
     tracing::warn!("killing PostgreSQL: its shutdown has made no progress for {limit:?}");
     let stopped = postgres.stop(StopMode::Immediate).await;
-    stopped.map_err(|why| format!("cannot stop PostgreSQL: {why}"))
+    stopped.map_err(|why| anyhow!("could not stop PostgreSQL: {why}"))
 }

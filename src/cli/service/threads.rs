@@ -12,7 +12,7 @@ use crate::error::{CliError, start_runtime};
 use super::ServiceError;
 
 /// How long a node that begins again waits for the tasks of its last run. One may be syncing.
-const TASKS_END_WITHIN: Duration = Duration::from_secs(5);
+const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the node of this host until it is stopped.
 pub(crate) fn run_until_stopped(loaded: LoadedConfig, with_parent: bool) -> Result<(), CliError> {
@@ -39,6 +39,6 @@ pub(crate) fn run_until_stopped(loaded: LoadedConfig, with_parent: bool) -> Resu
             return ended.map_err(|why| CliError::failed(why.to_string()));
         }
         // That ends every task, and so closes all files and connections of the old Raft group.
-        runtime.shutdown_timeout(TASKS_END_WITHIN);
+        runtime.shutdown_timeout(TASK_SHUTDOWN_TIMEOUT);
     }
 }

@@ -123,12 +123,13 @@ impl NodeCluster {
             LogDetail::EveryRaftEntry => LogLevel::Debug,
             LogDetail::Normal => LogLevel::Info,
         };
-        config.to_toml()
+        config.to_toml().map_err(|why| why.to_string())
     }
 
     fn member(&self, member: NodeId, joining: bool) -> Result<MemberConfig, String> {
         let (plan, host) = (&self.setup.plan, host_address(member).to_string());
-        let config = MemberConfig::on_host(&host, PEERS, POSTGRES)?;
+        let config =
+            MemberConfig::on_host(&host, PEERS, POSTGRES).map_err(|why| why.to_string())?;
         let is_witness = if joining {
             plan.joining().any(|(new, witness)| new == member && witness)
         } else {

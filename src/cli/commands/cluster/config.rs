@@ -106,7 +106,8 @@ async fn apply(
     yes: bool,
     client: &ApiClient,
 ) -> Result<(), ClientError> {
-    let mut settings = read_settings_file(file).map_err(ClientError::Usage)?;
+    let mut settings =
+        read_settings_file(file).map_err(|why| ClientError::Usage(format!("{why:#}")))?;
     settings.insert("dry_run".into(), dry_run.into());
     let response = send_confirmed(ApplySettings, settings.into(), yes, client).await?;
     let lines = response["differences"].as_array().into_iter().flatten().map(plain).join("\n");
