@@ -47,13 +47,18 @@ number!(
     NodeId(u64), "n"
 );
 
-impl FromStr for NodeId {
-    type Err = String;
+/// A string that is neither a member ID (`n2`) nor a plain number.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a valid member ID, such as \"n2\"")]
+pub struct ParseNodeIdError(String);
 
-    /// Reads `n2`, or only `2`.
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for NodeId {
+    type Err = ParseNodeIdError;
+
+    /// Accepts both `n2` and `2`.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let number = text.strip_prefix('n').unwrap_or(text).parse();
-        number.map(Self).map_err(|_| format!("{text:?} is not the name of a member, such as n2"))
+        number.map(Self).map_err(|_| ParseNodeIdError(text.to_owned()))
     }
 }
 
@@ -206,20 +211,23 @@ impl fmt::Display for UnixTime {
     }
 }
 
+/// A string that is not an ISO 8601 timestamp with a time zone, or is earlier than 1970.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0:?} is not a valid timestamp with time zone, such as \"2026-12-24 03:00+01:00\" or \
+     \"2026-12-24 02:00Z\""
+)]
+pub struct ParseTimeError(String);
+
 impl FromStr for UnixTime {
-    type Err = String;
+    type Err = ParseTimeError;
 
     /// Reads ISO 8601 with a time zone. A space may separate date, time and zone.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let compact = text.trim().replacen(' ', "T", 1).replace(' ', "");
         let at = OffsetDateTime::parse(&compact, &Iso8601::PARSING).ok();
         let ms = at.and_then(|at| u64::try_from(at.unix_timestamp_nanos() / 1_000_000).ok());
-        ms.map(Self).ok_or_else(|| {
-            format!(
-                "{text:?} is not a time with its time zone, such as \"2026-12-24 03:00+01:00\" or \
-                 \"2026-12-24 02:00Z\""
-            )
-        })
+        ms.map(Self).ok_or_else(|| ParseTimeError(text.to_owned()))
     }
 }
 
@@ -307,7 +315,7 @@ mod tests {
         }
         for wrong in ["", "2026-12-24 02:00", "tomorrow", "2026-13-24 02:00Z", "1969-12-31 23:00Z"]
         {
-            assert!(written(wrong).unwrap_err().contains("time zone"), "{wrong}");
+            assert!(written(wrong).unwrap_err().to_string().contains("time zone"), "{wrong}");
         }
         assert_eq!(UnixTime(1_766_425_000_250).to_string(), "2025-12-22 17:36:40.250000+00:00");
         assert!(UnixTime(u64::MAX).to_string().starts_with("9999"));

@@ -134,7 +134,7 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
     values_of_parameters_are_for_administrators(&cluster);
     cluster.must("admin", "access grant operator alice.c.pg-replica");
     cluster.must("alice", "reload n2");
-    assert!(cluster.run("alice", "purge n2 --yes").unwrap_err().contains("needs the role admin"));
+    assert!(cluster.run("alice", "purge n2 --yes").unwrap_err().contains("requires the admin role"));
     let recorded = "certificate alice.c.pg-replica at 127.0.0.1 (claims to be";
     within(LIMIT, "the history has the request", || {
         let history = cluster.must("n1", "history --json");
@@ -195,7 +195,7 @@ fn nothing_runs_as_root(cluster: &SecureCluster) {
 fn strangers_get_nowhere(cluster: &SecureCluster) {
     for who in ["printer", "n3", "n4"] {
         let set = || cluster.run(who, "config set parameters.archive_command=/bin/evil");
-        assert!(set().expect_err(who).contains("needs the role"), "{who}");
+        assert!(set().expect_err(who).contains("this operation requires the"), "{who}");
     }
     let refusal = "refused PATCH /config of certificate printer.c.pg-replica at 127.0.0.1";
     assert!(cluster.log(3).contains(refusal));

@@ -73,7 +73,11 @@ pub(super) fn all(config: &Config) -> Checked {
         config.entries.require("postgres.data_dir")?;
         all_files_or_none(config, "postgres.tls_")?;
     }
-    config.zone.as_deref().map_or(Ok(()), check_zone).map_err(|why| config.error("zone", why))?;
+    config
+        .zone
+        .as_deref()
+        .map_or(Ok(()), check_zone)
+        .map_err(|why| config.error("zone", why.to_string()))?;
     adoption(config)?;
     voters(config)?;
     addresses(config)?;
@@ -367,7 +371,7 @@ fn parameters(config: &Config) -> Checked {
     let refused = all.find_map(|(name, value)| Some((name, check_parameter(name, value).err()?)));
     let Some((name, why)) = refused else { return Ok(()) };
     if !is_own_parameter(name) {
-        return Err(config.error(&format!("postgres.parameters.{name}"), why));
+        return Err(config.error(&format!("postgres.parameters.{name}"), why.to_string()));
     }
     let remedy = match name.as_str() {
         "listen_addresses" => "set `listen` in `[postgres]` instead",
@@ -412,8 +416,8 @@ impl Config {
         }
         if self.postgres.restrict_commands && !self.settings.hba.is_empty() {
             warnings.push(
-                "this host ignores settings.hba because of postgres.restrict_commands; move the rules \
-                 to postgres.hba"
+                "this host ignores settings.hba because of postgres.restrict_commands; move the \
+                 rules to postgres.hba"
                     .into(),
             );
         }

@@ -159,7 +159,7 @@ impl Config {
                     let why = format!("another member is called {name}; choose another name");
                     return Err(error(why));
                 }
-                Some(name) => check_name(name).map_err(error)?,
+                Some(name) => check_name(name).map_err(|why| error(why.to_string()))?,
             }
             taken.extend(member.name.clone());
         }

@@ -110,7 +110,8 @@ impl Experiment {
     ) -> Result<Self, String> {
         let writes = results.acknowledged > 0 && results.since_last < OUTAGE_MIN;
         let node = primary.filter(|_| writes).ok_or("Wait until the clients can write.")?;
-        let member = usize::try_from(node.parse::<NodeId>()?.0).map_err(|why| why.to_string())?;
+        let id = node.parse::<NodeId>().map_err(|why| why.to_string())?;
+        let member = usize::try_from(id.0).map_err(|why| why.to_string())?;
         let began = Instant::now();
         let refused = |why| format!("Cannot {}: {why}.", fault.what());
         fault.set(cluster, member, true).await.map_err(refused)?;

@@ -41,14 +41,28 @@ pub enum AccessRole {
     Admin,
 }
 
-impl FromStr for AccessRole {
-    type Err = String;
+/// A string that does not name a role that can be granted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown role {0:?}; expected viewer, operator or admin")]
+pub struct ParseRoleError(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for AccessRole {
+    type Err = ParseRoleError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let all = [Self::Viewer, Self::Operator, Self::Admin];
         let role = all.into_iter().find(|role| role.to_string() == text);
-        role.ok_or_else(|| format!("unknown role {text:?}; expected viewer, operator or admin"))
+        role.ok_or_else(|| ParseRoleError(text.to_owned()))
     }
+}
+
+/// The caller's role is lower than the operation requires.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this operation requires the {needed} role, but {credential} has role \"{actual}\"")]
+pub struct InsufficientRole {
+    needed: AccessRole,
+    actual: AccessRole,
+    credential: Credential,
 }
 
 /// The role of a name.
@@ -177,12 +191,16 @@ impl ControlState {
     }
 
     /// Refuses a caller that lacks the role `needed`.
-    pub fn require(&self, needed: AccessRole, credential: &Credential) -> Result<(), String> {
-        let has = self.role_of(credential);
-        if has >= needed {
+    pub fn require(
+        &self,
+        needed: AccessRole,
+        credential: &Credential,
+    ) -> Result<(), InsufficientRole> {
+        let actual = self.role_of(credential);
+        if actual >= needed {
             return Ok(());
         }
-        Err(format!("this needs the role {needed}, and the role of {credential} is {has}"))
+        Err(InsufficientRole { needed, actual, credential: credential.clone() })
     }
 
     /// The grants of a new cluster. Monitoring for Patroni expects that everybody may look.

@@ -6,7 +6,7 @@ use itertools::Itertools;
 
 use crate::ids::UnixTime;
 
-use super::parameters::check_value;
+use super::parameters::{ParameterError, check_value};
 use super::refusal::{Refusal, refuse};
 use super::state::{ControlState, RequestOutcome};
 
@@ -45,6 +45,31 @@ const OF_REPOSITORY: [&str; 22] = [
 const GENERAL: [&str; 4] = ["archive_async", "compress_level", "compress_type", "process_max"];
 /// The settings that are not pgBackRest's.
 const OWN: [&str; 4] = ["repository", "schedule", "full_every_days", "keep_days"];
+
+/// Why a `backup.*` setting is invalid. The messages never quote a value, which could be a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each message describes its variant")]
+pub enum BackupSettingError {
+    #[error(transparent)]
+    Value(#[from] ParameterError),
+    #[error("unknown setting backup.{}; valid settings are {}", .0.escape_debug(), setting_names())]
+    Unknown(String),
+    #[error("backup.{0} must not be empty, or start or end with whitespace")]
+    Blank(String),
+    #[error("backup.{0} must be a number from 1 to 3650")]
+    Days(&'static str),
+    #[error("backup.schedule must be a list of UTC times, such as 01:00,13:00")]
+    Schedule,
+    #[error(
+        "backup.repository must be an absolute path, s3://BUCKET/PATH, gcs://BUCKET/PATH or \
+         azure://CONTAINER/PATH"
+    )]
+    Repository,
+}
+
+fn setting_names() -> String {
+    OWN.iter().chain(&GENERAL).chain(&OF_REPOSITORY).join(", ")
+}
 
 /// What the settings `backup.*` mean.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,19 +129,18 @@ pub(super) fn archive_to(stanza: &str, parameters: &mut BTreeMap<String, String>
 
 impl BackupPlan {
     /// `None` if the settings name no repository. An error quotes no value.
-    pub fn read(settings: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
+    pub fn read(settings: &BTreeMap<String, String>) -> Result<Option<Self>, BackupSettingError> {
         let mut options = BTreeMap::new();
         for (name, value) in settings {
             check_value(&format!("backup.{}", name.escape_debug()), value)?;
             options.extend(option_for(name)?.map(|option| (option, value.clone())));
             if value.is_empty() || value.trim() != value {
-                return Err(format!("backup.{name} is empty, or has a space at one end"));
+                return Err(BackupSettingError::Blank(name.clone()));
             }
         }
-        let days = |name: &str, default: u64| {
+        let days = |name: &'static str, default: u64| {
             let days = settings.get(name).map_or(Some(default), |text| text.parse().ok());
-            days.filter(|days| (1..=3_650).contains(days))
-                .ok_or_else(|| format!("backup.{name} must be a number from 1 to 3650"))
+            days.filter(|days| (1..=3_650).contains(days)).ok_or(BackupSettingError::Days(name))
         };
         let keep_days = days("keep_days", 14)?;
         options.insert("repo1-retention-full".into(), keep_days.to_string());
@@ -127,13 +151,9 @@ impl BackupPlan {
         let full_every_days = days("full_every_days", 7)?;
         let schedule = settings.get("schedule").map_or("01:00", String::as_str);
         let minutes = schedule.split(',').map(minute_of_day).collect::<Option<_>>();
-        let minutes =
-            minutes.ok_or("backup.schedule must be times of day in UTC, such as 01:00,13:00")?;
+        let minutes = minutes.ok_or(BackupSettingError::Schedule)?;
         let Some(repository) = settings.get("repository") else { return Ok(None) };
-        options.extend(location(repository).ok_or(
-            "backup.repository must be an absolute path, s3://BUCKET/PATH, gcs://BUCKET/PATH or \
-             azure://CONTAINER/PATH",
-        )?);
+        options.extend(location(repository).ok_or(BackupSettingError::Repository)?);
         Ok(Some(Self { options, minutes, full_every_days, keep_days }))
     }
 
@@ -191,16 +211,13 @@ impl ControlState {
     }
 }
 
-fn option_for(name: &str) -> Result<Option<String>, String> {
+fn option_for(name: &str) -> Result<Option<String>, BackupSettingError> {
     let option = name.replace('_', "-");
     match name {
         _ if OWN.contains(&name) => Ok(None),
         _ if GENERAL.contains(&name) => Ok(Some(option)),
         _ if OF_REPOSITORY.contains(&name) => Ok(Some(format!("repo1-{option}"))),
-        _ => {
-            let all = OWN.iter().chain(&GENERAL).chain(&OF_REPOSITORY).join(", ");
-            Err(format!("unknown setting backup.{}; there are {all}", name.escape_debug()))
-        }
+        _ => Err(BackupSettingError::Unknown(name.to_owned())),
     }
 }
 
@@ -230,7 +247,7 @@ fn location(repository: &str) -> Option<Vec<(String, String)>> {
 mod tests {
     use super::*;
 
-    fn plan(settings: &str) -> Result<Option<BackupPlan>, String> {
+    fn plan(settings: &str) -> Result<Option<BackupPlan>, BackupSettingError> {
         let pairs = settings.split(' ').filter_map(|it| it.split_once('='));
         BackupPlan::read(&pairs.map(|(name, value)| (name.into(), value.into())).collect())
     }

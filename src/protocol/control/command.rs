@@ -494,7 +494,7 @@ pub enum Command {
         /// The ID of the request.
         id: CommandId,
         /// The release that all members have just reported, or why there is none.
-        release: Result<Release, String>,
+        release: Result<Release, Diagnostic>,
     },
 }
 

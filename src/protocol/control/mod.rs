@@ -35,10 +35,12 @@ mod tests;
 mod upgrade;
 mod zones;
 
-pub use access::{ANONYMOUS, AccessRole, Author, Credential, Grant};
+pub use access::{
+    ANONYMOUS, AccessRole, Author, Credential, Grant, InsufficientRole, ParseRoleError,
+};
 pub use apply::Applied;
 pub use backups::{
-    BackupPlan, is_backup_schedule, is_backup_secret, is_own_archive_command,
+    BackupPlan, BackupSettingError, is_backup_schedule, is_backup_secret, is_own_archive_command,
     lost_backup_protection,
 };
 pub use command::{
@@ -48,16 +50,20 @@ pub use evidence::{MissingEvidence, Positions, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HISTORY_MAX, HistoryEntry};
 pub use lost_majority::ForcedQuorum;
 pub use members::check_bootstrap;
-pub use names::{MemberNames, check_name, default_name};
+pub use names::{MemberNameError, MemberNames, UnknownMemberName, check_name, default_name};
 pub use outage::Writes;
-pub use parameters::{OWN_PARAMETERS, check_parameter, is_own_parameter, runs_programs};
+pub use parameters::{
+    OWN_PARAMETERS, ParameterError, check_parameter, is_own_parameter, runs_programs,
+};
 pub use refusal::Refusal;
 pub use release::{Release, TooOld};
-pub use settings::{Mode, Settings, SettingsChange, Timing, TimingError};
+pub use settings::{
+    InvalidSettings, Mode, ParseModeError, Settings, SettingsChange, Timing, TimingError,
+};
 pub use state::{
     ControlState, ElectedPrimary, Member, MemberKind, MemberTags, RequestOutcome, RequestRecord,
     SyncConfigs, TimelineRecord,
 };
 pub use switchover::{PendingSwitchover, ScheduledSwitchover, SwitchoverKind};
 pub use upgrade::{FormerArchive, FormerVersion, Upgrade, UpgradePlan, UpgradeStep};
-pub use zones::check_zone;
+pub use zones::{InvalidZone, check_zone};

@@ -16,19 +16,42 @@ use super::state::{ControlState, Member};
 /// Long enough for a label of DNS, and for what a replacement appends to it.
 const NAME_MAX: usize = 80;
 
+/// Why a member cannot be given a name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each message describes its variant")]
+pub enum MemberNameError {
+    #[error(
+        "{0:?} is not a valid member name; use up to {NAME_MAX} letters, digits, dots, hyphens and \
+         underscores, as in db2"
+    )]
+    Invalid(String),
+    #[error("{0:?} looks like a member ID; choose a name like db2")]
+    LooksLikeId(String),
+    #[error(
+        "a member named {0} already exists; choose another name, or run `pg_replica members \
+         replace {0}`"
+    )]
+    Taken(String),
+}
+
+/// A name that does not belong to any member.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{name:?} is not a member; the members are {}", members.iter().join(", "))]
+pub struct UnknownMemberName {
+    name: String,
+    members: Vec<NodeId>,
+}
+
 /// Whether a member can have this name. A name must not look like a number, so that every word
 /// means one member.
-pub fn check_name(name: &str) -> Result<(), String> {
+pub fn check_name(name: &str) -> Result<(), MemberNameError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let is_word = name.starts_with(|first: char| first.is_ascii_alphanumeric());
     if !is_word || name.len() > NAME_MAX || !name.bytes().all(is_allowed) {
-        return Err(format!(
-            "{name:?} is not the name of a member; use up to {NAME_MAX} letters, digits, dots, \
-             hyphens and underscores, as in db2"
-        ));
+        return Err(MemberNameError::Invalid(name.to_owned()));
     }
     if name.parse::<NodeId>().is_ok() {
-        return Err(format!("`{name}` looks like the number of a member; choose a name like db2"));
+        return Err(MemberNameError::LooksLikeId(name.to_owned()));
     }
     Ok(())
 }
@@ -43,15 +66,12 @@ pub fn default_name(address: &Address, is_taken: impl Fn(&str) -> bool) -> Optio
 }
 
 /// Refuses a name that is invalid, or that two members have.
-pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), String> {
+pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), MemberNameError> {
     let mut owners = BTreeMap::new();
     for (node, name) in members.iter().filter_map(|(node, it)| Some((node, it.name.as_ref()?))) {
         check_name(name)?;
         if owners.insert(name, node).is_some() {
-            return Err(format!(
-                "there is a member called {name} already; choose another name, or run `pg_replica \
-                 members replace {name}`"
-            ));
+            return Err(MemberNameError::Taken(name.clone()));
         }
     }
     Ok(())
@@ -59,10 +79,11 @@ pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), Stri
 
 impl ControlState {
     /// The member that has this name. A number, such as `n2` or `2`, need not be a member's.
-    pub fn node_called(&self, name: &str) -> Result<NodeId, String> {
+    pub fn node_called(&self, name: &str) -> Result<NodeId, UnknownMemberName> {
         let named = self.members.iter().find(|(_, member)| member.name.as_deref() == Some(name));
-        named.map(|(node, _)| *node).or(name.parse().ok()).ok_or_else(|| {
-            format!("{name:?} is not a member; the members are {}", self.members.keys().join(", "))
+        named.map(|(node, _)| *node).or(name.parse().ok()).ok_or_else(|| UnknownMemberName {
+            name: name.to_owned(),
+            members: self.members.keys().copied().collect(),
         })
     }
 

@@ -4,9 +4,9 @@
 //! once. What can be judged without a server is judged here, before the change is proposed.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use crate::diagnostic::HIDDEN;
-use std::ops::RangeInclusive;
 
 /// PostgreSQL parameters that the node sets itself, because replication, fencing or failover relies
 /// on them. Operators cannot change them.
@@ -95,8 +95,37 @@ const DURATIONS: [(&str, RangeInclusive<u64>, &str); 4] = [
     ("wal_retrieve_retry_interval", 1..=5_000, "must be at most 5s, or failovers would be slow"),
 ];
 
+/// Why a PostgreSQL parameter is rejected. The messages never quote a value that could be secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each message describes its variant")]
+pub enum ParameterError {
+    #[error("{0:?} is not the name of a PostgreSQL parameter")]
+    InvalidName(String),
+    #[error("{0} cannot be changed, because pg_replica sets it")]
+    Reserved(String),
+    #[error("standbys cannot replicate with wal_level \"minimal\"; use \"replica\" or \"logical\"")]
+    MinimalWalLevel,
+    #[error(
+        "log_directory must be an absolute path outside the data directory, so that a rewind or \
+         base backup does not replace the logs"
+    )]
+    RelativeLogDirectory,
+    #[error("{0} must be an integer of at least {COUNT_MIN}, to leave room for replication")]
+    CountTooLow(String),
+    #[error("{name} {rule}")]
+    DurationOutOfRange { name: String, rule: &'static str },
+    #[error("{0} must be an integer with a unit, such as 2s or 500ms")]
+    InvalidDuration(String),
+    #[error("{0} must be one line of at most {TEXT_BYTES_MAX} bytes, without control characters")]
+    InvalidValue(String),
+    #[error("\"{HIDDEN}\" is a placeholder, not the value of {0}; read the settings as an admin")]
+    Redacted(String),
+    #[error("a cluster can have at most {PARAMETERS_MAX} parameters")]
+    TooMany,
+}
+
 /// Refuses a parameter that could harm the cluster.
-pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
+pub fn check_parameter(name: &str, value: &str) -> Result<(), ParameterError> {
     let is_word = |word: &str| {
         word.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
             && word.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
@@ -104,46 +133,39 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
     let name = name.to_ascii_lowercase();
     // PostgreSQL's files allow one dot in a name.
     if !name.splitn(2, '.').all(is_word) || DIRECTIVES.contains(&name.as_str()) {
-        return Err(format!("{name:?} is not the name of a PostgreSQL parameter"));
+        return Err(ParameterError::InvalidName(name));
     }
     let is_internal = name.starts_with("pg_replica.") && !OF_EXTENSION.contains(&name.as_str());
     if is_own_parameter(&name) || is_internal {
-        return Err(format!("{name} cannot be changed: pg_replica sets it"));
+        return Err(ParameterError::Reserved(name));
     }
     check_value(&name, value)?;
     if name == "wal_level" && value.eq_ignore_ascii_case("minimal") {
-        return Err("standbys cannot replicate with `minimal`; write `replica` or `logical`".into());
+        return Err(ParameterError::MinimalWalLevel);
     }
     if name == "log_directory" && !value.starts_with('/') {
-        return Err("log_directory must be an absolute path outside the data directory, where a \
-                    rewind or a base backup would replace the logs"
-            .into());
+        return Err(ParameterError::RelativeLogDirectory);
     }
     if COUNTS.contains(&name.as_str()) && decimal(value).is_none_or(|count| count < COUNT_MIN) {
-        return Err(format!(
-            "{name} must be a whole number of at least {COUNT_MIN}, because the members need some \
-             for replication"
-        ));
+        return Err(ParameterError::CountTooLow(name));
     }
     let Some((_, range, rule)) = DURATIONS.iter().find(|(known, ..)| *known == name) else {
         return Ok(());
     };
     match milliseconds(value) {
         Some(ms) if ms == 0 || range.contains(&ms) => Ok(()),
-        Some(_) => Err(format!("{name} {rule}")),
-        None => Err(format!("{name} must be a whole number with a unit, such as 2s or 500ms")),
+        Some(_) => Err(ParameterError::DurationOutOfRange { name, rule }),
+        None => Err(ParameterError::InvalidDuration(name)),
     }
 }
 
 /// Refuses a value that does not fit into one line of a file.
-pub(super) fn check_value(name: &str, value: &str) -> Result<(), String> {
+pub(super) fn check_value(name: &str, value: &str) -> Result<(), ParameterError> {
     if value.contains(char::is_control) || name.len() + value.len() > TEXT_BYTES_MAX {
-        return Err(format!(
-            "{name} must be one line of at most {TEXT_BYTES_MAX} bytes, without control characters"
-        ));
+        return Err(ParameterError::InvalidValue(name.to_owned()));
     }
     if value == HIDDEN {
-        return Err(format!("{HIDDEN} is not the value of {name}; read it as an admin"));
+        return Err(ParameterError::Redacted(name.to_owned()));
     }
     Ok(())
 }
@@ -153,14 +175,14 @@ pub(super) fn check_value(name: &str, value: &str) -> Result<(), String> {
 pub(super) fn change_parameters(
     parameters: &mut BTreeMap<String, String>,
     changes: &BTreeMap<String, Option<String>>,
-) -> Result<(), String> {
+) -> Result<(), ParameterError> {
     for (name, value) in changes {
         parameters.retain(|known, _| !known.eq_ignore_ascii_case(name));
         let Some(value) = value else { continue };
         check_value(name, value)?;
         parameters.insert(name.to_ascii_lowercase(), value.clone());
         if parameters.len() > PARAMETERS_MAX {
-            return Err(format!("the cluster keeps at most {PARAMETERS_MAX} parameters"));
+            return Err(ParameterError::TooMany);
         }
     }
     Ok(())

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::diagnostic::{Audience, Diagnostic};
 use crate::ids::{CommandId, NodeId};
 
+use super::{InsufficientRole, InvalidSettings, InvalidZone, MemberNameError, ParameterError};
+
 /// A reason has its own variant if code acts on it, or if several commands share it.
 #[derive(Clone, Debug, PartialEq, Eq, Display, From, Serialize, Deserialize)]
 pub enum Refusal {
@@ -46,6 +48,20 @@ impl From<&str> for Refusal {
         Self::Other(Diagnostic::public(own_words))
     }
 }
+
+/// Refusals are stored in the control state. Validation errors are therefore converted to text,
+/// which lets a release change their variants without changing the format.
+macro_rules! refusal_from {
+    ($($error:ty),*) => {$(
+        impl From<$error> for Refusal {
+            fn from(error: $error) -> Self {
+                Self::Other(Diagnostic::public(error))
+            }
+        }
+    )*};
+}
+
+refusal_from!(InsufficientRole, InvalidSettings, InvalidZone, MemberNameError, ParameterError);
 
 impl Refusal {
     /// The reason, as this audience may read it.

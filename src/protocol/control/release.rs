@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostic::Diagnostic;
 use crate::ids::CommandId;
 use crate::rules::Rules;
 
@@ -105,7 +106,7 @@ impl ControlState {
     pub(super) fn end_finalization(
         &mut self,
         id: CommandId,
-        release: &Result<Release, String>,
+        release: &Result<Release, Diagnostic>,
     ) -> Result<(), Refusal> {
         if self.pending_finalization() != Some(id) {
             return Err(Refusal::NotInProgress(id));
@@ -116,7 +117,7 @@ impl ControlState {
                 RequestOutcome::Done(format!("the cluster needs {release} from now on"))
             }
             Ok(release) => RequestOutcome::Done(format!("all members run {release}")),
-            Err(why) => RequestOutcome::refused(why.as_str()),
+            Err(why) => RequestOutcome::refused(why.clone()),
         };
         self.record_outcome(id, outcome);
         Ok(())

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::postgres::KEEPALIVE;
 
-use super::backups::BackupPlan;
-use super::parameters::{change_parameters, check_value};
+use super::backups::{BackupPlan, BackupSettingError};
+use super::parameters::{ParameterError, change_parameters, check_value};
 
 /// When a commit is acknowledged.
 #[derive(
@@ -42,14 +42,17 @@ impl Mode {
     }
 }
 
-impl FromStr for Mode {
-    type Err = String;
+/// A string that is not one of [`Mode::NAMES`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown mode {0:?}; expected one of {names}", names = Mode::NAMES.join(", "))]
+pub struct ParseModeError(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Mode {
+    type Err = ParseModeError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mode = [Self::Async, Self::QuorumSync].into_iter().find(|mode| mode.name() == text);
-        mode.ok_or_else(|| {
-            format!("unknown mode {text:?}; expected one of {}", Self::NAMES.join(", "))
-        })
+        mode.ok_or_else(|| ParseModeError(text.to_owned()))
     }
 }
 
@@ -101,7 +104,8 @@ pub struct Timing {
 }
 
 /// Why a [`Timing`] is refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
 pub struct TimingError {
     /// The fields whose values break a rule. The first one is the most likely to be wrong.
     pub fields: Vec<&'static str>,
@@ -298,27 +302,43 @@ pub struct Settings {
     pub backup: BTreeMap<String, String>,
 }
 
+/// Why the cluster's settings, or a change to them, are rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each message describes its variant")]
+pub enum InvalidSettings {
+    #[error(transparent)]
+    Timing(#[from] TimingError),
+    #[error(transparent)]
+    Parameter(#[from] ParameterError),
+    #[error(transparent)]
+    Backup(#[from] BackupSettingError),
+    #[error("longest_lease_ms is {0}, but must be at most {DURATION_MAX_MS}")]
+    LeaseTooLong(u64),
+    #[error("pg_replica archives WAL itself if backup.repository is set; remove the parameter {0}")]
+    ArchivingConflict(&'static str),
+}
+
 impl Settings {
     /// The parameters that make PostgreSQL write to an archive.
     pub const ARCHIVING: [&str; 3] = ["archive_command", "archive_library", "archive_mode"];
 
     /// Checks the durations and the parameters. The error says what they have to be.
-    pub fn check(&self) -> Result<(), String> {
-        self.timing.check().map_err(|wrong| wrong.why)?;
+    pub fn check(&self) -> Result<(), InvalidSettings> {
+        self.timing.check()?;
         if self.longest_lease_ms > DURATION_MAX_MS {
-            return Err(format!(
-                "longest_lease_ms is {}: it must be at most {DURATION_MAX_MS}",
-                self.longest_lease_ms
-            ));
+            return Err(InvalidSettings::LeaseTooLong(self.longest_lease_ms));
         }
-        self.parameters.iter().try_for_each(|(name, value)| check_value(name, value))
+        for (name, value) in &self.parameters {
+            check_value(name, value)?;
+        }
+        Ok(())
     }
 
     /// The settings after this change. An error says what is wrong with the change.
-    pub fn after(&self, change: &SettingsChange) -> Result<Self, String> {
+    pub fn after(&self, change: &SettingsChange) -> Result<Self, InvalidSettings> {
         let mut next = self.clone();
         if let Some(timing) = &change.timing {
-            timing.check().map_err(|wrong| wrong.why)?;
+            timing.check()?;
             next.timing = timing.clone();
             next.longest_lease_ms = next.longest_lease_ms.max(timing.lease_ms);
         }
@@ -332,10 +352,7 @@ impl Settings {
         next.backup.extend(change.backup.clone().into_iter().filter_map(|it| Some((it.0, it.1?))));
         let own_archive = Self::ARCHIVING.iter().find(|it| next.parameters.contains_key(**it));
         if let (Some(_), Some(name)) = (BackupPlan::read(&next.backup)?, own_archive) {
-            return Err(format!(
-                "with backup.repository, pg_replica archives the WAL itself: remove the parameter \
-                 {name}"
-            ));
+            return Err(InvalidSettings::ArchivingConflict(name));
         }
         next.version += 1;
         Ok(next)
@@ -445,7 +462,7 @@ mod tests {
             let mode: Mode = name.parse().unwrap();
             assert_eq!(serde_json::to_value(mode).unwrap(), name);
         }
-        let why = "sync".parse::<Mode>().unwrap_err();
+        let why = "sync".parse::<Mode>().unwrap_err().to_string();
         assert_eq!(why, "unknown mode \"sync\"; expected one of async, quorum-sync");
     }
 

@@ -14,16 +14,21 @@ use super::state::ControlState;
 /// The longest value of a label in Kubernetes.
 const ZONE_MAX: usize = 63;
 
-/// Whether a zone can have this name.
-pub fn check_zone(zone: &str) -> Result<(), String> {
+/// A zone name that is empty, is too long, or contains an invalid character.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid zone name; use up to {ZONE_MAX} letters, digits, dots, hyphens and underscores, as in \
+     eu-west-1a"
+)]
+pub struct InvalidZone;
+
+/// Checks the length and the characters of a zone name.
+pub fn check_zone(zone: &str) -> Result<(), InvalidZone> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     if (1..=ZONE_MAX).contains(&zone.len()) && zone.bytes().all(is_allowed) {
         return Ok(());
     }
-    Err(format!(
-        "the name of a zone has up to {ZONE_MAX} letters, digits, dots, hyphens and underscores, \
-         as in eu-west-1a"
-    ))
+    Err(InvalidZone)
 }
 
 impl ControlState {

@@ -228,7 +228,7 @@ fn check_name(node: &str) -> Result<(), ClientError> {
     if node.parse::<NodeId>().is_ok() {
         return Ok(());
     }
-    control::check_name(node).map_err(ClientError::Usage)
+    control::check_name(node).map_err(|why| ClientError::Usage(why.to_string()))
 }
 
 async fn list(client: &ApiClient) -> Result<(), ClientError> {

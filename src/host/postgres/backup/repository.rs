@@ -139,7 +139,7 @@ impl Repository {
         settings: &BTreeMap<String, String>,
         stanza: &str,
     ) -> Result<Self> {
-        let plan = BackupPlan::read(settings).map_err(anyhow::Error::msg)?;
+        let plan = BackupPlan::read(settings)?;
         let plan = plan.context("backups are not configured; set backup.repository")?;
         // `restore --check` may run before the host has a state directory.
         let own = instance.socket_directory();

@@ -68,7 +68,7 @@ impl FromStr for Timestamp {
 
     /// Accepts the same texts as [`UnixTime`].
     fn from_str(text: &str) -> Result<Self, String> {
-        let coarse = Self::from(text.parse::<UnixTime>()?);
+        let coarse = Self::from(text.parse::<UnixTime>().map_err(|why| why.to_string())?);
         let compact = text.trim().replacen(' ', "T", 1).replace(' ', "");
         let exact = OffsetDateTime::parse(&compact, &Iso8601::PARSING).ok();
         // The fraction is parsed as a floating-point number, so it may be a nanosecond short.

@@ -59,7 +59,7 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
     let from = received.optional_node(body.leader.as_deref())?;
     let to = received.optional_node(body.candidate.as_deref())?;
     let at = body.scheduled_at.as_deref().map(str::parse::<UnixTime>);
-    let at = at.transpose().map_err(ApiError::bad_request)?;
+    let at = at.transpose().map_err(|why| ApiError::bad_request(why.to_string()))?;
     let request = at.map_or(ClusterRequest::Switchover { to }, |at| {
         ClusterRequest::ScheduleSwitchover { at, from, to }
     });

@@ -65,7 +65,7 @@ pub fn read_settings(file: &Map<String, Value>) -> Result<Settings, String> {
     let ClusterRequest::Configure(change) = request(file, &defaults)? else {
         return Err("pause does not belong into a file; use `pg_replica pause`".into());
     };
-    defaults.after(&change)
+    defaults.after(&change).map_err(|why| why.to_string())
 }
 
 /// The change that makes `present` equal to `wanted`.
@@ -260,7 +260,9 @@ fn timing(value: &Value, present: &Timing) -> Result<Timing, String> {
 fn parameters(change: &mut SettingsChange, value: &Value) -> Result<(), String> {
     for (name, text) in texts("parameters", value, ["off", "on"])? {
         // The Raft leader would refuse it, too. But before that, PostgreSQL is asked about it here.
-        text.iter().try_for_each(|text| check_parameter(&name, text))?;
+        text.iter()
+            .try_for_each(|text| check_parameter(&name, text))
+            .map_err(|why| why.to_string())?;
         change.parameters.insert(name, text);
     }
     Ok(())

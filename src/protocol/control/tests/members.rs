@@ -192,8 +192,8 @@ fn a_name_belongs_to_one_member_and_stays_known_after_its_removal() {
     };
     assert_done(&mut control, &name(1, 3, "db3"));
     assert_refused(&mut control, &name(2, 2, "db3"), "called db3 already");
-    assert_refused(&mut control, &name(3, 2, "n3"), "looks like the number");
-    assert_refused(&mut control, &name(4, 2, "a\"b"), "not the name of a member");
+    assert_refused(&mut control, &name(3, 2, "n3"), "looks like a member ID");
+    assert_refused(&mut control, &name(4, 2, "a\"b"), "not a valid member name");
     assert_done(&mut control, &add(5, 4));
     assert_done(&mut control, &remove(6, 3));
     assert_done(&mut control, &name(7, 4, "db3"));

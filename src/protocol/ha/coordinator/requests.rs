@@ -7,6 +7,8 @@
 use std::time::Duration;
 
 use crate::control::{Command, Release, RequestRecord};
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
 use crate::ids::{Moment, NodeId};
 use crate::postgres::Process;
 
@@ -32,16 +34,17 @@ impl Coordinator {
             .then(|| Command::EndFinalization { id, release: self.common_release(now) })
     }
 
-    fn common_release(&self, now: Moment) -> Result<Release, String> {
+    fn common_release(&self, now: Moment) -> Result<Release, Diagnostic> {
         let mut first = None;
         for node in self.control.members.keys() {
-            let silent = || format!("{node} does not report; start its node, or remove the member");
+            let silent =
+                || diagnostic!("{} does not report; start its node, or remove the member", node);
             let release = &self.recent_report(*node, now).ok_or_else(silent)?.release;
             let (other, its_release) = *first.get_or_insert((node, release));
             if release != its_release {
-                return Err(format!(
+                return Err(Diagnostic::public(format!(
                     "{other} runs {its_release}, but {node} runs {release}; update all members"
-                ));
+                )));
             }
         }
         Ok(first.map_or(&self.control.needs, |(_, release)| release).clone())
