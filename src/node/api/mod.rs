@@ -19,6 +19,7 @@ mod changes;
 mod cluster_client;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
+mod metric_set;
 mod monitor;
 mod names;
 mod pages;
@@ -44,6 +45,7 @@ pub use changes::settings::{flatten_settings, read_settings};
 pub use cluster_client::{
     Backend, ClusterClient, DatabaseHost, LeaderReports, RequestEnd, WaitUntil,
 };
+pub use metric_set::{MetricSet, SampleValue};
 pub use monitor::monitor_health;
 pub use pages::hba::{HbaPage, HbaRule};
 pub use pages::route::RoutePage;

@@ -1,7 +1,6 @@
 //! What the router counts, and what it tells about that: metrics, and a line for each new primary.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use axum::routing::get;
 use parking_lot::Mutex;
+use pg_replica_node::api::MetricSet;
 use tokio::time::{sleep, timeout};
 
 use crate::route::Route;
@@ -76,50 +76,38 @@ pub(super) fn pages(shared: Arc<Shared>) -> axum::Router {
     for code in ["40001", HAS_COMMITTED, MAY_HAVE_COMMITTED, "53300", "57P01", "57P02", "57P03"] {
         shared.counts.errors.add(code, 0);
     }
-    axum::Router::new().route("/metrics", get(move || async move { text(&shared) }))
+    axum::Router::new().route("/metrics", get(move || async move { collect(&shared) }))
 }
 
-fn text(shared: &Shared) -> String {
-    let (counts, route) = (&shared.counts, shared.cluster.route.borrow());
-    let metrics = [
-        ("epoch", route.epoch.0, "The epoch of the primary that the router knows."),
-        ("primary_open", route.is_open.into(), "1 if that primary takes clients."),
-        ("sessions", counts.sessions.get(), "Sessions, pinned or not."),
-        ("sessions_without_server", counts.detached.get(), "Sessions that have yet to move."),
-        ("clients_waiting", counts.waiting.get(), "Clients that wait for a primary or a login."),
-        ("connections_copied", counts.copied.get(), "Connections whose bytes are only copied."),
-        ("sessions_moved_total", counts.moved.load(Relaxed), "Moves to another server."),
-        ("sessions_closed_total", counts.closed.load(Relaxed), "Sessions that the router closed."),
-    ];
-    let labelled = [
-        ("sessions_pinned", "reason", &counts.pinned, "Sessions that a switchover would close."),
-        (
-            "errors_total",
-            "sqlstate",
-            &counts.errors,
-            "Errors that the router has given to clients.",
-        ),
-    ];
-    let mut page = String::new();
-    for (name, value, help) in metrics {
-        let name = introduce(&mut page, name, help);
-        let _ = writeln!(page, "{name} {value}");
+fn collect(shared: &Shared) -> MetricSet {
+    let counts = &shared.counts;
+    let route = shared.cluster.route.borrow();
+    let mut out = MetricSet::default();
+    let help = "Epoch of the latest primary known to the router.";
+    out.gauge("pg_replica_router_epoch", help, route.epoch.0);
+    let help = "1 if the primary is accepting connections.";
+    out.gauge("pg_replica_router_primary_open", help, route.is_open);
+    let help = "Number of client sessions, including pinned sessions.";
+    out.gauge("pg_replica_router_sessions", help, counts.sessions.get());
+    let help = "Number of sessions that have not been moved to a new server yet.";
+    out.gauge("pg_replica_router_sessions_without_server", help, counts.detached.get());
+    let help = "Number of clients waiting for a primary, or for a login to complete.";
+    out.gauge("pg_replica_router_clients_waiting", help, counts.waiting.get());
+    let help = "Number of connections that the router relays without inspecting them.";
+    out.gauge("pg_replica_router_connections_copied", help, counts.copied.get());
+    let help = "Number of times a session was moved to another server.";
+    out.counter("pg_replica_router_sessions_moved_total", help, counts.moved.load(Relaxed));
+    let help = "Number of sessions closed by the router.";
+    out.counter("pg_replica_router_sessions_closed_total", help, counts.closed.load(Relaxed));
+    let help = "Number of sessions that a switchover would close, by reason.";
+    for (reason, count) in &*counts.pinned.0.lock() {
+        out.gauge_series("pg_replica_router_sessions_pinned", help, &[("reason", reason)], *count);
     }
-    for (name, label, values, help) in labelled {
-        let name = introduce(&mut page, name, help);
-        for (text, value) in &*values.0.lock() {
-            let _ = writeln!(page, "{name}{{{label}={text:?}}} {value}");
-        }
+    let help = "Number of errors that the router itself reported to clients, by SQLSTATE.";
+    for (code, count) in &*counts.errors.0.lock() {
+        out.counter_series("pg_replica_router_errors_total", help, &[("sqlstate", code)], *count);
     }
-    page
-}
-
-/// Returns the metric's full name.
-fn introduce(page: &mut String, name: &str, help: &str) -> String {
-    let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-    let name = format!("pg_replica_router_{name}");
-    let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    name
+    out
 }
 
 pub(super) async fn log_changes(shared: Arc<Shared>) {

@@ -1,7 +1,5 @@
 //! `/metrics` in Prometheus' text format: Patroni's names for what Patroni has, and `pg_replica_*`.
 
-use std::fmt::{Display, Write};
-
 use itertools::Itertools;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::diagnostic::Audience;
@@ -15,6 +13,7 @@ use super::patroni::{self, PATRONI_VERSION, dcs_last_seen, own_lag};
 use super::probes;
 use super::reports::ClusterReports;
 use super::status::{forecast, is_synchronous, lease_left};
+use crate::api::MetricSet;
 use crate::api::board::{Counters, Snapshot};
 
 /// The inputs of the page.
@@ -26,66 +25,15 @@ pub(super) struct MetricsPage<'a> {
     pub(super) wall_ms: u64,
 }
 
-/// Writes metrics, each with the labels that all of them have.
-struct MetricsWriter {
-    text: String,
-    labels: String,
-}
-
-impl MetricsWriter {
-    /// The header of a metric, to be followed by its samples.
-    fn header(&mut self, name: &str, kind: &str, help: &str) {
-        // Writing to a string cannot fail.
-        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
-    }
-
-    fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
-        let _ = write!(self.text, "{name}{{{}", self.labels);
-        for (label, text) in labels {
-            let _ = write!(self.text, ",{label}=\"{}\"", escaped(text));
-        }
-        let _ = writeln!(self.text, "}} {value}");
-    }
-
-    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.header(name, "gauge", help);
-        self.sample(name, &[], value);
-    }
-
-    fn flag(&mut self, name: &str, help: &str, value: bool) {
-        self.gauge(name, help, u8::from(value));
-    }
-
-    fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        self.header(name, "counter", help);
-        self.sample(name, &[], value);
-    }
-
-    /// A gauge that is left out while its value is unknown.
-    fn optional(&mut self, name: &str, help: &str, value: Option<impl Display>) {
-        if let Some(value) = value {
-            self.gauge(name, help, value);
-        }
-    }
-}
-
-fn escaped(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
-fn seconds(ms: u64) -> String {
-    format!("{}.{:03}", ms / 1_000, ms % 1_000)
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1_000.0
 }
 
 impl MetricsPage<'_> {
-    /// The page.
-    pub(super) fn text(&self) -> String {
-        let labels = format!(
-            "scope=\"{}\",name=\"{}\"",
-            escaped(&self.snapshot.cluster),
-            self.snapshot.control.names().of(self.snapshot.node)
-        );
-        let mut out = MetricsWriter { text: String::new(), labels };
+    pub(super) fn collect(&self) -> MetricSet {
+        let name = self.snapshot.control.names().of(self.snapshot.node);
+        let labels = [("scope", self.snapshot.cluster.as_str()), ("name", &name)];
+        let mut out = MetricSet::with_common_labels(&labels);
         self.patroni(&mut out);
         self.patroni_lsns(&mut out);
         self.patroni_server(&mut out);
@@ -97,54 +45,58 @@ impl MetricsPage<'_> {
         self.operation_counters(&mut out);
         self.host(&mut out);
         self.backups(&mut out);
-        out.text
+        out
     }
 
-    fn host(&self, out: &mut MetricsWriter) {
+    fn host(&self, out: &mut MetricSet) {
         let host = &self.snapshot.host;
         let help = "When this member's certificate or its CA expires, in seconds since 1970.";
         let expiry = host.certificate_expiry.map(|at| at.0 / 1_000);
-        out.optional("pg_replica_certificate_expiry_timestamp_seconds", help, expiry);
+        out.optional_gauge("pg_replica_certificate_expiry_timestamp_seconds", help, expiry);
         let name = "pg_replica_disk_free_bytes";
-        out.header(name, "gauge", "The free space for data, WAL, state and tablespaces.");
-        host.disks.iter().for_each(|(disk, it)| out.sample(name, &[("disk", disk)], it.free_bytes));
+        let help = "The free space for data, WAL, state and tablespaces.";
+        for (disk, space) in &host.disks {
+            out.gauge_series(name, help, &[("disk", disk)], space.free_bytes);
+        }
         let name = "pg_replica_disk_size_bytes";
-        out.header(name, "gauge", "The size of these disks.");
-        host.disks.iter().for_each(|(disk, it)| out.sample(name, &[("disk", disk)], it.size_bytes));
+        let help = "The size of these disks.";
+        for (disk, space) in &host.disks {
+            out.gauge_series(name, help, &[("disk", disk)], space.size_bytes);
+        }
     }
 
-    fn backups(&self, out: &mut MetricsWriter) {
+    fn backups(&self, out: &mut MetricSet) {
         let archives = self.observed().is_some_and(|seen| seen.details.archive.is_some());
         let is_configured = archives || self.snapshot.control.backup_stanza.is_some();
         let help = "1 if backup.repository is set, or this primary archives with another tool.";
-        out.optional("pg_replica_backups_configured", help, Some(u8::from(is_configured)));
+        out.gauge("pg_replica_backups_configured", help, is_configured);
         let backup = self.observed().and_then(|seen| seen.details.backup.as_ref());
         let help = "When the newest backup ended, in seconds since 1970; 0 if none is known.";
         let last = backup.map(|it| it.last_at.unwrap_or_default().0 / 1_000);
-        out.optional("pg_replica_last_backup_timestamp_seconds", help, last);
+        out.optional_gauge("pg_replica_last_backup_timestamp_seconds", help, last);
 
         let window = backup.and_then(|it| it.recovery_window.as_ref());
         let help = "The earliest time that can be restored, in seconds since 1970.";
         let start = window.map(|it| it.from.0 / 1_000);
-        out.optional("pg_replica_recovery_window_start_timestamp_seconds", help, start);
+        out.optional_gauge("pg_replica_recovery_window_start_timestamp_seconds", help, start);
         let help = "The latest time that can be restored, in seconds since 1970.";
         let end = window.map(|it| it.to.0 / 1_000);
-        out.optional("pg_replica_recovery_window_end_timestamp_seconds", help, end);
+        out.optional_gauge("pg_replica_recovery_window_end_timestamp_seconds", help, end);
         let help = "How many periods inside the recovery window cannot be restored.";
-        out.optional("pg_replica_recovery_window_gaps", help, window.map(|it| it.gaps.len()));
+        out.optional_gauge("pg_replica_recovery_window_gaps", help, window.map(|it| it.gaps.len()));
         let help = "When the recovery window was last verified, in seconds since 1970.";
         let verified = window.map(|it| it.verified_at.0 / 1_000);
-        out.optional("pg_replica_recovery_window_verified_timestamp_seconds", help, verified);
+        out.optional_gauge("pg_replica_recovery_window_verified_timestamp_seconds", help, verified);
         let help = "1 if the backups are encrypted.";
-        let encrypted = window.map(|it| u8::from(it.is_encrypted));
-        out.optional("pg_replica_backups_encrypted", help, encrypted);
+        let encrypted = window.map(|it| it.is_encrypted);
+        out.optional_gauge("pg_replica_backups_encrypted", help, encrypted);
     }
 
     fn observed(&self) -> Option<&Observation> {
         self.snapshot.observed.as_ref().map(|(observed, _)| &**observed)
     }
 
-    fn patroni(&self, out: &mut MetricsWriter) {
+    fn patroni(&self, out: &mut MetricSet) {
         let snapshot = self.snapshot;
         let control = &snapshot.control;
         let observed = self.observed();
@@ -153,53 +105,58 @@ impl MetricsPage<'_> {
         let sync = standby && is_synchronous(control, snapshot.node);
         let timeline = observed.and_then(|observed| observed.history.last());
         let timeline = timeline.map(|origin| origin.timeline.0);
-        out.header("pg_replica_build_info", "gauge", "The version of pg_replica, as a label.");
-        out.sample("pg_replica_build_info", &[("version", env!("CARGO_PKG_VERSION"))], 1);
+        let help = "The version of pg_replica, as a label.";
+        out.gauge_series(
+            "pg_replica_build_info",
+            help,
+            &[("version", env!("CARGO_PKG_VERSION"))],
+            1,
+        );
         let [major, minor, patch] = PATRONI_VERSION;
         let help = "The version of Patroni whose metrics have the same names here.";
         out.gauge("patroni_version", help, major * 10_000 + minor * 100 + patch);
-        out.flag("patroni_postgres_running", "1 if PostgreSQL runs.", up);
+        out.gauge("patroni_postgres_running", "1 if PostgreSQL runs.", up);
         let primary = probes::primary(snapshot, self.now).is_ok();
         let help = "1 if this member is the primary and accepts writes.";
-        out.flag("patroni_primary", help, primary);
-        out.flag("patroni_replica", "1 if this member is a standby.", standby);
+        out.gauge("patroni_primary", help, primary);
+        out.gauge("patroni_replica", "1 if this member is a standby.", standby);
         let help = "Always 0; see patroni_quorum_standby.";
-        out.flag("patroni_sync_standby", help, false);
+        out.gauge("patroni_sync_standby", help, false);
         let help = "1 if this member is a standby whose confirmation counts for commits.";
-        out.flag("patroni_quorum_standby", help, sync);
+        out.gauge("patroni_quorum_standby", help, sync);
         let help = "Always 0; standby clusters are not supported.";
-        out.flag("patroni_standby_leader", help, false);
+        out.gauge("patroni_standby_leader", help, false);
         let streaming = observed.is_some_and(|observed| observed.receiver.is_some());
-        out.flag("patroni_postgres_streaming", "1 if the WAL receiver is connected.", streaming);
-        out.optional("patroni_postgres_timeline", "The timeline of PostgreSQL.", timeline);
+        out.gauge("patroni_postgres_streaming", "1 if the WAL receiver is connected.", streaming);
+        out.optional_gauge("patroni_postgres_timeline", "The timeline of PostgreSQL.", timeline);
         let help = "1 if the cluster has no elected primary.";
-        out.flag("patroni_cluster_unlocked", help, control.has_no_primary());
+        out.gauge("patroni_cluster_unlocked", help, control.has_no_primary());
         let help = "1 if automatic failover is switched off.";
-        out.flag("patroni_is_paused", help, control.settings.paused);
+        out.gauge("patroni_is_paused", help, control.settings.paused);
         let seen = dcs_last_seen(snapshot, self.now, self.wall_ms);
         let help = "Unix time of the last answer from the Raft leader.";
-        out.optional("patroni_dcs_last_seen", help, seen);
+        out.optional_gauge("patroni_dcs_last_seen", help, seen);
     }
 
-    fn patroni_lsns(&self, out: &mut MetricsWriter) {
+    fn patroni_lsns(&self, out: &mut MetricSet) {
         let Some((observed, _)) = &self.snapshot.observed else { return };
         let flush_lsn = observed.flush_lsn.map(|lsn| lsn.0);
         match observed.side {
             Side::Primary => {
                 let help = "The flush LSN of the primary, in bytes.";
-                out.optional("patroni_xlog_location", help, flush_lsn);
+                out.optional_gauge("patroni_xlog_location", help, flush_lsn);
             }
             Side::Standby => {
                 let help = "The flush LSN of the standby, in bytes.";
-                out.optional("patroni_xlog_received_location", help, flush_lsn);
+                out.optional_gauge("patroni_xlog_received_location", help, flush_lsn);
                 let replay_lsn = observed.replay_lsn.map(|lsn| lsn.0);
                 let help = "The replay LSN of the standby, in bytes.";
-                out.optional("patroni_xlog_replayed_location", help, replay_lsn);
+                out.optional_gauge("patroni_xlog_replayed_location", help, replay_lsn);
             }
         }
     }
 
-    fn patroni_server(&self, out: &mut MetricsWriter) {
+    fn patroni_server(&self, out: &mut MetricSet) {
         let observed = self.observed();
         let server = observed.and_then(|observed| observed.server);
         let help = "The version of PostgreSQL: 150004 is 15.4. 0 while it does not answer.";
@@ -207,64 +164,64 @@ impl MetricsPage<'_> {
         out.gauge("patroni_postgres_server_version", help, version);
         let help = "Unix time of the last start of PostgreSQL.";
         let started = server.map(|server| seconds(server.started_ms));
-        out.optional("patroni_postmaster_start_time", help, started);
+        out.optional_gauge("patroni_postmaster_start_time", help, started);
         let help = "Unix time of the commit of the last transaction that the standby has replayed.";
         let replayed = server.and_then(|server| server.replayed_ms).map(seconds);
-        out.optional("patroni_xlog_replayed_timestamp", help, replayed);
+        out.optional_gauge("patroni_xlog_replayed_timestamp", help, replayed);
         let help = "1 if somebody has paused the replay of this standby.";
         let paused = server.is_some_and(|server| server.replay_paused);
-        out.flag("patroni_xlog_paused", help, paused);
+        out.gauge("patroni_xlog_paused", help, paused);
         let help = "1 if changed parameters wait for a restart of PostgreSQL.";
         let pending = observed.is_some_and(|observed| !observed.details.pending_restart.is_empty());
-        out.flag("patroni_pending_restart", help, pending);
+        out.gauge("patroni_pending_restart", help, pending);
         let help = "Always 0; standbys receive WAL only from the primary.";
-        out.flag("patroni_postgres_in_archive_recovery", help, false);
+        out.gauge("patroni_postgres_in_archive_recovery", help, false);
         let help = "Always 0; without a majority there is no primary.";
-        out.flag("patroni_failsafe_mode_is_active", help, false);
+        out.gauge("patroni_failsafe_mode_is_active", help, false);
         let help = "The state of PostgreSQL: 4 its data is being copied, 5 it runs, 6 it is \
                     starting, 11 it is stopping, 12 it is down, -1 unknown.";
         out.gauge("patroni_postgres_state", help, patroni::state(self.snapshot).1);
     }
 
-    fn elected(&self, out: &mut MetricsWriter) {
+    fn elected(&self, out: &mut MetricSet) {
         let snapshot = self.snapshot;
         let control = &snapshot.control;
-        out.header("pg_replica_role", "gauge", "1 for the current role of this node, else 0.");
+        let help = "1 for the current role of this node, else 0.";
         for &role in Role::VARIANTS {
-            let current = u8::from(role == snapshot.role);
-            out.sample("pg_replica_role", &[("role", &role.to_string())], current);
+            let current = role == snapshot.role;
+            out.gauge_series("pg_replica_role", help, &[("role", &role.to_string())], current);
         }
         let help = "A number that tells this cluster from others with the same name.";
         let id = Some(control.id.0 & 0xffff_ffff).filter(|_| !control.cluster.is_empty());
-        out.optional("pg_replica_cluster_id", help, id);
+        out.optional_gauge("pg_replica_cluster_id", help, id);
         let help = "The current epoch: how many primaries were elected so far.";
         out.gauge("pg_replica_epoch", help, control.elected.epoch.0);
         let left = lease_left(snapshot, self.now).unwrap_or_default();
         let help = "Seconds until the lease of this member expires; 0 without a lease.";
         out.gauge("pg_replica_lease_left_seconds", help, seconds(left));
         let help = "1 if the guard will kill PostgreSQL when the lease expires.";
-        out.flag("pg_replica_guard_armed", help, left > 0);
+        out.gauge("pg_replica_guard_armed", help, left > 0);
         let quorum = control.settings.mode == Mode::QuorumSync;
-        out.flag("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);
+        out.gauge("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);
         let help = "How many standbys must confirm a commit.";
         out.gauge("pg_replica_confirmations_required", help, control.confirmations());
         out.gauge("pg_replica_members", "The number of members.", control.members.len());
         let switchover = control.switchover.is_some();
         let help = "1 while a switchover or failover that an operator requested is in progress.";
-        out.flag("pg_replica_switchover_in_progress", help, switchover);
+        out.gauge("pg_replica_switchover_in_progress", help, switchover);
     }
 
-    fn health(&self, out: &mut MetricsWriter) {
+    fn health(&self, out: &mut MetricSet) {
         let view = self.reports.view(self.snapshot, self.now);
         let health = Health::of(&view, Audience::Public);
         let name = "pg_replica_health";
-        out.header(name, "gauge", "1 for the current verdict of this member, else 0.");
+        let help = "1 for the current verdict of this member, else 0.";
         for &verdict in Verdict::VARIANTS {
-            let is_current = u8::from(verdict == health.verdict);
-            out.sample(name, &[("verdict", &verdict.to_string())], is_current);
+            let is_current = verdict == health.verdict;
+            out.gauge_series(name, help, &[("verdict", &verdict.to_string())], is_current);
         }
         let name = "pg_replica_health_check";
-        out.header(name, "gauge", "1 for each failing check and each member that it concerns.");
+        let help = "1 for each failing check and each member that it concerns.";
         let names = self.snapshot.control.names();
         for check in &health.checks {
             let code = check.code.to_string();
@@ -272,53 +229,62 @@ impl MetricsPage<'_> {
             let members = check.members.iter().map(|member| names.put_into(member));
             for member in members.pad_using(1, |_| String::new()) {
                 let labels = [("code", &*code), ("severity", &severity), ("member", &member)];
-                out.sample(name, &labels, 1);
+                out.gauge_series(name, help, &labels, 1);
             }
         }
         let is_outage = health.verdict == Verdict::NoWrites;
-        out.flag("pg_replica_outage", "1 while the verdict is NO WRITES.", is_outage);
+        out.gauge("pg_replica_outage", "1 while the verdict is NO WRITES.", is_outage);
         let forecast = forecast(&view).unwrap_or_default();
         let help = "1 if writes would go on within seconds if the primary failed now; see /status.";
-        out.flag("pg_replica_failover_ready", help, forecast.writes_continue);
+        out.gauge("pg_replica_failover_ready", help, forecast.writes_continue);
         let help = "After about how many seconds writes would go on if the primary failed now.";
-        out.optional(
+        out.optional_gauge(
             "pg_replica_failover_expected_seconds",
             help,
             forecast.expected_ms.map(seconds),
         );
     }
 
-    fn lag(&self, out: &mut MetricsWriter) {
+    fn lag(&self, out: &mut MetricSet) {
         let help = "How many bytes of WAL this standby has yet to replay.";
-        out.optional("pg_replica_replay_lag_bytes", help, own_lag(self.snapshot, self.reports));
+        out.optional_gauge(
+            "pg_replica_replay_lag_bytes",
+            help,
+            own_lag(self.snapshot, self.reports),
+        );
         let Some((observed, _)) = &self.snapshot.observed else { return };
         let Some(flush_lsn) = observed.flush_lsn.filter(|_| observed.side == Side::Primary) else {
             return;
         };
         let name = "pg_replica_standby_flush_lag_bytes";
-        out.header(name, "gauge", "How many bytes of WAL a standby has yet to confirm.");
+        let help = "How many bytes of WAL a standby has yet to confirm.";
         for attached in &observed.attached_standbys {
             let standby = attached.node.to_string();
-            out.sample(name, &[("standby", &standby)], flush_lsn.ahead_of(attached.flush_lsn));
+            out.gauge_series(
+                name,
+                help,
+                &[("standby", &standby)],
+                flush_lsn.ahead_of(attached.flush_lsn),
+            );
         }
     }
 
-    fn raft(&self, out: &mut MetricsWriter) {
+    fn raft(&self, out: &mut MetricSet) {
         let raft = &self.snapshot.raft;
         out.gauge("pg_replica_raft_term", "The Raft term.", raft.term.0);
-        out.flag("pg_replica_raft_is_leader", "1 if this member is the Raft leader.", raft.leads);
+        out.gauge("pg_replica_raft_is_leader", "1 if this member is the Raft leader.", raft.leads);
         let is_current = self.reports.why_outdated(self.snapshot, self.now).is_none();
         let help = "1 if this member reaches a Raft leader that has a majority.";
-        out.flag("pg_replica_raft_leader_known", help, raft.leader.is_some() && is_current);
+        out.gauge("pg_replica_raft_leader_known", help, raft.leader.is_some() && is_current);
         out.gauge("pg_replica_raft_voters", "The number of Raft voters.", raft.voters.len());
         let applied = self.counters.applied_index;
         let help = "The index of the last Raft log entry that this member applied.";
         out.gauge("pg_replica_raft_applied_index", help, applied);
         if raft.leads && !raft.behind.is_empty() {
             let name = "pg_replica_raft_member_lag_entries";
-            out.header(name, "gauge", "How many Raft log entries a member has yet to receive.");
+            let help = "How many Raft log entries a member has yet to receive.";
             for (node, entries) in &raft.behind {
-                out.sample(name, &[("member", &node.to_string())], entries);
+                out.gauge_series(name, help, &[("member", &node.to_string())], *entries);
             }
         }
         let version = self.snapshot.control.version;
@@ -327,13 +293,13 @@ impl MetricsPage<'_> {
         out.gauge("pg_replica_settings_version", "The version of the cluster settings.", version);
     }
 
-    fn counters(&self, out: &mut MetricsWriter) {
+    fn counters(&self, out: &mut MetricSet) {
         let counters = self.counters;
         let name = "pg_replica_role_changes_total";
-        out.header(name, "counter", "Role changes of this node, by the new role.");
+        let help = "Role changes of this node, by the new role.";
         for &role in Role::VARIANTS {
             let count = counters.role_changes.get(&role).copied().unwrap_or_default();
-            out.sample(name, &[("role", &role.to_string())], count);
+            out.counter_series(name, help, &[("role", &role.to_string())], count);
         }
         let help = "How often this node killed PostgreSQL because it had to stop writing.";
         out.counter("pg_replica_fences_total", help, counters.fences);
@@ -341,9 +307,9 @@ impl MetricsPage<'_> {
         let help = "Promotions that the cluster recorded.";
         out.counter("pg_replica_promotions_total", help, counters.promotions);
         let name = "pg_replica_epochs_ended_total";
-        out.header(name, "counter", "Epochs that ended, by reason.");
+        let help = "Epochs that ended, by reason.";
         for (reason, count) in &counters.epochs_ended {
-            out.sample(name, &[("reason", reason)], count);
+            out.counter_series(name, help, &[("reason", reason)], *count);
         }
         let help = "Periods in which no client could commit, and that are over.";
         out.counter("pg_replica_outages_total", help, counters.outages);
@@ -358,7 +324,7 @@ impl MetricsPage<'_> {
         out.counter(name, help, counters.renewals_failed);
     }
 
-    fn operation_counters(&self, out: &mut MetricsWriter) {
+    fn operation_counters(&self, out: &mut MetricSet) {
         let counters = self.counters;
         let details = self.observed().map(|seen| seen.details.clone()).unwrap_or_default();
         let help =
@@ -369,24 +335,29 @@ impl MetricsPage<'_> {
         let archive = details.archive.as_ref();
         let help = "How many WAL files the primary has yet to archive.";
         let waiting = archive.map(|archive| archive.waiting_files);
-        out.optional("pg_replica_archive_waiting_files", help, waiting);
+        out.optional_gauge("pg_replica_archive_waiting_files", help, waiting);
         let help = "For how long the oldest of these files has been waiting.";
         let waiting = archive.map(|archive| seconds(archive.waiting_ms));
-        out.optional("pg_replica_archive_waiting_seconds", help, waiting);
+        out.optional_gauge("pg_replica_archive_waiting_seconds", help, waiting);
         let help = "1 if archiving failed and has not succeeded since then.";
-        let failing = archive.map(|archive| u8::from(archive.failed_file.is_some()));
-        out.optional("pg_replica_archive_failing", help, failing);
+        let failing = archive.map(|archive| archive.failed_file.is_some());
+        out.optional_gauge("pg_replica_archive_failing", help, failing);
         let help = "Heartbeats of this node that got no answer from the Raft leader.";
         out.counter("pg_replica_heartbeats_unanswered_total", help, counters.unanswered);
         let name = "pg_replica_postgres_operations_total";
-        out.header(name, "counter", "Operations on PostgreSQL, by name and outcome.");
+        let help = "Operations on PostgreSQL, by name and outcome.";
         for ((operation, outcome), count) in &counters.operations {
-            out.sample(name, &[("operation", operation), ("outcome", outcome)], count);
+            out.counter_series(
+                name,
+                help,
+                &[("operation", operation), ("outcome", outcome)],
+                *count,
+            );
         }
         let name = "pg_replica_requests_total";
-        out.header(name, "counter", "Requests sent through this node, by outcome.");
+        let help = "Requests sent through this node, by outcome.";
         for (outcome, count) in &counters.requests {
-            out.sample(name, &[("outcome", outcome)], count);
+            out.counter_series(name, help, &[("outcome", outcome)], *count);
         }
         let help = "Raft snapshots that this node installed.";
         out.counter("pg_replica_raft_snapshots_total", help, counters.snapshots);

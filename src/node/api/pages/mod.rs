@@ -20,7 +20,7 @@ use axum::response::{IntoResponse, Response};
 use pg_replica_protocol::diagnostic::Audience;
 
 use super::changes::{self, settings};
-use super::response::{ApiError, ErrorCode, json_response, response};
+use super::response::{ApiError, ErrorCode, json_response};
 use super::{ApiState, Shared};
 
 use metrics::MetricsPage;
@@ -122,8 +122,7 @@ pub(super) async fn metrics_page(State(api): State<Shared>) -> Response {
         now: api.backend.now(),
         wall_ms: api.backend.wall_ms(),
     };
-    let content_type = "text/plain; version=0.0.4; charset=utf-8";
-    response(StatusCode::OK, content_type, page.text().into_bytes())
+    page.collect().into_response()
 }
 
 pub(super) async fn status_page(

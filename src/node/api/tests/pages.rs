@@ -349,7 +349,7 @@ async fn metrics_have_prometheus_format_with_the_names_of_patroni_and_pg_replica
         "patroni_postgres_state{scope=\"test\",name=\"n1\"} 5",
         "pg_replica_role{scope=\"test\",name=\"n1\",role=\"primary\"} 1",
         "pg_replica_role{scope=\"test\",name=\"n1\",role=\"standby\"} 0",
-        "pg_replica_lease_left_seconds{scope=\"test\",name=\"n1\"} 1.500",
+        "pg_replica_lease_left_seconds{scope=\"test\",name=\"n1\"} 1.5",
         "pg_replica_heartbeats_unanswered_total{scope=\"test\",name=\"n1\"} 1",
         "pg_replica_raft_term{scope=\"test\",name=\"n1\"} 4",
     ] {
