@@ -8,12 +8,12 @@ use super::instance::PostgresInstance;
 use super::names::{REPLICATION_ROLE, application_name};
 use super::tls::ServerTls;
 
-/// The key under which a connection string keeps the host of the member's recorded address. It has
-/// an effect only with Kerberos.
+/// The connection option in which we store the host name from the member's registered address.
+/// libpq ignores this option unless Kerberos is used.
 const HOST: &str = "krbsrvname";
 
-/// `primary_conninfo` for this member's standby. It sets `wal_sender_timeout` for this connection
-/// only: a subscriber or a backup may be silent for longer.
+/// Builds `primary_conninfo` for this member. `wal_sender_timeout` is set per connection rather
+/// than globally, because subscribers and backup tools may need a longer timeout.
 pub(crate) fn primary_conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
     let name = application_name(instance.node, upstream.epoch);
     format!(
@@ -23,11 +23,11 @@ pub(crate) fn primary_conninfo(instance: &PostgresInstance, upstream: &Upstream)
     )
 }
 
-/// How PostgreSQL's programs connect to another member's server.
+/// The connection string that PostgreSQL and its tools use to reach another member's server.
 ///
-/// They get the IP address at which the node has just reached that server, so they need no DNS. A
-/// WAL receiver that waits for DNS cannot be stopped, and an election would wait with it. `host` is
-/// then only the name that the server's certificate must have.
+/// `hostaddr` is the IP address at which the node last reached the server, which avoids a DNS
+/// lookup. A WAL receiver that is blocked in a DNS lookup cannot be stopped, and would hold up an
+/// election. `host` is used only to verify the server's certificate.
 pub(crate) fn conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
     let (host, port) = host_and_port(&upstream.address).unwrap_or((&upstream.address, 5432));
     let ip = last_ip_address(&upstream.address).map_or(host.to_owned(), |ip| ip.to_string());

@@ -1,6 +1,7 @@
-//! Notes that a certificate which could log in cannot any more. PostgreSQL checks certificates only
-//! at the login, so the node has to end the sessions that are open. A note is a file in the node's
-//! home, and outlasts a restart of the node.
+//! Records that a previously trusted certificate is no longer allowed to log in.
+//!
+//! PostgreSQL checks certificates only at login, so the node must terminate existing sessions. The
+//! pending work is recorded in a marker file in the node's home, so that it survives a restart.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,10 +11,10 @@ use crate::postgres::files::{remove_file, replace_file};
 
 use super::instance::PostgresInstance;
 
-/// A login that began before the change is over by then: `authentication_timeout` is 10 s.
+/// How long to wait for logins that started before the change. `authentication_timeout` is 10 s.
 const LOGINS_OVER_AFTER: Duration = Duration::from_secs(11);
 
-/// What is not trusted any more.
+/// The kind of certificate that is no longer trusted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Distrust {
     Member,
@@ -28,7 +29,7 @@ impl Distrust {
         })
     }
 
-    /// Writes the note if `new` lacks a line of `old`. Both are lists of what is trusted.
+    /// Compares two trust lists, and writes the marker if a line of `old` is missing from `new`.
     pub(super) fn note(self, instance: &PostgresInstance, old: &str, new: &str) -> io::Result<()> {
         if old.lines().all(|line| new.contains(line)) {
             return Ok(());
@@ -36,7 +37,8 @@ impl Distrust {
         replace_file(&self.file(instance), b"")
     }
 
-    /// If there is a note, and it is time to act on it: the session that was spared the last time.
+    /// Returns `Some` if the marker exists and it is time to terminate sessions. The inner value is
+    /// the session that was spared in the previous pass, if any.
     pub(crate) fn due(self, instance: &PostgresInstance) -> Option<Option<u32>> {
         let file = self.file(instance);
         let age = fs::metadata(&file).ok()?.modified().ok()?.elapsed();
@@ -44,7 +46,7 @@ impl Distrust {
         is_due.then(|| fs::read_to_string(file).ok()?.parse().ok())
     }
 
-    /// The sessions were ended, except for this one.
+    /// Records that all affected sessions except `spared` have been terminated.
     pub(crate) fn done(self, instance: &PostgresInstance, spared: Option<u32>) -> io::Result<()> {
         match spared {
             Some(session) => replace_file(&self.file(instance), session.to_string().as_bytes()),

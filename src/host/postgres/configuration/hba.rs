@@ -1,8 +1,9 @@
-//! Which clients may connect: the `pg_hba.conf` that the node writes (`hba.conf` in its home).
+//! Generates the client authentication files, `hba.conf` and `ident.conf` in the node's home.
 //!
-//! The file in the data directory belongs to the user. The node writes the lines that members need,
-//! and then the last good version of that file. While clients are not accepted, the second part
-//! rejects everybody. `pg_ident.conf` (`ident.conf` in the home) is made in the same way.
+//! The `pg_hba.conf` in the data directory belongs to the user. The generated file contains the
+//! rules that members need, followed by the last good version of the user's file. While the server
+//! is closed to clients, the user's rules are replaced with `reject` rules. `ident.conf` is
+//! generated from `pg_ident.conf` in a similar way.
 
 use std::collections::BTreeSet;
 use std::{fs, io};
@@ -19,11 +20,11 @@ use super::user_files::UserFile;
 /// The line that marks a file which rejects all clients.
 const CLIENTS_REJECTED: &str = "# Clients are not accepted yet.";
 
-/// The map in `ident.conf` with the certificates that may log in as a member.
+/// The user name map for member certificates.
 const MEMBERS_MAP: &str = "pg_replica_members";
-/// The file in the node's home with the lines of that map.
+/// The file in the node's home that holds the entries of [`MEMBERS_MAP`].
 const MEMBERS_FILE: &str = "members.ident";
-/// The map with the Linux user who may log in as the node.
+/// The user name map for the operating system user that runs the node.
 const NODE_MAP: &str = "pg_replica_node";
 
 /// Writes both files. PostgreSQL reads them when it starts or reloads.
@@ -44,7 +45,7 @@ pub(crate) fn write(instance: &PostgresInstance, accepts_clients: bool) -> io::R
     instance.write_if_changed(&instance.hba_file(), &text(&clients, accepts_clients)).map(drop)
 }
 
-/// Notes whose certificates may log in. Returns whether that is a change.
+/// Records which members' certificates may log in. Returns whether the list changed.
 pub(crate) fn set_members(
     instance: &PostgresInstance,
     members: &BTreeSet<NodeId>,
@@ -62,7 +63,7 @@ pub(super) fn member_count(instance: &PostgresInstance) -> usize {
     instance.read_text(&instance.home.join(MEMBERS_FILE)).unwrap_or_default().lines().count()
 }
 
-/// Whether the file that was written last accepts clients.
+/// Whether the current `hba.conf` accepts clients.
 pub(crate) fn accepts_clients(instance: &PostgresInstance) -> bool {
     fs::read_to_string(instance.hba_file()).is_ok_and(|text| !text.contains(CLIENTS_REJECTED))
 }
@@ -83,7 +84,8 @@ pub(crate) fn client_rules(instance: &PostgresInstance) -> io::Result<Vec<HbaRul
     Ok(clients.lines().map(with_source).collect())
 }
 
-/// No login needs a password: the node is known by its Linux user, and a member by its certificate.
+/// Builds `hba.conf`. Our roles need no passwords, because the node uses peer authentication and
+/// other members use certificates.
 fn text(clients: &str, accepts_clients: bool) -> String {
     let databases = DATABASES[..2].join(",");
     let mut text = format!(

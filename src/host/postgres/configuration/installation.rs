@@ -1,4 +1,4 @@
-//! Finding PostgreSQL's programs and their version.
+//! Locates the PostgreSQL binaries and determines their version.
 
 use std::fmt;
 use std::fs;
@@ -10,17 +10,17 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 
-/// The oldest major version that has the `pg_rewind` and the reloadable `primary_conninfo` that the
-/// node relies on.
+/// The oldest supported major version. The node relies on its `pg_rewind` features and on being
+/// able to change `primary_conninfo` with a reload.
 const OLDEST_MAJOR: u32 = 14;
 
-/// Why no installation of PostgreSQL can be used.
+/// Why no usable PostgreSQL installation is available.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallationError {
-    /// None was found.
+    /// None of the usual directories contains an installation.
     #[error(
-        "PostgreSQL's server programs were not found (looked for `initdb` in {looked}): install \
-         the package `postgresql`, or set postgres.bin_dir"
+        "could not find the PostgreSQL server binaries (looked for `initdb` in {looked}); install \
+         the `postgresql` package, or set postgres.bin_dir"
     )]
     Missing {
         /// The directories that were searched.
@@ -28,29 +28,30 @@ pub enum InstallationError {
     },
     /// Without the extension, the node could neither observe nor fence the server.
     #[error(
-        "the extension pg_replica is not installed for PostgreSQL {major}; install the package \
+        "the pg_replica extension is not installed for PostgreSQL {major}; install the package \
          postgresql-{major}-pg-replica (Debian, Ubuntu) or pg_replica_{major} (RPM)"
     )]
     NoExtension {
         /// PostgreSQL's major version.
         major: u32,
     },
-    /// The configured one does not work.
+    /// The configured installation is incomplete, broken or too old.
     #[error("cannot use PostgreSQL in {directory}: {why}")]
     Unusable {
-        /// Its directory.
+        /// The configured binary directory.
         directory: String,
-        /// The reason.
+        /// What is wrong with the installation.
         why: String,
     },
 }
 
-/// The programs of one PostgreSQL version. After a major upgrade, all clones have the new ones.
+/// The binaries of one PostgreSQL version. Clones share their state, so they all switch to the new
+/// binaries after a major upgrade.
 #[derive(Clone, Debug)]
 pub struct Installation {
-    /// Their directory, and the major version.
+    /// The binary directory and the major version.
     programs: Arc<Mutex<(PathBuf, u32)>>,
-    /// Whether `postgres.bin_dir` names them, so that the node must use no others.
+    /// Whether `postgres.bin_dir` is set, in which case no other installation may be used.
     is_configured: bool,
 }
 
@@ -67,9 +68,9 @@ impl ToDiagnostic for Installation {
 }
 
 impl Installation {
-    /// Uses the programs in the directory `configured`. Without it, searches where Debian, PGDG's
-    /// RPMs and conda put them, in `PATH`, and in the directory that `pg_config` names. It prefers
-    /// the version that created the data directory `data`, then the newest that has the extension.
+    /// Uses the binaries in `configured` if it is set. Otherwise, searches the Debian, PGDG RPM and
+    /// conda locations, `PATH`, and `pg_config --bindir`. The version that created the data
+    /// directory is preferred, followed by the newest version that has the extension installed.
     pub fn find(configured: Option<&Path>, data: Option<&Path>) -> Result<Self, InstallationError> {
         if let Some(directory) = configured {
             return Ok(Self { is_configured: true, ..Self::at(directory)? });
@@ -87,8 +88,8 @@ impl Installation {
             })
     }
 
-    /// The programs for the demo and the tests: those that the variable
-    /// `PG_REPLICA_POSTGRES_BIN_DIR` names, or else the newest version.
+    /// Finds an installation for the demo and the tests: `PG_REPLICA_POSTGRES_BIN_DIR` if it is
+    /// set, and otherwise the newest version.
     pub fn find_any() -> Result<Self, InstallationError> {
         let configured = std::env::var_os("PG_REPLICA_POSTGRES_BIN_DIR").map(PathBuf::from);
         Self::find(configured.as_deref(), None)
@@ -98,28 +99,29 @@ impl Installation {
         usual_directories().into_iter().filter_map(|directory| Self::at(&directory).ok())
     }
 
-    /// The programs of this major version, which may be the present ones.
+    /// Finds the installation for the given major version, which may be the current installation.
     pub(crate) fn of_version(&self, major: u32) -> Result<Self, String> {
         if major == self.major() {
             return Ok(self.clone());
         }
         if self.is_configured {
             return Err(format!(
-                "postgres.bin_dir names {self}; install PostgreSQL {major}, remove that key, and \
-                 restart the node"
+                "postgres.bin_dir points to {self}; install PostgreSQL {major}, remove that \
+                 setting, and restart pg_replica"
             ));
         }
         let found = Self::all().filter(|it| it.major() == major).max_by_key(Self::has_extension);
-        found.ok_or(format!("PostgreSQL {major} is not installed; install it beside {self}"))
+        found.ok_or(format!("PostgreSQL {major} is not installed; install it alongside {self}"))
     }
 
-    /// The oldest version that the node may use. Every server accepts the options of its logins.
+    /// The oldest installation that the node may use. Its connection options are accepted by all
+    /// later versions, which is useful when a server's version is not yet known.
     pub(crate) fn oldest(&self) -> Self {
         let found = (!self.is_configured).then(|| Self::all().min_by_key(Self::major));
         found.flatten().unwrap_or_else(|| self.clone())
     }
 
-    /// The data directory has the version of `other` now.
+    /// Switches this installation and all its clones to the binaries of `other`.
     pub(crate) fn change_to(&self, other: &Self) {
         let programs = other.programs.lock().clone();
         *self.programs.lock() = programs;
@@ -136,16 +138,16 @@ impl Installation {
             .map_err(|error| unusable(format!("`postgres --version` failed: {error}")))?;
         for program in ["initdb", "pg_basebackup", "pg_rewind", "pg_controldata", "pg_waldump"] {
             if !directory.join(program).is_file() {
-                return Err(unusable(format!("the program `{program}` is missing")));
+                return Err(unusable(format!("`{program}` is missing")));
             }
         }
         let printed = String::from_utf8_lossy(&output.stdout);
         let major = parse_major(&printed).ok_or_else(|| {
-            unusable(format!("`postgres --version` printed no version: `{}`", printed.trim()))
+            unusable(format!("unexpected output from `postgres --version`: \"{}\"", printed.trim()))
         })?;
         if major < OLDEST_MAJOR {
             return Err(unusable(format!(
-                "this is PostgreSQL {major}, and pg_replica needs {OLDEST_MAJOR} or newer"
+                "found PostgreSQL {major}, but pg_replica requires version {OLDEST_MAJOR} or later"
             )));
         }
         Ok(Self {
@@ -154,13 +156,13 @@ impl Installation {
         })
     }
 
-    /// The path of one of its programs.
+    /// The path of a binary, such as `pg_rewind`, in this installation.
     #[must_use]
     pub fn program(&self, name: &str) -> PathBuf {
         self.programs.lock().0.join(name)
     }
 
-    /// Whether the extension `pg_replica`, which contains the commit fence, is installed.
+    /// Whether the `pg_replica` extension, which implements the commit fence, is installed.
     #[must_use]
     pub fn has_extension(&self) -> bool {
         self.library_directories().iter().any(|directory| directory.join("pg_replica.so").exists())
@@ -175,14 +177,14 @@ impl Installation {
         Err(InstallationError::NoExtension { major: self.major() })
     }
 
-    /// PostgreSQL's `$libdir`; `None` if this installation has it in an unusual place.
+    /// PostgreSQL's `$libdir`, or `None` if it is in a nonstandard location.
     pub(crate) fn library_directory(&self) -> Option<PathBuf> {
         self.library_directories()
             .into_iter()
             .find(|directory| directory.join("plpgsql.so").exists())
     }
 
-    /// The directory with `extension` and `tsearch_data`; `None` if it is in an unusual place.
+    /// The parent of `extension` and `tsearch_data`, or `None` if it is in a nonstandard location.
     pub(crate) fn share_directory(&self) -> Option<PathBuf> {
         let of_debian = format!("../../../share/postgresql/{}", self.major());
         let directories =
@@ -190,19 +192,20 @@ impl Installation {
         directories.iter().find(|it| it.join("postgres.bki").exists())?.canonicalize().ok()
     }
 
-    /// The places in which installations keep their libraries.
+    /// The candidate locations for `$libdir`.
     fn library_directories(&self) -> Vec<PathBuf> {
         self.below_prefix(&["lib", "lib/postgresql", "lib64/pgsql"])
     }
 
-    /// PostgreSQL looks for its files relative to its program, which may be a link.
+    /// Resolves paths against the installation prefix. Like PostgreSQL, we derive the prefix from
+    /// the location of the `postgres` binary, after following symbolic links.
     fn below_prefix(&self, directories: &[&str]) -> Vec<PathBuf> {
         let Ok(program) = fs::canonicalize(self.program("postgres")) else { return Vec::new() };
         let prefix = program.ancestors().nth(2).unwrap_or(Path::new("/"));
         directories.iter().map(|it| prefix.join(it)).collect()
     }
 
-    /// The major version. These programs work with data directories of this version only.
+    /// The major version, which must match that of the data directory.
     #[must_use]
     pub fn major(&self) -> u32 {
         self.programs.lock().1
@@ -218,10 +221,10 @@ impl Installation {
 pub(crate) fn major_version_of(data: &Path) -> io::Result<u32> {
     let text = fs::read_to_string(data.join("PG_VERSION"))?;
     let major = text.trim().split('.').next().unwrap_or_default().parse();
-    major.map_err(|_| io::Error::other(format!("`{}` is not a version", text.trim())))
+    major.map_err(|_| io::Error::other(format!("invalid version number \"{}\"", text.trim())))
 }
 
-/// Of two directories with the same version, the later one counts.
+/// The directories to search. If two contain the same version, the later one takes precedence.
 fn usual_directories() -> Vec<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut directories: Vec<_> =
@@ -233,12 +236,12 @@ fn usual_directories() -> Vec<PathBuf> {
     directories
 }
 
-/// A relative directory would depend on the working directory.
+/// Relative paths are ignored, because they would depend on the working directory.
 fn has_server(directory: &Path) -> bool {
     directory.is_absolute() && directory.join("initdb").is_file()
 }
 
-/// The directories of Debian's packages, and of PGDG's RPMs.
+/// The binary directories of the Debian and PGDG RPM packages.
 fn packaged_directories(usr: &Path) -> Vec<PathBuf> {
     let below = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
     let is_of_pgdg = |it: &fs::DirEntry| it.file_name().to_string_lossy().starts_with("pgsql-");

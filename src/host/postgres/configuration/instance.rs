@@ -24,46 +24,46 @@ use super::user_files;
 /// The longest path of a Unix socket that the kernel accepts.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// What the node has to know about the PostgreSQL instance that it manages.
+/// The local configuration of the PostgreSQL instance that the node manages.
 #[derive(Clone, Debug)]
 pub struct PostgresInstance {
-    /// This member.
+    /// The ID of the member that runs this instance.
     pub node: NodeId,
-    /// The cluster's name. PostgreSQL shows it in its process list (`cluster_name`).
+    /// The cluster name, which appears in PostgreSQL's process titles (`cluster_name`).
     pub cluster: String,
-    /// PostgreSQL's programs.
+    /// The PostgreSQL binaries in use.
     pub installation: Installation,
-    /// The data directory. The node also writes to its parent directory: base backups are made
-    /// there.
+    /// The data directory. Its parent must also be writable, because base backups are staged there.
     pub data: PathBuf,
-    /// Where new data directories keep their WAL; `None`: inside of them.
+    /// Where to create WAL directories, or `None` to keep the WAL inside the data directory.
     pub wal_parent: Option<PathBuf>,
     /// The disks that have to be mounted before a data directory is created.
     pub disks: Disks,
-    /// The directory for the socket, the certificates, the server log, and what was retained.
+    /// The node's home directory, which holds the sockets, certificates, server log and retained
+    /// WAL.
     pub home: PathBuf,
-    /// `listen_addresses`.
+    /// The value of `listen_addresses`.
     pub listen: String,
-    /// The port.
+    /// The port that PostgreSQL listens on.
     pub port: u16,
-    /// The directory for a second socket, where programs on this host look for the server.
+    /// The directory for a second Unix socket, where local clients expect to find the server.
     pub public_socket_directory: Option<PathBuf>,
-    /// The name of the Linux user who runs the node and PostgreSQL.
+    /// The operating system user that runs the node and PostgreSQL.
     pub user: String,
-    /// The certificates.
+    /// The certificates for incoming connections and for connections to other members.
     pub tls: ServerTls,
-    /// The role that owns a new database cluster.
+    /// The name of the bootstrap superuser for `initdb`.
     pub superuser: String,
-    /// Further options of `initdb`.
+    /// Additional `initdb` options.
     pub initdb_options: Vec<String>,
-    /// Lines for `pg_hba.conf` that precede those of the data directory.
+    /// Rules that take precedence over the `pg_hba.conf` in the data directory.
     pub hba: Vec<String>,
-    /// How long data directories and WAL that were retained are kept; `None` if only an operator
+    /// How long to keep retained data directories and WAL, or `None` to keep them until an operator
     /// deletes them.
     pub keep_retained: Option<Duration>,
     /// Server parameters that apply until the cluster has set its own.
     pub parameters: BTreeMap<String, String>,
-    /// Whether the parameters that run programs keep these values, whatever the cluster sets.
+    /// Whether parameters that run commands keep their local values regardless of cluster settings.
     pub locks_programs: bool,
 }
 
@@ -73,8 +73,8 @@ impl PostgresInstance {
         let socket = self.socket_file();
         if socket.as_os_str().len() > SOCKET_PATH_MAX {
             return Err(io::Error::other(format!(
-                "the path of PostgreSQL's socket, {}, is longer than {SOCKET_PATH_MAX} bytes: \
-                 choose a shorter state_dir",
+                "the PostgreSQL socket path {} is longer than {SOCKET_PATH_MAX} bytes; choose a \
+                 shorter state_dir",
                 socket.display()
             )));
         }
@@ -98,7 +98,7 @@ impl PostgresInstance {
         self.socket_directory().join(format!(".s.PGSQL.{}", self.port))
     }
 
-    /// The node's own Unix socket, for the SQL functions of the extension.
+    /// The Unix socket through which the extension's SQL functions reach the node.
     pub(crate) fn api_socket(&self) -> PathBuf {
         self.socket_directory().join("api.sock")
     }
@@ -108,14 +108,14 @@ impl PostgresInstance {
         self.socket_directory().join("state.sock")
     }
 
-    /// Listens on [`Self::api_socket`]. Only the node's own account can enter its directory.
+    /// Listens on [`Self::api_socket`], whose directory is accessible only to the node's account.
     pub fn listen_for_sql_functions(&self) -> io::Result<UnixListener> {
         let socket = self.api_socket();
         remove_file(&socket)?;
         UnixListener::bind(&socket)
     }
 
-    /// The file that the server reads in the place of `postgresql.conf`.
+    /// The file that the server reads instead of `postgresql.conf`.
     pub(crate) fn config_file(&self) -> PathBuf {
         self.data.join(user_files::DIRECTORY).join("server.conf")
     }
@@ -130,22 +130,23 @@ impl PostgresInstance {
         self.home.join("ident.conf")
     }
 
-    /// The cluster's setting `hba`, as lines.
+    /// The file that holds the rules from the `hba` cluster setting, one per line.
     pub(crate) fn cluster_hba_file(&self) -> PathBuf {
         self.home.join("cluster.hba")
     }
 
-    /// The configuration of pgBackRest for `archive_command`.
+    /// The pgBackRest configuration file that `archive_command` uses.
     pub(crate) fn backup_config(&self) -> PathBuf {
         self.home.join("pgbackrest.conf")
     }
 
-    /// While `pg_upgrade --check` runs, this file names the superuser as which it logs in.
+    /// While `pg_upgrade --check` is running, this file holds the name of the superuser that it
+    /// uses.
     pub(crate) fn upgrade_login_file(&self) -> PathBuf {
         self.home.join("upgrade_login")
     }
 
-    /// The server log.
+    /// The file that receives the server's standard output and standard error.
     #[must_use]
     pub fn server_log(&self) -> PathBuf {
         self.home.join("postgres.log")
@@ -163,8 +164,8 @@ impl PostgresInstance {
         self.home.join("retained")
     }
 
-    /// Reads a file of the user. A missing file is empty: the node must be able to detach and
-    /// promote the server without it.
+    /// Reads a user-managed file. A missing file is treated as empty, because it must not prevent
+    /// the node from detaching or promoting the server.
     pub(crate) fn read_text(&self, file: &Path) -> io::Result<String> {
         // A named pipe would block the node.
         let without_waiting = OFlags::NONBLOCK.bits().cast_signed();
@@ -175,7 +176,7 @@ impl PostgresInstance {
                 Err(why) => return Err(io::Error::other(format!("{}: {why}", file.display()))),
             };
         if !opened.metadata()?.is_file() {
-            return Err(io::Error::other(format!("{} is not a file", file.display())));
+            return Err(io::Error::other(format!("{} is not a regular file", file.display())));
         }
         let mut bytes = Vec::new();
         opened.read_to_end(&mut bytes)?;
@@ -183,24 +184,25 @@ impl PostgresInstance {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Returns whether the file has changed. A failover changes the settings several times, and
-    /// would otherwise wait for the disk each time.
+    /// Writes the file unless it is up to date, and returns whether it changed. A failover rewrites
+    /// the settings several times, so this saves several fsyncs.
     pub(crate) fn write_if_changed(&self, file: &Path, text: &str) -> io::Result<bool> {
         let is_same = self.read_text(file).is_ok_and(|present| present == text);
         if is_same { Ok(false) } else { replace_file(file, text.as_bytes()).map(|()| true) }
     }
 
-    /// How many bytes the disk with the WAL has left; `u64::MAX` if that is unknown.
+    /// Free space on the WAL disk, or `u64::MAX` if unknown.
     pub(crate) fn free_wal_bytes(&self) -> u64 {
         free_bytes(&self.data.join("pg_wal"))
     }
 
-    /// The same for the disk on which base backups are made.
+    /// Free space on the disk where base backups are staged, or `u64::MAX` if unknown.
     pub(crate) fn free_bytes(&self) -> u64 {
         free_bytes(self.data.parent().unwrap_or(&self.data))
     }
 
-    /// `postgres` with these first arguments, the data directory and the node's configuration.
+    /// A `postgres` command with the arguments in `first`, followed by the data directory and the
+    /// node's configuration file.
     pub(crate) fn server_command(&self, first: &[&str]) -> Command {
         let mut command = self.command("postgres");
         command.args(first).arg("-D").arg(&self.data);
@@ -209,13 +211,13 @@ impl PostgresInstance {
         command
     }
 
-    /// One of PostgreSQL's programs, with messages in English.
+    /// A command that runs a PostgreSQL binary with untranslated messages.
     pub(crate) fn command(&self, program: &str) -> Command {
         command_for(&self.installation.program(program))
     }
 }
 
-/// Any program, without the variables that are meant for the node alone.
+/// A command that does not inherit the environment variables meant only for the node.
 pub(crate) fn command_for(program: &Path) -> Command {
     let mut command = Command::new(program);
     command
@@ -226,7 +228,7 @@ pub(crate) fn command_for(program: &Path) -> Command {
         .env_remove("PGPORT")
         .env_remove("PGUSER")
         .env_remove("PGPASSWORD")
-        // PostgreSQL would tell systemd that the service is ready or stopping.
+        // Otherwise PostgreSQL would notify systemd that our service is ready or stopping.
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null());
     for secret in SECRET_VARIABLES {
@@ -235,12 +237,12 @@ pub(crate) fn command_for(program: &Path) -> Command {
     command
 }
 
-/// A path as a word of `archive_command` or `restore_command`.
+/// Quotes a path for use in `archive_command` or `restore_command`.
 pub(crate) fn shell_word(path: &Path) -> String {
     format!("'{}'", path.to_string_lossy().replace('\'', "'\\''").replace('%', "%%"))
 }
 
-/// How many bytes the disk with this path has left; `u64::MAX` if that is unknown.
+/// Free space on the file system that contains `path`, or `u64::MAX` if unknown.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }

@@ -1,5 +1,5 @@
-//! How PostgreSQL is configured: what the node's own configuration says about it, and the files
-//! that the node writes for the server.
+//! PostgreSQL's configuration: the instance's local settings, and the files that the node generates
+//! for the server.
 
 pub(super) mod conninfo;
 pub(super) mod distrust;

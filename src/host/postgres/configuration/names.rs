@@ -1,31 +1,30 @@
-//! The names that PostgreSQL knows members by: roles, databases, `application_name`, slots.
+//! The names that members use inside PostgreSQL: roles, databases, `application_name` and slots.
 
 use pg_replica_node::event_log;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
 /// The role that the node uses on its own host. (PostgreSQL reserves names that begin with `pg_`.)
 pub const NODE_ROLE: &str = "replica_keeper";
-/// The role that the node uses if the first one cannot log in.
+/// The fallback role for when [`NODE_ROLE`] cannot log in.
 pub(crate) const SPARE_ROLE: &str = "replica_spare";
 /// The role that members use to stream, copy and rewind from each other.
 pub(crate) const REPLICATION_ROLE: &str = "replica_streamer";
 /// The role of `pg_replica drill`: an ordinary client, which logs in with a member's certificate.
 pub const DRILL_ROLE: &str = "replica_drill";
 
-/// The databases that the node logs in to, in the order in which it tries them. Users may drop,
-/// rename or close each of them.
+/// The databases that the node tries to connect to, in order of preference. Users may drop or
+/// rename any of them, or disallow connections.
 pub(crate) const DATABASES: [&str; 3] = ["postgres", event_log::DATABASE, TEMPLATE];
-/// The last choice, because nobody can create a database while a session uses this one.
+/// The last resort, because `CREATE DATABASE` fails while a session is connected to its template.
 pub(crate) const TEMPLATE: &str = "template1";
 
-/// The `application_name` under which a member's standby streams. `synchronous_standby_names`
-/// contains the names of one epoch only, so what a standby confirms under the name of another epoch
-/// does not count.
+/// The `application_name` of a member's WAL receiver. `synchronous_standby_names` lists names from
+/// a single epoch, so confirmations sent under another epoch's name never release a commit.
 pub(crate) fn application_name(node: NodeId, epoch: Epoch) -> String {
     format!("pg_replica_{node}_{epoch}")
 }
 
-/// The member and the epoch in such a name; `None` if it has another form.
+/// The inverse of [`application_name`]. Returns `None` for any other name.
 pub(crate) fn parse_application_name(name: &str) -> Option<(NodeId, Epoch)> {
     let (node, epoch) = name.strip_prefix("pg_replica_n")?.split_once("_e")?;
     Some((NodeId(node.parse().ok()?), Epoch(epoch.parse().ok()?)))

@@ -1,5 +1,5 @@
-//! The server parameters that the cluster has set: stored in the node's home, and checked by
-//! PostgreSQL before they are used.
+//! Cluster-wide server parameters. They are stored in the node's home, and validated by PostgreSQL
+//! before use.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,29 +19,30 @@ use super::instance::PostgresInstance;
 use super::settings::quoted;
 use super::user_files;
 
-/// The parameters that PostgreSQL has.
+/// The cluster parameters as applied to the local server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterParameters {
     pub(crate) values: BTreeMap<String, String>,
-    /// Those whose new values take effect only after a restart. `None` means unknown: the node has
-    /// just started, and has not asked the server yet.
+    /// The parameters whose new values require a restart, or `None` if the node has just started
+    /// and has not queried the server yet.
     pub(crate) pending_restart: Option<Vec<String>>,
-    /// The parameters with which the last start failed, and why, until the node has been told.
+    /// The parameters that made the last start fail, and the reason. Kept until the failure has
+    /// been reported.
     pub(crate) refused: Option<(BTreeMap<String, String>, Diagnostic)>,
 }
 
-/// The file with the parameters for the next start.
+/// The file that holds the parameters for the next start.
 const WANTED: &str = "parameters.json";
-/// The file with the parameters that a server last ran with.
+/// The file that holds the last parameters with which the server ran successfully.
 const PROVEN: &str = "parameters.proven.json";
 
-/// The parameters that were saved last. If their file is missing or damaged, the proven ones.
+/// Loads the most recently saved parameters, or the proven ones if the file is missing or damaged.
 pub(crate) fn load(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
     let saved = read(instance, WANTED)?.map_or_else(|| load_proven(instance), Ok)?;
     Ok(allowed(instance, saved))
 }
 
-/// What this host takes of the cluster's parameters.
+/// Applies `restrict_commands`, under which parameters that run commands keep their local values.
 pub(crate) fn allowed(
     instance: &PostgresInstance,
     mut parameters: BTreeMap<String, String>,
@@ -55,18 +56,18 @@ pub(crate) fn allowed(
     parameters
 }
 
-/// The parameters that a server last ran with, or else those of the node's configuration.
+/// Loads the parameters that the server last ran with, falling back to the node's configuration.
 pub(crate) fn load_proven(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
     Ok(read(instance, PROVEN)?.unwrap_or_else(|| instance.parameters.clone()))
 }
 
-/// The values that a database had before `pg_replica adopt`, where the node's defaults are lower.
+/// Loads the values from before `pg_replica adopt` that are higher than the node's defaults.
 pub(super) fn load_adopted(instance: &PostgresInstance) -> BTreeMap<String, String> {
     serde_json::from_slice(&fs::read(adopted_file(instance)).unwrap_or_default())
         .unwrap_or_default()
 }
 
-/// It is in the data directory, so that base backups copy it.
+/// This file is in the data directory, so that base backups copy it to other members.
 pub(crate) fn adopted_file(instance: &PostgresInstance) -> PathBuf {
     instance.data.join(user_files::DIRECTORY).join("adopted.json")
 }
@@ -75,7 +76,7 @@ fn read(instance: &PostgresInstance, name: &str) -> io::Result<Option<BTreeMap<S
     match fs::read(instance.home.join(name)) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io::Error::other(format!("cannot read {name}: {error}"))),
+        Err(error) => Err(io::Error::other(format!("could not read {name}: {error}"))),
     }
 }
 
@@ -86,7 +87,7 @@ pub(crate) fn save(
     write(instance, WANTED, parameters)
 }
 
-/// A server runs with these parameters, except for those in `pending_restart`.
+/// Records that the server is running with these parameters, except for those in `pending_restart`.
 pub(crate) fn save_proven(
     instance: &PostgresInstance,
     parameters: &BTreeMap<String, String>,
@@ -110,9 +111,8 @@ fn write(
     replace_file(&instance.home.join(name), &bytes)
 }
 
-/// Has PostgreSQL read its configuration with these parameters, without starting a server. That
-/// finds invalid names and values. Only a start would show whether the values fit together, and
-/// whether the host has enough memory for them.
+/// Validates parameter names and values with `postgres -C`, without starting a server. This cannot
+/// detect conflicting values or a lack of memory, which only show up at startup.
 pub(crate) async fn check(
     instance: &PostgresInstance,
     parameters: &BTreeMap<String, String>,
@@ -120,12 +120,12 @@ pub(crate) async fn check(
     if parameters.is_empty() {
         return Ok(());
     }
-    // In a file, because every user of the host can read a command line.
+    // Pass the values in a file, because command lines are visible to every user on the host.
     let directory = tempfile::tempdir_in(instance.socket_directory()).map_err(transient)?;
     let lines = parameters.iter().map(|(name, value)| format!("{name} = {}\n", quoted(value)));
     let file = directory.path().join("postgresql.conf");
     fs::write(file, lines.collect::<String>()).map_err(transient)?;
-    // PostgreSQL would log that it is missing.
+    // Avoid a log message about this file being missing.
     fs::write(directory.path().join("postgresql.auto.conf"), "").map_err(transient)?;
     let mut command = instance.command("postgres");
     command.arg("-D").arg(directory.path()).args(["-C", "cluster_name"]);
@@ -139,14 +139,15 @@ pub(crate) async fn check(
         Err(_) if !reasons.is_empty() => {
             Err(PostgresError::Permanent(Diagnostic::private(reasons.join("; "))))
         }
-        // If PostgreSQL cannot even read them, that is not their fault.
+        // A failure without a logged reason was not caused by the parameters.
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// The part of the `wanted` parameters that PostgreSQL accepts on this host, and why it rejects the
-/// rest. One missing package must not cost a member its other parameters, such as `archive_mode`.
-/// So a missing library is left out of its list, and an invalid value stays as it was.
+/// Returns the subset of `wanted` that PostgreSQL accepts on this host, and the reasons for
+/// rejecting the rest. One missing package must not prevent unrelated parameters, such as
+/// `archive_mode`, from being applied. A missing library is therefore dropped from its list, and a
+/// parameter with an invalid value keeps its previous value.
 pub(crate) async fn acceptable(
     instance: &PostgresInstance,
     wanted: &BTreeMap<String, String>,
@@ -177,8 +178,8 @@ pub(crate) async fn acceptable(
     Ok((values, rejections))
 }
 
-/// Refuses preloaded libraries that are not installed on this host. PostgreSQL accepts any name,
-/// and then fails at its next start, or in every new session.
+/// Rejects preload libraries that are not installed on this host. PostgreSQL accepts any name, and
+/// then fails at the next startup or in every new session.
 pub(crate) async fn check_libraries(
     instance: &PostgresInstance,
     parameters: &BTreeMap<String, String>,
@@ -216,7 +217,7 @@ async fn missing_libraries(
     let mut missing = Vec::new();
     let preloads = |name: &str| name.to_ascii_lowercase().ends_with("_preload_libraries");
     for (name, list) in parameters.iter().filter(|(name, _)| preloads(name)) {
-        // Where the node cannot tell how PostgreSQL searches, it refuses nothing.
+        // Skip the check if PostgreSQL's library search path cannot be determined.
         let Some(libdir) = instance.installation.library_directory() else { break };
         let Ok(configured) = run(instance.server_command(&["-C", SEARCH_PATH])).await else {
             break;
@@ -242,13 +243,13 @@ async fn missing_libraries(
     missing
 }
 
-/// The node adds its own library to this parameter, on the command line of the server. Its
-/// configuration files stay as they are: with them, a service manager may start PostgreSQL, which
-/// then has to load the library that hands over to the node.
+/// The node adds its own library to this parameter on the server's command line. The value in the
+/// configuration files is left alone, because in plugin mode a service manager starts PostgreSQL
+/// from those files, and must load the library that launches the node.
 pub(crate) const LIBRARIES: &str = "shared_preload_libraries";
 
-/// The libraries that the server has to load at its next start: those of the cluster's parameters
-/// or else of the user's files, and the node's own.
+/// The libraries to preload at the next start: our own, plus the list from the cluster parameters
+/// or, failing that, from the user's configuration files.
 pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, PostgresError> {
     const OWN: &str = "pg_replica";
     let of_cluster = load(instance).map_err(transient)?.remove(LIBRARIES);
@@ -262,9 +263,9 @@ pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, Pos
     Ok(all.join(", "))
 }
 
-/// A standby starts only if some parameters are at least as high as on the primary whose WAL it
-/// replays (`minimums`). Returns the minimums that are higher than the configured values: these
-/// values were lowered, and the primary has not been restarted since.
+/// A standby only starts if certain parameters are at least as high as on its primary. Returns the
+/// `minimums` that exceed the configured values, which happens when a parameter has been lowered
+/// but the primary has not been restarted yet.
 pub(crate) async fn below_minimum(
     instance: &PostgresInstance,
     minimums: Vec<(&'static str, u64)>,
@@ -279,9 +280,9 @@ pub(crate) async fn below_minimum(
     Ok(unmet)
 }
 
-/// Returns those of the `previous` values of a primary that have been raised since. A primary that
-/// restarts after a crash keeps the previous values: standbys with lower ones than their primary
-/// stop replaying.
+/// Returns the `previous` values of the parameters that have since been raised. A primary that
+/// restarts after a crash keeps the previous values, because standbys stop replaying WAL when their
+/// values are lower than the primary's.
 pub(crate) fn raised_since(
     instance: &PostgresInstance,
     mut previous: Vec<(&'static str, u64)>,

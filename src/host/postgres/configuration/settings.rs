@@ -1,7 +1,8 @@
 //! `pg_replica.conf`, the configuration file that the node writes into the data directory.
 //!
-//! PostgreSQL reads it after `postgresql.conf` (see [`super::user_files`]), but before
-//! `postgresql.auto.conf` (`ALTER SYSTEM`). So the node removes its own parameters from that file.
+//! PostgreSQL reads this file after `postgresql.conf` (see [`super::user_files`]) but before
+//! `postgresql.auto.conf`. To keep `ALTER SYSTEM` from overriding the managed parameters, the node
+//! removes them from `postgresql.auto.conf`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -25,10 +26,13 @@ use super::tls::ServerTls;
 /// The file's name, in the data directory.
 pub(crate) const FILE: &str = "pg_replica.conf";
 
-/// Parameters that are always empty. A directory that was once recovered to a point in time still
-/// has a recovery target, and with one its server would never become primary. And a detached
-/// standby must not receive any WAL, not even from an archive, which may contain WAL of abandoned
-/// timelines. And a `recovery_end_command` that fails ends the server at its promotion.
+/// Parameters that are always set to an empty string:
+///
+/// - A recovery target left over from a point-in-time recovery would prevent the server from ever
+///   becoming primary.
+/// - A detached standby must not receive any WAL, not even from the archive, which may contain
+///   abandoned timelines.
+/// - A failing `recovery_end_command` can terminate the server during promotion.
 const EMPTY: [&str; 7] = [
     "recovery_end_command",
     "recovery_target",
@@ -41,24 +45,24 @@ const EMPTY: [&str; 7] = [
 
 /// See [`fixed`].
 const FIXED: [(&str, &str); 9] = [
-    // A commit that was acknowledged is on the disk.
+    // Acknowledged commits must be durable.
     ("fsync", "on"),
     ("full_page_writes", "on"),
     ("data_sync_retry", "off"),
-    // pg_rewind needs it to find every page that was changed.
+    // pg_rewind needs this to find every modified page.
     ("wal_log_hints", "on"),
-    // A server that restarts by itself would accept clients before the standbys have what it
-    // recovered.
+    // After an automatic restart, the server would accept clients before the standbys have received
+    // the recovered WAL.
     ("restart_after_crash", "off"),
-    // A role, a database or a session may still choose another value for itself.
+    // This can still be overridden per role, database or session.
     ("synchronous_commit", "on"),
-    // Members log in to each other with their certificates.
+    // Members authenticate to each other with certificates.
     ("ssl", "on"),
     ("pre_auth_delay", "0"),
     ("post_auth_delay", "0"),
 ];
 
-/// The same for parameters that only these major versions have.
+/// Like [`FIXED`], for parameters that exist only in the given major versions.
 const FIXED_IN: [(Range<u32>, (&str, &str)); 3] = [
     (0..16, ("promote_trigger_file", "")),
     (0..17, ("db_user_namespace", "off")),
@@ -77,19 +81,20 @@ pub(crate) const DEFAULTS: [(&str, &str); 10] = [
     ("wal_receiver_timeout", "1s"),
     ("wal_retrieve_retry_interval", "200ms"),
     ("password_encryption", "scram-sha-256"),
-    // With TLS 1.3, members log in to each other whatever `ssl_ciphers` allows.
+    // Allow TLS 1.3, so that members can connect to each other regardless of `ssl_ciphers`.
     ("ssl_max_protocol_version", ""),
 ];
 
-/// Further defaults.
+/// Logging defaults.
 pub(crate) const LOG_FORMAT: [(&str, &str); 3] = [
     ("log_destination", "stderr"),
-    // Without `%u` and `%d`: with a line break in those names, a stranger could write any line.
+    // `%u` and `%d` are omitted, because an unauthenticated client could forge log lines by putting
+    // a newline in the user or database name.
     ("log_line_prefix", "%m [%p] %b %q%h "),
     ("logging_collector", "off"),
 ];
 
-/// The default of `wal_keep_size` is an eighth of the free space, and at most this.
+/// `wal_keep_size` defaults to an eighth of the free disk space, up to this limit.
 pub(crate) const WAL_KEEP_MB_MAX: u64 = 1_024;
 
 /// The parameters that change with the server's role in replication.
@@ -107,11 +112,11 @@ const ARCHIVE_LIBRARY: &str = "archive_library";
 /// See [`ServerSettings::no_apply_delay`].
 const APPLY_DELAY: &str = "recovery_min_apply_delay";
 
-/// A parameter of the node's own: the epoch of `synchronous_standby_names`.
+/// A custom parameter that holds the epoch of `synchronous_standby_names`.
 pub(crate) const SYNC_EPOCH: &str = "pg_replica.sync_epoch";
 
-/// A parameter of the node's own with a new value each time that the file is written. A process
-/// that sees the value has read the file.
+/// A custom parameter that changes every time the file is written, so that we can tell whether a
+/// process has reloaded the configuration.
 pub(crate) const RELOAD_ID: &str = "pg_replica.reload_id";
 
 /// Tells the extension why `hba.conf` rejects clients, so that they get the right error.
@@ -123,7 +128,7 @@ pub(crate) struct ServerSettings {
     /// Empty if the server has no upstream.
     pub(crate) primary_conninfo: String,
     pub(crate) sync: SyncStandbyNames,
-    /// The slots of the standbys that must have WAL before PostgreSQL sends it to subscribers.
+    /// The slots of the standbys that must confirm WAL before PostgreSQL sends it to subscribers.
     pub(crate) subscribers_wait_for: String,
     /// Whether `hba.conf` accepts clients.
     pub(crate) accepts_clients: bool,
@@ -133,14 +138,14 @@ pub(crate) struct ServerSettings {
     /// timeline needs a new WAL segment, and the first commit after a failover would otherwise wait
     /// while the standby fills 16 MB with zeros.
     pub(crate) skips_wal_zeroing: bool,
-    /// How much WAL a slot may keep while the node frees space; `None` at all other times.
+    /// A temporary `max_slot_wal_keep_size`, set only while the node is freeing disk space.
     pub(crate) slot_limit_mb: Option<u64>,
     /// The value of [`RELOAD_ID`].
     pub(crate) reload_id: u64,
 }
 
 impl ServerSettings {
-    /// The settings that were written last.
+    /// Reads back the most recently written settings.
     pub(crate) fn read(instance: &PostgresInstance) -> Self {
         let text = fs::read_to_string(instance.data.join(FILE)).unwrap_or_default();
         let [primary_conninfo, _, names, epoch] = REPLICATION.map(|name| value_in(&text, name));
@@ -181,7 +186,8 @@ impl ServerSettings {
     }
 }
 
-/// These are also on the server's command line, so that no file changes them even for a moment.
+/// The parameters that users cannot change. They are also passed on the server's command line, so
+/// that no configuration file can override them even briefly.
 pub(crate) fn fixed(instance: &PostgresInstance) -> impl Iterator<Item = (&str, &str)> {
     let own = FIXED_IN.into_iter().filter(|(of, _)| of.contains(&instance.installation.major()));
     FIXED.into_iter().chain(own.map(|(_, parameter)| parameter))
@@ -202,7 +208,7 @@ impl PostgresInstance {
     /// Whether the server can have logical replication slots after its next start.
     pub(crate) fn is_logical(&self) -> io::Result<bool> {
         const LEVEL: &str = "wal_level";
-        // From PostgreSQL 19 on, such a slot raises the level by itself.
+        // Since PostgreSQL 19, a logical slot raises the effective WAL level automatically.
         if self.installation.major() >= 19 && self.logical_slots().is_ok_and(|it| !it.is_empty()) {
             return Ok(true);
         }
@@ -211,8 +217,9 @@ impl PostgresInstance {
         Ok(level.is_some_and(|level| level.eq_ignore_ascii_case("logical")))
     }
 
-    /// The directories of the logical slots. A slot's state begins with four numbers and its name.
-    /// Then follows the ID of its database, which is 0 for a physical slot.
+    /// Lists the directories of the logical slots. A slot's state file starts with four 32-bit
+    /// integers and the 64-byte slot name, followed by the database OID, which is 0 for a physical
+    /// slot.
     pub(crate) fn logical_slots(&self) -> io::Result<Vec<PathBuf>> {
         let is_logical = |directory: &PathBuf| {
             let state = fs::read(directory.join("state")).unwrap_or_default();
@@ -222,7 +229,7 @@ impl PostgresInstance {
         Ok(directories.map(|entry| entry.path()).filter(is_logical).collect())
     }
 
-    /// The value that `ALTER SYSTEM` has given to this parameter, if any.
+    /// The value set for this parameter with `ALTER SYSTEM`, if any.
     pub(crate) fn altered(&self, name: &str) -> Option<String> {
         let text = self.read_text(&self.data.join("postgresql.auto.conf")).ok()?;
         Some(value_in(&text, name)).filter(|value| !value.is_empty())
@@ -234,7 +241,7 @@ impl PostgresInstance {
     }
 }
 
-/// The value of a parameter in a configuration file. The last line counts.
+/// The value of a parameter in a configuration file. The last occurrence takes precedence.
 pub(crate) fn value_in(text: &str, name: &str) -> String {
     let value = text.lines().rev().find_map(|line| {
         let (key, value) = line.split_once('=')?;
@@ -245,10 +252,10 @@ pub(crate) fn value_in(text: &str, name: &str) -> String {
     quoted.unwrap_or(value).replace("''", "'").replace("\\\\", "\\")
 }
 
-/// Turns the commit fence off, for repairs. Only the cluster's parameters can do that.
+/// Allows the commit fence to be disabled for repairs, but only through the cluster parameters.
 const COMMIT_FENCE: &str = "pg_replica.commit_fence";
 
-/// The parameters that no other file may set: those that the node owns, and those of the cluster.
+/// The parameters that no other file may set, because the node or the cluster manages them.
 pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
     let of_backups = instance.backup_config().exists().then_some(&ARCHIVE_LIBRARY);
     let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(of_backups);
@@ -259,8 +266,9 @@ pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<
     Ok(own.copied().chain(too_low).map(str::to_owned).chain(cluster).collect())
 }
 
-/// What the members themselves need. Each has up to four walsenders on the primary, and the node's
-/// own sessions are walsenders, too. A cluster can grow to five members without a restart.
+/// The minimum values that the cluster itself needs. Each member uses up to four walsenders on the
+/// primary, and the node's own sessions are also walsenders. We allow for at least five members, so
+/// that a cluster can grow to that size without a restart.
 fn minimums(instance: &PostgresInstance) -> [(&'static str, usize); 3] {
     let members = hba::member_count(instance).max(5);
     [
@@ -275,7 +283,7 @@ fn is_below(value: &str, minimum: usize) -> bool {
     value.trim().parse().is_ok_and(|value: usize| value < minimum)
 }
 
-/// The content of the file, with these parameters of the cluster.
+/// Builds the contents of `pg_replica.conf` from the given cluster parameters.
 pub(crate) fn text(
     instance: &PostgresInstance,
     settings: &ServerSettings,
@@ -284,13 +292,13 @@ pub(crate) fn text(
     cluster.remove(LIBRARIES);
     if let Some((_, command)) = cluster.iter_mut().find(|it| is_own_archive_command(it.0, it.1)) {
         let _ = write!(command, " --config={}", shell_word(&instance.backup_config()));
-        // It would replace the command.
+        // An archive_library would take precedence over our archive_command.
         cluster.extend(
             (instance.installation.major() >= 15).then(|| (ARCHIVE_LIBRARY.into(), String::new())),
         );
     }
     let adopted = parameters::load_adopted(instance);
-    // The later ones override the earlier ones.
+    // Later entries override earlier ones.
     let mut all: BTreeMap<&str, String> = BTreeMap::new();
     all.extend(DEFAULTS.map(|(name, value)| (name, value.to_owned())));
     all.extend(LOG_FORMAT.map(|(name, value)| (name, value.to_owned())));
@@ -299,7 +307,7 @@ pub(crate) fn text(
     let keep_mb = WAL_KEEP_MB_MAX.min((instance.free_wal_bytes() / 8) >> 20);
     all.insert("wal_keep_size", format!("{keep_mb}MB"));
     if instance.is_logical()? {
-        // The primary keeps the catalog rows that the standbys' copies of logical slots need.
+        // Make the primary keep the catalog rows needed by the standbys' copies of logical slots.
         all.insert("hot_standby_feedback", "on".into());
     }
     if instance.has_failover_slots()? {
@@ -329,7 +337,8 @@ pub(crate) fn text(
     Ok(text)
 }
 
-/// A value in the syntax of PostgreSQL's configuration files. No value can end its line.
+/// Quotes a value for a PostgreSQL configuration file. Newlines are escaped, so that a value cannot
+/// inject another setting.
 pub(crate) fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
@@ -347,13 +356,13 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 11] {
         ("listen_addresses", instance.listen.clone()),
         ("port", instance.port.to_string()),
         ("recovery_target_timeline", "latest".into()),
-        // The node knows unfinished logins by their titles.
+        // The node recognizes sessions that are still authenticating by their process titles.
         ("update_process_title", "on".into()),
         ("cluster_name", format!("{} {}", instance.cluster, instance.node)),
     ]
 }
 
-/// Whether `ALTER SYSTEM` has changed a parameter of the server's role in replication.
+/// Whether any of the [`REPLICATION`] parameters has been set with `ALTER SYSTEM`.
 pub(crate) fn is_altered(instance: &PostgresInstance) -> bool {
     let text = instance.read_text(&instance.data.join("postgresql.auto.conf")).unwrap_or_default();
     without_managed(&text, &REPLICATION.map(String::from).into()).is_some()
@@ -362,7 +371,7 @@ pub(crate) fn is_altered(instance: &PostgresInstance) -> bool {
 /// Removes these parameters from `postgresql.auto.conf`.
 fn remove_managed(instance: &PostgresInstance, names: &BTreeSet<String>) -> io::Result<()> {
     let file = instance.data.join("postgresql.auto.conf");
-    // PostgreSQL cannot read such a file either.
+    // An unreadable file can be ignored, because PostgreSQL cannot read it either.
     match without_managed(&instance.read_text(&file).unwrap_or_default(), names) {
         Some(text) => replace_file(&file, text.as_bytes()),
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! `synchronous_standby_names` as text, and the epoch that the node stores beside it.
+//! Formats and parses `synchronous_standby_names`, and the epoch that is stored with it.
 
 use pg_replica_protocol::ids::Epoch;
 use pg_replica_protocol::postgres::SyncStandbys;
@@ -8,8 +8,8 @@ use super::names::{application_name, parse_application_name};
 /// No standby has this name, so every commit waits until the setting changes.
 const BLOCK_COMMITS: &str = "ANY 1 (\"pg_replica_nobody\")";
 
-/// The values of `synchronous_standby_names` and `pg_replica.sync_epoch`. The second is needed
-/// because an empty list of names does not tell for which epoch replication is asynchronous.
+/// The values of `synchronous_standby_names` and `pg_replica.sync_epoch`. The epoch is normally
+/// part of each name, but must be stored separately because the list is empty in asynchronous mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SyncStandbyNames {
     pub(crate) names: String,
@@ -33,9 +33,9 @@ impl SyncStandbyNames {
         Self { names: BLOCK_COMMITS.into(), epoch: String::new() }
     }
 
-    /// The setting of a standby, which commits nothing itself. It is the one that a promotion will
-    /// most likely need, so that no process has to learn another one then: asynchronous if the
-    /// upstream is asynchronous, otherwise commits are blocked.
+    /// The setting for a standby. It has no effect until promotion, so we choose the value that the
+    /// promotion will most likely need, which saves waiting for all processes to reload. Commits
+    /// are blocked unless the upstream is asynchronous.
     pub(crate) fn of_standby(upstream_is_async: bool) -> Self {
         if upstream_is_async { Self::default() } else { Self::blocking_commits() }
     }
@@ -44,7 +44,7 @@ impl SyncStandbyNames {
         self.names == BLOCK_COMMITS
     }
 
-    /// Whether commits wait for no standby.
+    /// Whether commits return without waiting for a standby.
     pub(crate) fn is_async(&self) -> bool {
         self.names.is_empty()
     }

@@ -1,7 +1,7 @@
-//! The certificates of the server, and those with which this member logs in to other servers.
+//! The server's TLS certificates, and the client certificate for connections to other members.
 //!
-//! PostgreSQL gets copies in the node's home. The originals may exist only in memory, or be half
-//! replaced, and a server with unusable certificates does not start.
+//! PostgreSQL reads copies in the node's home, because the originals may exist only in memory or be
+//! in the middle of a rotation, and the server does not start with unusable certificates.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -14,24 +14,24 @@ use crate::postgres::files::replace_file;
 use super::distrust::Distrust;
 use super::instance::{PostgresInstance, make_directory};
 
-/// The certificates of a member with data.
+/// The certificates of a member that runs PostgreSQL.
 #[derive(Clone, Debug)]
 pub struct ServerTls {
-    /// With these, the member logs in to other servers.
+    /// The certificates that authenticate this member to other servers.
     pub member: Certificates,
-    /// The server shows these to its clients. Usually they are the member's.
+    /// The certificates that the server presents to clients, usually the same as `member`.
     pub server: Certificates,
 }
 
 impl ServerTls {
-    /// The copies in this home: the CAs, then the member's and the server's certificate, each with
-    /// its key.
+    /// The paths of the copies: the CA bundle, the member's certificate and key, and the server's
+    /// certificate and key.
     #[must_use]
     pub fn files(home: &Path) -> [PathBuf; 3] {
         ["ca.crt", "member.pem", "server.pem"].map(|name| home.join("tls").join(name))
     }
 
-    /// For the node's own connections to another member's server.
+    /// The TLS connector for the node's own connections to other members' servers.
     pub(crate) fn connector(&self) -> Result<MakeRustlsConnect, TlsError> {
         let [_, certificate, key] = self.member.pem();
         let own = Some((&certificate, &key));
@@ -48,8 +48,8 @@ impl ServerTls {
 }
 
 impl PostgresInstance {
-    /// Writes the copies that are missing or differ, and returns whether there were any.
-    /// PostgreSQL reads them when it starts or reloads.
+    /// Writes any missing or outdated copies, and returns whether anything changed. PostgreSQL
+    /// reads them at startup and on reload.
     pub(crate) fn write_tls_files(&self) -> io::Result<bool> {
         let with_key = |certificates: &Certificates| {
             let [_, certificate, key] = certificates.pem();

@@ -1,5 +1,5 @@
-//! `pg_replica adopt`: preparing an existing database, or a standby of it, so that a new cluster
-//! can take it over. Repeating it changes nothing.
+//! `pg_replica adopt`: prepares an existing primary or standby so that a new cluster can manage it.
+//! The command is idempotent.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -30,30 +30,32 @@ use super::{check_startable, unneeded_file};
 
 /// Where Debian keeps `postgresql.conf`, in a directory per version and cluster.
 const DEBIAN_DIRECTORY: &str = "/etc/postgresql";
-/// Parameters with paths of this host. Members copy the configuration together with the data
-/// directory, and PostgreSQL finds these files without the parameters.
+/// Parameters that hold host-specific paths. They are commented out because the configuration is
+/// copied to other members along with the data directory, and the server does not need them.
 const PATH_PARAMETERS: [&str; 4] =
     ["data_directory", "hba_file", "ident_file", "external_pid_file"];
 
-/// A database that a cluster can take over.
+/// A data directory that [`adopt`] has prepared for a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Adopted {
-    /// Its system identifier.
+    /// The system identifier from `pg_control`.
     pub system_id: SystemId,
-    /// The timeline that it is on.
+    /// The newest timeline in the control file or in `pg_wal`.
     pub timeline: Timeline,
-    /// Whether it is a standby's copy.
+    /// Whether the data directory belonged to a standby.
     pub is_standby: bool,
-    /// Whether that copy may lack commits. It then cannot become the first primary.
+    /// Whether this standby may be missing commits, in which case it cannot become the first
+    /// primary.
     pub lacks_commits: bool,
-    /// Its parameters that stay in force because they are higher than the node's defaults.
+    /// Existing parameter values that are kept because they are higher than the node's defaults.
     pub kept: BTreeMap<String, String>,
 }
 
-/// Prepares the instance's data directory, whose server must be stopped. `config_dir` is the
-/// directory of `postgresql.conf`; without it, the data directory and Debian's directory are
-/// searched. With `accept_data_loss`, a standby may become the first primary although it may lack
-/// commits.
+/// Prepares the instance's data directory for adoption. The server must be stopped.
+///
+/// `config_dir` is the location of `postgresql.conf`. By default, we look in the data directory and
+/// then in Debian's configuration directory. `accept_data_loss` allows a standby to become the
+/// first primary even if it may be missing commits.
 pub async fn adopt(
     instance: &PostgresInstance,
     config_dir: Option<&Path>,
@@ -61,7 +63,7 @@ pub async fn adopt(
 ) -> Result<Adopted, String> {
     let (control, is_standby) = check(instance).await?;
     let data = instance.data.display();
-    let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
+    let cannot_prepare = |why: io::Error| format!("could not prepare {data}: {why}");
     let timeline = control.timeline.max(newest_with_wal(&instance.data));
     let lacks_commits =
         is_standby && !accept_data_loss && !has_all_commits(instance, &control, timeline).await?;
@@ -71,12 +73,13 @@ pub async fn adopt(
     copy_configuration(instance, config_dir)?;
     let kept = configure(instance, &control).await.map_err(cannot_prepare)?;
     if !is_standby {
-        // The roles are created by a single-user server, which does not start as a standby.
+        // The roles are created in single-user mode, which does not support standby mode.
         remove_file(&signal).map_err(cannot_prepare)?;
         let single_user = instance.server_command(&["--single"]);
         create_roles(instance, single_user).await.map_err(|why| why.to_string())?;
     }
-    // Only now: after a failure above, the server still starts as it did before.
+    // These changes come last, so that the user can still start the server as before if one of the
+    // steps above fails.
     user_files::include_for_start_by_hand(instance);
     replace_file(&signal, b"").map_err(cannot_prepare)?;
     super::volumes::forget(&instance.data).map_err(cannot_prepare)?;
@@ -89,19 +92,19 @@ pub async fn adopt(
     Ok(Adopted { system_id: control.system_id, timeline, is_standby, lacks_commits, kept })
 }
 
-/// Writes the node's configuration, and returns the values that replace its defaults.
+/// Writes the node's configuration files, and returns the values that override its defaults.
 async fn configure(
     instance: &PostgresInstance,
     control: &ControlFile,
 ) -> io::Result<BTreeMap<String, String>> {
     if let Some(BrokenFile { place, why, .. }) = user_files::check(instance).await?.first() {
-        return Err(io::Error::other(format!("{place}: {why}; correct that, and try again")));
+        return Err(io::Error::other(format!("{place}: {why}; correct the file and try again")));
     }
     let mut kept = values_above_defaults(instance, control).await.map_err(io::Error::other)?;
     replace_file(&parameters::adopted_file(instance), &serde_json::to_vec_pretty(&kept)?)?;
     if let Some(slot) = user_slots::unusable(instance)?.first() {
         return Err(io::Error::other(format!(
-            "the logical replication slot in {} needs wal_level = logical; set that in \
+            "the logical replication slot in {} requires wal_level = logical; add this setting to \
              [postgres.parameters] on all members",
             slot.display()
         )));
@@ -112,8 +115,9 @@ async fn configure(
     Ok(kept)
 }
 
-/// A default never lowers what the database had. Its control file also knows values that were on
-/// the server's command line.
+/// Finds the existing settings that exceed our defaults, because adoption must never lower a limit.
+/// The control file is consulted as well as the configuration files, since it also records values
+/// that were passed on the server's command line.
 async fn values_above_defaults(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -134,7 +138,8 @@ async fn values_above_defaults(
     Ok(higher)
 }
 
-/// A primary that shuts down sends its last record to the standbys that are connected.
+/// Checks whether the standby's WAL ends with a shutdown checkpoint. A primary sends this final
+/// record to all connected standbys during a clean shutdown, so no commit can follow it.
 async fn has_all_commits(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -147,8 +152,8 @@ async fn has_all_commits(
     ends.map_err(|why| why.to_string())
 }
 
-/// Whether a standby has the node's role. No server runs that could be asked, but the names of
-/// roles are stored as they are, in one of the shared catalogs.
+/// Whether the node's role exists on a stopped standby. There is no server to query, but role names
+/// are stored verbatim in a shared catalog, so searching the files in `global` is enough.
 fn has_role(data: &Path) -> io::Result<bool> {
     let name = format!("{NODE_ROLE}\0");
     for entry in fs::read_dir(data.join("global"))? {
@@ -161,7 +166,8 @@ fn has_role(data: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Refuses a directory that a cluster could not take over safely. Says whether it is a standby's.
+/// Checks that the data directory can be adopted safely. Returns its control file, and whether it
+/// belongs to a standby.
 pub(super) async fn check(instance: &PostgresInstance) -> Result<(ControlFile, bool), String> {
     let data = instance.data.display();
     check_startable(instance).map_err(|why| why.to_string())?;
@@ -169,40 +175,41 @@ pub(super) async fn check(instance: &PostgresInstance) -> Result<(ControlFile, b
     let epochs = TimelineEpochs::read(&instance.data).map_err(|why| why.to_string())?;
     if epochs.has_any() {
         return Err(format!(
-            "{data} already belongs to a pg_replica cluster: it contains {}. To begin a new \
-             cluster with a backup of that cluster, run `pg_replica restore`",
+            "{data} already belongs to a pg_replica cluster (it contains {}); to create a new \
+             cluster from a backup of that cluster, run `pg_replica restore`",
             timeline_epochs::FILE
         ));
     }
     let control = ControlFile::read(instance).await.map_err(|why| why.to_string())?;
-    // An interrupted attempt may have created standby.signal already.
+    // An interrupted adoption may have left a standby.signal on a primary.
     let was_prepared = instance.data.join(settings::FILE).exists();
     let has_signal = instance.data.join("standby.signal").exists();
     let is_standby = control.in_recovery || (has_signal && !was_prepared);
     if is_standby
-        && !has_role(&instance.data).map_err(|why| format!("cannot read {data}: {why}"))?
+        && !has_role(&instance.data).map_err(|why| format!("could not read {data}: {why}"))?
     {
         return Err(format!(
-            "{data} belongs to a standby, which cannot create the roles that the nodes need: start \
-             the servers again, and run the statements of `pg_replica adopt --print-sql` on the \
-             primary first"
+            "{data} belongs to a standby, so the roles that pg_replica needs cannot be created \
+             here; start the servers again, and first run the output of `pg_replica adopt \
+             --print-sql` on the primary"
         ));
     }
-    // The server that creates the roles recovers what an interrupted attempt has left.
+    // An unclean state is acceptable after an interrupted adoption, because the single-user server
+    // that creates the roles will perform crash recovery.
     if !control.clean && !was_prepared && !is_standby {
         return Err(format!(
-            "PostgreSQL was not shut down cleanly on {data}: start it once more as before, and \
-             stop it with `pg_ctl stop -m fast`"
+            "PostgreSQL was not shut down cleanly in {data}; start it the way you normally do, \
+             then stop it with `pg_ctl stop -m fast`"
         ));
     }
     Ok((control, is_standby))
 }
 
-/// Fails if PostgreSQL is running on the data directory, or could not run there.
+/// Fails if PostgreSQL is running in the data directory, or if another user owns the directory.
 pub(super) fn check_stopped(instance: &PostgresInstance) -> Result<(), String> {
     if is_running(&instance.data) {
         return Err(format!(
-            "PostgreSQL is running on {}: stop it and make sure that nothing starts it again, for \
+            "PostgreSQL is running in {}; stop it and make sure that it is not restarted, for \
              example with `systemctl disable --now postgresql`",
             instance.data.display()
         ));
@@ -213,13 +220,13 @@ pub(super) fn check_stopped(instance: &PostgresInstance) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{} belongs to user {owner}, but PostgreSQL would run as user {runs_as}: set postgres.user \
-         to the owner, or run this command as the owner",
+        "{} is owned by user {owner}, but PostgreSQL would run as user {runs_as}; set \
+         postgres.user to the owner, or run this command as the owner",
         instance.data.display()
     ))
 }
 
-/// Copies the configuration files into the data directory, where base backups include them.
+/// Copies the configuration files into the data directory, so that base backups include them.
 fn copy_configuration(
     instance: &PostgresInstance,
     config_dir: Option<&Path>,
@@ -231,21 +238,21 @@ fn copy_configuration(
         Some(directory) => directory.to_owned(),
         None => debian_config_dir(instance).ok_or_else(|| {
             format!(
-                "postgresql.conf was not found: it is not in {}, and no file in {DEBIAN_DIRECTORY} \
-                 has this data_directory; name its directory with --config-dir",
+                "could not find postgresql.conf for {} in the data directory or under \
+                 {DEBIAN_DIRECTORY}; specify its location with --config-dir",
                 instance.data.display()
             )
         })?,
     };
     let cannot_copy =
-        |file: &Path, why: io::Error| format!("cannot copy {}: {why}", file.display());
+        |file: &Path, why: io::Error| format!("could not copy {}: {why}", file.display());
     for name in ["pg_hba.conf", "pg_ident.conf"] {
         let file = directory.join(name);
         let bytes = fs::read(&file).map_err(|why| cannot_copy(&file, why))?;
         replace_file(&instance.data.join(name), &bytes).map_err(|why| cannot_copy(&file, why))?;
     }
     copy_conf_d(instance, &directory).map_err(|why| cannot_copy(&directory.join("conf.d"), why))?;
-    // This file comes last: if it exists, all others were copied.
+    // postgresql.conf is copied last, so its presence means that the other files are in place.
     let file = directory.join("postgresql.conf");
     let text = fs::read_to_string(&file).map_err(|why| cannot_copy(&file, why))?;
     let text = without_path_parameters(&text);
@@ -269,7 +276,7 @@ fn copy_conf_d(instance: &PostgresInstance, config_dir: &Path) -> io::Result<()>
     Ok(())
 }
 
-/// Debian's directory with the configuration of this data directory.
+/// Finds the directory under `/etc/postgresql` whose `data_directory` refers to this instance.
 fn debian_config_dir(instance: &PostgresInstance) -> Option<PathBuf> {
     let version = Path::new(DEBIAN_DIRECTORY).join(instance.installation.major().to_string());
     let mut directories = fs::read_dir(version).ok()?.flatten().map(|entry| entry.path());
@@ -285,7 +292,7 @@ fn debian_config_dir(instance: &PostgresInstance) -> Option<PathBuf> {
     })
 }
 
-/// Comments out the parameters with paths of this host.
+/// Comments out the [`PATH_PARAMETERS`].
 fn without_path_parameters(text: &str) -> String {
     let has_path = |line: &str| {
         let key = line.split(['=', ' ']).next().unwrap_or_default().trim();

@@ -1,13 +1,13 @@
-//! Carrying the unlogged tables of an adopted primary through its first promotion.
+//! Preserves the unlogged tables of an adopted primary across its first promotion.
 //!
 //! An adopted server starts as a standby, and recovery [resets](super::unlogged) unlogged tables.
 //! Their files are valid, however, because the server was shut down cleanly and replays nothing.
 //!
-//! 1. Before the start, each file gets a second name, a hard link that recovery does not delete.
-//! 2. Before the promotion, the files get their own names back. The init forks are hidden, so that
-//!    the end of recovery takes the relations for ordinary ones.
-//! 3. After the promotion, the init forks reappear. Until then clients are rejected and the
-//!    promotion is not reported, so nobody can change the tables or begin a base backup.
+//! 1. Before the server starts, each file is saved under a hard link that recovery does not delete.
+//! 2. Before the promotion, the files are renamed back. The init forks are hidden, so that
+//!    PostgreSQL treats the relations as ordinary tables at the end of recovery.
+//! 3. After the promotion, the init forks are restored. Until then, clients are rejected and the
+//!    promotion is not reported, so nothing can modify the tables or start a base backup.
 //!
 //! If the server follows another member instead, or crashes in between, the links are discarded and
 //! the tables end up empty, as after any failover.
@@ -34,7 +34,7 @@ const HIDDEN: &str = "_hidden";
 /// What an adoption does to the unlogged tables of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnloggedOutlook {
-    /// There is nothing to lose.
+    /// No unlogged table contains data.
     Empty,
     /// This many bytes are kept if the member becomes the first primary.
     Kept(u64),
@@ -61,19 +61,19 @@ fn can_keep(control: &ControlFile) -> bool {
     control.clean && !control.in_recovery && !control.has_used_fake_lsns
 }
 
-/// Whether files are saved or hidden in this data directory.
+/// Whether the data directory may still contain saved files or hidden init forks.
 pub(crate) fn is_pending(data: &Path) -> bool {
     data.join(MARKER).exists()
 }
 
-/// The steps, each of which can be repeated after an interruption.
+/// The steps described in the module comment. Each can be repeated after an interruption.
 #[derive(Debug)]
 pub(crate) enum UnloggedStep {
     /// Step 1, before each start that precedes the first election.
     Save(ControlFile),
-    /// Step 2.
+    /// Step 2, just before the promotion.
     PutBack,
-    /// Step 3. Also precedes any other start, whose recovery then resets the tables.
+    /// Step 3. This also runs before any other kind of start, so that recovery resets the tables.
     Finish,
     /// The running standby is about to follow another member.
     Discard,
@@ -81,7 +81,8 @@ pub(crate) enum UnloggedStep {
 
 impl UnloggedStep {
     pub(crate) fn run(&self, data: &Path) -> io::Result<()> {
-        // Observations run concurrently, and the thread of a cancelled operation keeps running.
+        // Serialize the steps, because observations run concurrently, and because the thread of a
+        // cancelled operation keeps running.
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = TURN.lock();
         match self {
@@ -137,7 +138,7 @@ fn put_back(directory: &Path, names: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// A later promotion would fail if it found a main fork beside an init fork.
+/// Undoes step 2. A later promotion would fail if it found a main fork next to an init fork.
 fn remove_put_back(directory: &Path, names: &[String]) -> io::Result<()> {
     forks_beside(names, HIDDEN).into_iter().try_for_each(|name| remove_file(&directory.join(name)))
 }
@@ -156,7 +157,7 @@ fn finish(data: &Path) -> io::Result<()> {
     remove_file(&data.join(MARKER))
 }
 
-/// Changes each database directory durably. Does nothing without the marker.
+/// Applies `change` to each database directory and syncs it. Does nothing unless the marker exists.
 fn in_each_database(
     data: &Path,
     change: impl Fn(&Path, &[String]) -> io::Result<()>,
@@ -171,7 +172,7 @@ fn in_each_database(
     Ok(())
 }
 
-/// The other files of each relation that has a file with this suffix.
+/// Finds the relations that have a file with this suffix, and returns all their other files.
 fn forks_beside<'a>(names: &'a [String], suffix: &str) -> Vec<&'a String> {
     let relations: BTreeSet<&str> = names.iter().filter_map(|it| it.strip_suffix(suffix)).collect();
     let others = names.iter().filter(|name| !name.ends_with(suffix));

@@ -1,5 +1,5 @@
-//! What failed rewinds and base backups tell the next attempt, so that no attempt is repeated
-//! without end, and none fills the disk.
+//! Tracks failed rewinds and base backups, so that retries neither continue forever nor fill the
+//! disk.
 
 use std::io;
 use std::time::Duration;
@@ -16,18 +16,19 @@ use crate::postgres::files::blocking;
 use super::retained;
 use super::tablespaces::Shortage;
 
-/// How often a rewind may fail although its source answers. The pauses between these attempts add
-/// up to more than a restart of the source takes.
+/// Maximum number of failed rewinds while the source is reachable. The total backoff between these
+/// attempts is long enough to outlast a restart of the source.
 const REWIND_FAILURES_MAX: u32 = 6;
-/// After this many failures of `pg_basebackup`, attempts are [`COPY_PAUSE`] apart, because each
-/// forces a checkpoint on the primary. A new epoch ends the pause.
+/// After this many `pg_basebackup` failures, we wait [`COPY_PAUSE`] between attempts, because each
+/// attempt forces a checkpoint on the primary. A new epoch cancels the wait.
 const QUICK_COPIES_MAX: usize = 6;
 /// See [`QUICK_COPIES_MAX`].
 const COPY_PAUSE: Duration = Duration::from_secs(30);
-/// A base backup that did not fit is tried again when more space is free, or after this time: the
-/// database may have become smaller.
+/// A base backup that ran out of disk space is retried when more space becomes available, or after
+/// this interval in case the database has shrunk.
 const NO_SPACE_PAUSE: Duration = Duration::from_hours(1);
-/// A purge deletes the data directory only if a base backup lacks room this long before and after.
+/// A purge deletes the current data directory only if a base backup was short of disk space both
+/// before and after the purge request, each time within this interval.
 const PURGE_WINDOW: Duration = Duration::from_mins(1);
 
 /// The failures since the data directory was last rewound or replaced.
@@ -40,13 +41,14 @@ struct Failures {
     copies: usize,
     /// Why `pg_basebackup` last failed, and when.
     last_copy: Option<(PostgresError, Epoch, Instant)>,
-    /// The beginning and the end of the WAL that was retained for a rewind.
+    /// The range of WAL that has already been saved in preparation for a rewind.
     saved_wal: Option<(Lsn, Lsn)>,
-    /// How many free bytes were too few for a base backup, and when.
+    /// The free space in bytes that proved insufficient for a base backup, and the time of that
+    /// attempt.
     no_space: Option<(u64, Instant)>,
     /// When the operator was last told that a purge would delete the data directory.
     purge_offered: Option<Instant>,
-    /// When the operator requested that purge.
+    /// When the operator requested the offered purge.
     purge_requested: Option<Instant>,
 }
 
@@ -59,12 +61,13 @@ impl Attempts {
         self.0.lock().saved_wal = Some((from, to));
     }
 
-    /// The data directory is repaired.
+    /// Resets the failure history once the data directory has been repaired.
     pub(super) fn forget(&self) {
         *self.0.lock() = Failures::default();
     }
 
-    /// Passes the failure of a rewind on. Too many become a permanent one.
+    /// Counts a failed rewind and returns its error, which becomes permanent after too many
+    /// failures.
     pub(super) fn count_failed_rewind(&self, why: PostgresError) -> PostgresError {
         let mut failures = self.0.lock();
         failures.rewinds += 1;
@@ -80,8 +83,9 @@ impl Attempts {
         failures.last_copy = Some((why.clone(), epoch, Instant::now()));
     }
 
-    /// The standbys that the next copy may use, or the last error if it is too early for one. The
-    /// fault may be the source's, so the standbys and the primary take turns.
+    /// Returns the standbys that the next base backup may use, or the last error during the
+    /// backoff. The source may be to blame for a failure, so retries rotate through the standbys
+    /// and the primary.
     pub(super) fn standbys_to_copy<'a>(
         &self,
         standbys: &'a [Upstream],
@@ -94,7 +98,7 @@ impl Attempts {
         }
     }
 
-    /// Says so if the last base backup has filled the disk, and this one would as well.
+    /// Returns a shortage if the last base backup filled the disk and little has been freed since.
     pub(super) fn known_shortage(&self, instance: &PostgresInstance) -> Option<Shortage> {
         let ((too_few, at), free) = (self.0.lock().no_space?, instance.free_bytes());
         let needed = too_few + too_few / 8;
@@ -102,14 +106,16 @@ impl Attempts {
         is_short.then(|| Shortage { directory: instance.data.clone(), needed, free })
     }
 
-    /// An operator has requested a purge.
+    /// Records a purge request, provided that a purge was recently offered.
     pub(crate) fn note_purge(&self) {
         let mut failures = self.0.lock();
         failures.purge_requested = take_recent(&mut failures.purge_offered).then(Instant::now);
     }
 
-    /// Returns why the base backup cannot begin, and what helps. I7: the old data directory makes
-    /// room only on an operator's request, and only if nothing else is left to delete.
+    /// Handles a lack of disk space for a base backup, and returns a message with the remedy.
+    ///
+    /// I7: the old data directory is deleted only at an operator's request, and only if there is
+    /// nothing else left to delete.
     pub(super) async fn make_room(
         &self,
         instance: &PostgresInstance,
@@ -118,24 +124,27 @@ impl Attempts {
         let (Shortage { directory, needed, free }, node) = (shortage, instance.node);
         let (data, instance) = (instance.data.clone(), instance.clone());
         let next = if !retained::list(&instance)?.is_empty() {
-            format!("enlarge the disk, or delete older copies with `pg_replica purge {node}`")
+            format!("enlarge the disk, or delete retained data with `pg_replica purge {node}`")
         } else if free + blocking(move || retained::size_of(&data)).await? < needed {
             "enlarge the disk".into()
         } else if take_recent(&mut self.0.lock().purge_requested) {
             blocking(move || retained::delete_data(&instance)).await?;
-            "the old data directory is now deleted, as the operator has requested".into()
+            "the old data directory has now been deleted as requested".into()
         } else {
             self.0.lock().purge_offered = Some(Instant::now());
             format!(
-                "enlarge the disk, or delete this member's old data directory before the copy with \
-                 `pg_replica purge {node}`"
+                "enlarge the disk, or run `pg_replica purge {node}` to delete this member's old \
+                 data directory first"
             )
         };
         let (directory, needed, free) = (directory.display(), needed >> 20, free >> 20);
-        Ok(format!("the copy needs {needed} MB in {directory}, and {free} MB are free; {next}"))
+        Ok(format!(
+            "the base backup needs {needed} MB in {directory}, but only {free} MB is free; {next}"
+        ))
     }
 
-    /// Notes the result of a base backup, after what a failed one has copied was removed.
+    /// Records the result of a base backup. Any partial copy must have been removed first, because
+    /// the free space is measured here.
     pub(crate) fn note_base_backup(
         &self,
         instance: &PostgresInstance,

@@ -1,4 +1,4 @@
-//! Replacing the data directory with a copy of another member's (`pg_basebackup`).
+//! Replaces the data directory with a base backup of another member (`pg_basebackup`).
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -34,15 +34,16 @@ use super::{
 
 /// How long the primary may take to admit a new member. It normally needs a fraction of a second.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between logins in that time. The primary logs each one that fails.
+/// The interval between login attempts during that wait. The primary logs every failed attempt.
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a standby may take to replay what the primary has written.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the checkpoints on both may take. After that the primary is copied.
+/// Timeout for checking a standby, including both checkpoints. If no standby passes the check, the
+/// base backup is taken from the primary.
 const CHECK_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Copies the source. The present data directory stays in place until the copy is complete, and is
-/// then retained.
+/// Takes a base backup from one of `sources`, the last of which is the primary. The current data
+/// directory stays in place until the backup is complete, and is then retained.
 pub(crate) async fn base_backup(
     instance: &PostgresInstance,
     sources: &[Upstream],
@@ -50,7 +51,9 @@ pub(crate) async fn base_backup(
     attempts: &Attempts,
 ) -> Result<(), PostgresError> {
     let Some((primary, standbys)) = sources.split_last() else {
-        return Err(PostgresError::Transient("there is no member to copy".into()));
+        return Err(PostgresError::Transient(
+            "no member is available as a base backup source".into(),
+        ));
     };
     instance.disks.check().map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
     let of_any =
@@ -74,13 +77,13 @@ pub(crate) async fn base_backup(
     }
     let standbys = attempts.standbys_to_copy(standbys, primary.epoch)?;
     let tablespaces = tablespaces::plan(source).map_err(transient)?;
-    // This costs a checkpoint, so everything else that could fail comes before it.
+    // Choosing a source forces a checkpoint, so all cheaper checks come first.
     let source = choose_source(instance, primary, &client, standbys).await;
     drop(client);
     fs::set_permissions(&copy, fs::Permissions::from_mode(0o700)).map_err(transient)?;
     let mut command = instance.command("pg_basebackup");
-    // pg_basebackup has a second process, which outlives it if it is killed. Both are found by
-    // their working directory.
+    // pg_basebackup forks a WAL streaming process, which survives if its parent is killed. We find
+    // both processes by their working directory.
     command.current_dir(&copy).arg("-D").arg(&copy);
     command.args(["-d", &conninfo(instance, source), "-X", "stream", "-c", "fast"]);
     command.arg("--no-password").env("PGOPTIONS", session_options(instance));
@@ -95,7 +98,7 @@ pub(crate) async fn base_backup(
     let copied = progress.run(command, |_| {}).await;
     drop(running);
     if let Err(why) = copied {
-        // The disk may be full, and the next attempt far away.
+        // Clean up now, because the disk may be full and the next attempt may be a long way off.
         drop(remove_unfinished_copy(instance).await);
         attempts.count_failed_copy(&why, primary.epoch);
         return Err(why);
@@ -114,7 +117,7 @@ pub(crate) async fn base_backup(
     }
     present.installation.change_to(&instance.installation);
     tablespaces::keep(instance).map_err(transient)?;
-    // These files were about the directory that was replaced.
+    // These marker files described the old data directory.
     remove_file(&unneeded_file(&instance.data)).map_err(transient)?;
     unfinished_rewind::remove(&instance.data).map_err(transient)?;
     completeness::set_complete(&instance.data).map_err(transient)
@@ -142,8 +145,8 @@ async fn connect_when_admitted(
 
 async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
     let (copy, of_instance) = (sibling(&instance.data, "copy"), instance.clone());
-    // A leftover pg_rewind has the home as its working directory. It would go on writing to the
-    // path of the data directory, where the copy will be.
+    // An orphaned pg_rewind, whose working directory is the node's home, must be killed as well. It
+    // would keep writing to the data directory's path after the new copy has been moved there.
     let directories = vec![copy.clone(), instance.home.clone()];
     let clear = move || {
         remove_with_wal(&of_instance, &copy)?;
@@ -152,18 +155,19 @@ async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
     end_leftover_programs(directories, clear).await
 }
 
-/// A killed server leaves files in `/dev/shm`, which only a server on the same directory removes.
-/// In this mode, PostgreSQL sets up its shared memory and ends without touching the database.
+/// A killed server leaves files in `/dev/shm`, and only a server started on the same data directory
+/// removes them. In check mode, PostgreSQL sets up shared memory and exits without touching the
+/// database.
 async fn free_shared_memory(instance: &PostgresInstance) {
     let mode: &[_] =
         if instance.installation.major() < 15 { &["--boot", "-x0"] } else { &["--check"] };
     let mut command = instance.server_command(mode);
     command.arg("--shared_buffers=1MB");
-    // The directory may be empty or damaged.
+    // Ignore failures, because the data directory may be empty or damaged.
     drop(run(command).await);
 }
 
-/// A standby that can be copied, or else the primary.
+/// Chooses the first suitable standby as the source, and falls back to the primary.
 async fn choose_source<'a>(
     instance: &PostgresInstance,
     primary: &'a Upstream,
@@ -176,17 +180,26 @@ async fn choose_source<'a>(
             can_be_copied(&client, of_primary).await
         };
         if let Ok(Ok(true)) = timeout(CHECK_TIMEOUT, check).await {
-            tracing::info!("copying {}, which is a standby, to spare the primary", standby.node);
+            tracing::info!(
+                "taking the base backup from standby {} to reduce the load on the primary",
+                standby.node
+            );
             return standby;
         }
     }
     primary
 }
 
-/// I3: the copy has to contain every commit that this member may have confirmed before it lost its
-/// data. The primary has all of them, but a standby may be behind. A copy of a standby contains the
-/// WAL up to its minimum recovery point, so that one has to include everything that the primary has
-/// now. A checkpoint on both sees to that.
+/// Whether a base backup of `standby` would contain everything that the primary has committed so
+/// far.
+///
+/// I3: the backup must contain every commit that this member may have confirmed before it lost its
+/// data. Suppose n3 confirmed a commit at 0/500, lost its disk, and now copies n2, which has only
+/// reached 0/400. If the primary n1 then failed, neither survivor would have the commit.
+///
+/// A backup of a standby contains the WAL up to the standby's minimum recovery point, so that point
+/// must be at or past the primary's current insert position. We advance it by running a checkpoint
+/// on the primary, and then a restartpoint on the standby.
 async fn can_be_copied(standby: &Session, primary: &Session) -> Result<bool, SessionError> {
     const STREAMS: &str = "select exists (select from pg_stat_wal_receiver \
          where status = 'streaming') and pg_is_in_recovery()";
@@ -194,7 +207,7 @@ async fn can_be_copied(standby: &Session, primary: &Session) -> Result<bool, Ses
     if !standby.row(STREAMS, QUERY_TIMEOUT).await?.is_true(0) {
         return Ok(false);
     }
-    // The directories of the copy are planned from those of the primary.
+    // The tablespace mapping was derived from the primary's locations, so they must match.
     if tablespaces::locations(standby).await? != tablespaces::locations(primary).await? {
         return Ok(false);
     }
@@ -221,32 +234,33 @@ async fn can_be_copied(standby: &Session, primary: &Session) -> Result<bool, Ses
     Ok(standby.row(&included, SIZE_TIMEOUT).await?.is_true(0))
 }
 
-/// Kills all processes of the base backup when it ends or is cancelled.
+/// Kills all `pg_basebackup` processes when the backup finishes or is cancelled.
 struct RunningBackup<'a>(&'a Path);
 
 impl Drop for RunningBackup<'_> {
     fn drop(&mut self) {
-        // A program that waits for the disk cannot die, and the node must not wait for it. The next
-        // copy does.
+        // A process that is blocked on disk I/O cannot be killed, so use a separate thread to avoid
+        // blocking the node. The next base backup waits for the process to exit.
         let directory = self.0.to_owned();
         drop(std::thread::spawn(move || kill_copy_tools(&directory)));
     }
 }
 
-/// L6: a primary's host that was put back to a snapshot runs an old standby for a moment. A copy of
-/// that would replace the newer data here.
+/// L6: if the primary's host is restored from a snapshot, it briefly runs as a stale standby. A
+/// base backup of that server would replace this member's newer data.
 async fn check_is_primary(source: &Upstream, client: &Session) -> Result<(), PostgresError> {
     let answer = client.row("show in_hot_standby", QUERY_TIMEOUT).await.map_err(not_begun)?;
     if answer.text(0) == Some("off") {
         return Ok(());
     }
     Err(PostgresError::Transient(diagnostic!(
-        "cannot copy {}: it is not a primary; this node tries again by itself",
+        "could not take a base backup from {} because it is not a primary; pg_replica will retry \
+         automatically",
         source.node
     )))
 }
 
-/// A copy has the version of its source.
+/// Finds the local binaries that match the source's major version.
 async fn programs_for(
     instance: &PostgresInstance,
     source: &Upstream,
@@ -256,7 +270,7 @@ async fn programs_for(
     let (major, node) = (answer.number::<u32>(0).unwrap_or_default() / 10_000, source.node);
     instance.installation.of_version(major).map_err(|why| {
         PostgresError::Transient(diagnostic!(
-            "cannot copy {}: it runs PostgreSQL {}, but {}",
+            "could not take a base backup from {}, which runs PostgreSQL {}: {}",
             node,
             major,
             why
@@ -264,7 +278,7 @@ async fn programs_for(
     })
 }
 
-/// Not `Unknown`: the base backup has not begun.
+/// Reports a failure as `Transient` rather than `Unknown`, because the base backup has not started.
 fn not_begun(why: SessionError) -> PostgresError {
     PostgresError::Transient(PostgresError::from(why).to_diagnostic())
 }

@@ -1,4 +1,4 @@
-//! How far `pg_basebackup`, `pg_rewind` or `initdb` is.
+//! Progress tracking for `pg_basebackup`, `pg_rewind` and `initdb`.
 
 use std::path::Path;
 use std::pin::pin;
@@ -30,7 +30,8 @@ impl CopyProgress {
         *self.0.lock() = progress;
     }
 
-    /// Runs one of these programs. `reads` gets each line of its standard error.
+    /// Runs `pg_basebackup` or `pg_rewind` with `--progress`, and passes each line of its standard
+    /// error to the callback.
     pub(super) async fn run(
         &self,
         mut command: Command,
@@ -47,8 +48,8 @@ impl CopyProgress {
         run_with(command, note).await
     }
 
-    /// Does work that reports no progress, such as `initdb`. The size of the directory that it
-    /// fills tells instead.
+    /// Runs a task that does not report progress, such as `initdb`, and uses the size of its output
+    /// directory as the measure of progress.
     pub(super) async fn watch<T>(&self, directory: &Path, work: impl Future<Output = T>) -> T {
         let _running = Running(self);
         let mut work = pin!(work);
@@ -67,7 +68,7 @@ impl CopyProgress {
     }
 }
 
-/// The progress is over when the program has ended or was cancelled.
+/// Clears the progress when the command exits or is cancelled.
 struct Running<'a>(&'a CopyProgress);
 
 impl Drop for Running<'_> {

@@ -27,13 +27,13 @@ pub(crate) async fn initdb(
 ) -> Result<SystemId, PostgresError> {
     if !is_empty(&instance.data).map_err(transient)? {
         let data = instance.data.display();
-        let why = diagnostic!("cannot create a database cluster in {}: it is not empty", data);
+        let why = diagnostic!("could not create a database cluster because {} is not empty", data);
         return Err(PostgresError::Permanent(why));
     }
     let new = sibling(&instance.data, "new");
     let (leftover, of_instance) = (new.clone(), instance.clone());
     let clear = move || {
-        // A single-user server of an interrupted attempt may still run there.
+        // A single-user server from an interrupted attempt may still be running there.
         kill_postgres(&leftover);
         remove_with_wal(&of_instance, &leftover)
     };
@@ -41,7 +41,7 @@ pub(crate) async fn initdb(
     let is_new = instance.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal);
     is_new.map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
     let mut command = instance.command("initdb");
-    // If the node is killed, the next one finds the program by its working directory.
+    // If the node is killed, it finds the orphaned initdb by its working directory after a restart.
     command.current_dir(&instance.home);
     command
         .arg("-D")
@@ -51,7 +51,7 @@ pub(crate) async fn initdb(
         // The file system is synced below, once.
         .args(["--no-instructions", "--no-sync"])
         .args(instance.wal_parent.as_deref().map(new_wal_option))
-        // Of two contradicting options, the last one counts.
+        // The user's options come last, so that they override ours.
         .args(&instance.initdb_options);
     progress.watch(&new, run(command)).await?;
     let mut single_user = instance.command("postgres");

@@ -1,9 +1,9 @@
 //! Creating, replacing and rewinding the data directory.
 //!
-//! `initdb` and base backups work in a new directory beside the present one and take its place when
-//! they are complete, so an interrupted attempt changes nothing. A rewind works in place; if it is
-//! interrupted while it copies, only a base backup repairs the directory. What a replaced or
-//! rewound directory alone had is retained, never deleted (I7).
+//! `initdb` and base backups write to a sibling directory, which replaces the data directory only
+//! once it is complete, so an interrupted attempt changes nothing. A rewind works in place, and if
+//! it is interrupted while copying files, only a base backup can repair the directory. Any data
+//! that existed only in a replaced or rewound directory is retained rather than deleted (I7).
 
 pub(super) mod adopt;
 pub(super) mod adopted_unlogged;
@@ -37,20 +37,20 @@ use super::files::{blocking, replace_file, sibling};
 use super::wal::control_file::ControlFile;
 use super::wal::timeline_epochs::TimelineEpochs;
 
-/// The time limit for a query to the source of a copy that costs it nothing.
+/// Timeout for cheap queries on the source of a base backup or rewind.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time limit for a query that makes the source look at every file.
+/// Timeout for queries that make the source stat every file.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The file beside the data directory that exists while the directory contains a database that the
-/// cluster does not need. The next base backup replaces it.
+/// A marker file next to the data directory. It indicates that the cluster does not need the
+/// existing database, so the next base backup may replace it.
 fn unneeded_file(data: &Path) -> PathBuf {
     sibling(data, "unneeded")
 }
 
-/// Whether the next base backup replaces the database. The file contains a copy of `pg_control`,
-/// which changes as soon as a server has run: then somebody may have used the database.
+/// Whether the next base backup may replace the database. The marker holds a copy of `pg_control`,
+/// so starting a server invalidates it. This protects a database that may have been used since.
 pub(super) fn is_unneeded(data: &Path) -> io::Result<bool> {
     match fs::read(unneeded_file(data)) {
         Ok(control) => Ok(control == fs::read(data.join(CONTROL_FILE))?),
@@ -61,9 +61,9 @@ pub(super) fn is_unneeded(data: &Path) -> io::Result<bool> {
 
 pub(super) const CONTROL_FILE: &str = "global/pg_control";
 
-/// Files of tables that `initdb` has created have lower numbers.
+/// PostgreSQL's `FirstNormalObjectId`. Relations created by `initdb` have lower file numbers.
 pub(super) const FIRST_USER_FILE: u64 = 16_384;
-/// The table with all large objects.
+/// The file of `pg_largeobject`.
 pub(super) const LARGE_OBJECTS: &str = "2613";
 
 /// `16384` for `16384.1` or `16384_fsm`.
@@ -71,8 +71,8 @@ pub(super) fn relfilenode_of(name: &str) -> &str {
     name.split(['.', '_']).next().unwrap_or(name)
 }
 
-/// Leaves the data directory of a new database, or of a standby, in place until the member has
-/// copied another one. Refuses a database that somebody has used.
+/// Marks a freshly initialized or standby data directory as replaceable, but leaves it in place
+/// until the member has taken a base backup. Fails if the database has been used.
 pub async fn leave_until_copied(instance: &PostgresInstance) -> Result<(), String> {
     if !instance.data.join("PG_VERSION").exists() {
         return Ok(());
@@ -83,9 +83,10 @@ pub async fn leave_until_copied(instance: &PostgresInstance) -> Result<(), Strin
     let is_used = || Ok(!control.clean || has_tables(&instance.data)?);
     if !is_copy && is_used().map_err(|why: io::Error| format!("{data}: {why}"))? {
         return Err(format!(
-            "the database in {data} is not new, and this member would replace it with a copy of \
-             another one: if the cluster has to begin with this database, set pg_replica.bootstrap \
-             = on here and on no other member; if it is not needed, create an empty one with initdb"
+            "the database in {data} is not new, but joining the cluster would replace it with a \
+             base backup of another member. To create the cluster from this database, set \
+             pg_replica.bootstrap = on for this member only. If you do not need the database, \
+             replace it with an empty one using initdb"
         ));
     }
     fs::read(instance.data.join(CONTROL_FILE))
@@ -93,7 +94,7 @@ pub async fn leave_until_copied(instance: &PostgresInstance) -> Result<(), Strin
         .map_err(|why| format!("cannot write beside {data}: {why}"))
 }
 
-/// Whether somebody has created tables, tablespaces or large objects in this data directory.
+/// Whether the data directory contains user tables, tablespaces or large objects.
 fn has_tables(data: &Path) -> io::Result<bool> {
     if fs::read_dir(data.join("pg_tblspc"))?.next().is_some() {
         return Ok(true);
@@ -116,30 +117,40 @@ fn has_tables(data: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Fails if no server can be started on the data directory. The error is permanent only if a base
-/// backup repairs it. That is not so for programs of another version: a base backup would have the
-/// same version as the directory.
+/// Fails if a server cannot be started on the data directory. The error is permanent only if a base
+/// backup would fix the problem. Missing binaries are therefore a transient error, since a base
+/// backup would have the same major version as the current directory.
 pub(super) fn check_startable(instance: &PostgresInstance) -> Result<(), PostgresError> {
     if unfinished_rewind::read(&instance.data).is_some() {
         let data = instance.data.display();
-        return Err(PostgresError::Permanent(diagnostic!("the rewind of {} has not ended", data)));
+        return Err(PostgresError::Permanent(diagnostic!(
+            "the rewind of {} has not finished",
+            data
+        )));
     }
     check_version(instance)?;
     let extension = instance.installation.require_extension();
     extension.map_err(|why| PostgresError::Transient(Diagnostic::public(why)))
 }
 
-/// Chooses the programs that can work on the data directory. Fails if there are none.
+/// Selects the binaries that match the data directory's major version, or fails if they are not
+/// available.
 pub(super) fn check_version(instance: &PostgresInstance) -> Result<(), PostgresError> {
     let data = instance.data.display();
     let version = match major_version_of(&instance.data) {
         Ok(version) => version,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(PostgresError::Permanent(diagnostic!("{} contains no database", data)));
+            return Err(PostgresError::Permanent(diagnostic!(
+                "{} does not contain a database",
+                data
+            )));
         }
         Err(error) => {
-            let why =
-                diagnostic!("cannot read which PostgreSQL version created {}: {}", data, error);
+            let why = diagnostic!(
+                "could not determine which PostgreSQL version created {}: {}",
+                data,
+                error
+            );
             return Err(PostgresError::Transient(why));
         }
     };
@@ -155,7 +166,7 @@ pub(super) fn check_version(instance: &PostgresInstance) -> Result<(), PostgresE
     Ok(())
 }
 
-/// Notes that a server was started on the directory: from now on it may contain a user's data.
+/// Records that a server has been started on the directory, which may therefore contain user data.
 pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
     let mut epochs = TimelineEpochs::read(&instance.data)?;
     if !epochs.started {
@@ -165,8 +176,8 @@ pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills what an earlier node process began in these directories (`initdb`, `pg_basebackup`,
-/// `pg_rewind`) and that outlived it. Then does `next`, which may block.
+/// Kills any `initdb`, `pg_basebackup` or `pg_rewind` that an earlier node process left running in
+/// these directories, and then calls `next`, which may block.
 async fn end_leftover_programs(
     directories: Vec<PathBuf>,
     next: impl FnOnce() -> io::Result<()> + Send + 'static,
@@ -180,8 +191,8 @@ async fn end_leftover_programs(
     blocking(work).await
 }
 
-/// Puts a complete directory in the place of an empty or missing one. A rename does not replace a
-/// directory that contains something.
+/// Renames a completed directory to `data`, which must be empty or missing. Existing data is safe,
+/// because `rename` fails on a non-empty target.
 pub(super) fn move_into_place(new: &Path, data: &Path) -> io::Result<()> {
     fs::rename(new, data)?;
     fs::File::open(data.parent().unwrap_or(Path::new("/")))?.sync_all()

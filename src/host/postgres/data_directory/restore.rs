@@ -1,7 +1,9 @@
-//! `pg_replica restore`: completing the recovery of a backup that was copied to the data directory.
+//! `pg_replica restore`: runs archive recovery on a backup that has been copied into the data
+//! directory.
 //!
-//! The node never reads the WAL archive, because the archive also has WAL of abandoned timelines.
-//! So this is done before the node starts, by a PostgreSQL that rejects all clients.
+//! A running node never replays WAL from the archive, because the archive also contains abandoned
+//! timelines. Recovery is therefore performed before the node starts, by a temporary server that
+//! rejects all clients.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -26,20 +28,19 @@ use super::adopt::check_stopped;
 use super::roles::run_alone;
 use super::{check_startable, unfinished_rewind, volumes};
 
-/// Where `pg_replica restore` and backup tools write the settings of a recovery.
+/// Where `pg_replica restore` and backup tools write recovery settings.
 const SETTINGS_FILE: &str = "postgresql.auto.conf";
-/// How often the progress is reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What PostgreSQL logs if there is no WAL left and the target was not reached.
 const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery target was reached";
 
-/// What it logs if a failover has abandoned WAL that the backup needs.
+/// What PostgreSQL logs if the backup needs WAL that was abandoned in a failover.
 const OTHER_TIMELINE: [&str; 3] =
     ["FATAL:  requested timeline", "WAL ends before", "before consistent recovery point"];
 
-/// The settings of a recovery. At most one of the targets may have a value, and an empty one
-/// cancels those before it.
+/// The recovery settings. At most one target may be set, and setting any target to an empty string
+/// clears the targets that precede it.
 const SETTINGS: [&str; 8] = [
     "restore_command",
     "recovery_target_timeline",
@@ -51,7 +52,7 @@ const SETTINGS: [&str; 8] = [
     "recovery_target_time",
 ];
 
-/// Values that replace the settings of the member that the backup is from.
+/// Overrides for the settings inherited from the member where the backup was taken.
 const OVERRIDES: [(&str, &str); 12] = [
     ("max_logical_replication_workers", "0"),
     ("log_min_messages", "warning"),
@@ -76,18 +77,18 @@ const WARN_OF_INVALID_DATABASES: &str = "do $$ declare dropped name; begin \
             to get it back, restore to an earlier time', quote_ident(dropped); \
     end loop; end $$;\n";
 
-/// What to recover a backup for.
+/// What the restored data directory will be used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// A new cluster is to begin with it.
+    /// Bootstrapping a new cluster.
     NewCluster,
-    /// A member of the running cluster is to continue from it as a standby.
+    /// Seeding a standby of the running cluster.
     Standby,
 }
 
-/// Recovers the backup in the instance's data directory. `wanted` has settings that replace those
-/// of the backup tool. `report` gets the progress. Returns when the last transaction was committed;
-/// `None` if there was none after the backup.
+/// Recovers the backup in the instance's data directory. The settings in `wanted` override those
+/// written by the backup tool, and `report` receives progress messages. Returns the time of the
+/// last replayed commit, or `None` if nothing was committed after the backup.
 pub async fn restore(
     instance: &PostgresInstance,
     purpose: Purpose,
@@ -100,13 +101,13 @@ pub async fn restore(
         ["recovery.signal", "standby.signal", "backup_label"].map(|name| instance.data.join(name));
     if !signal.exists() && !label.exists() {
         return Err(format!(
-            "{data} contains no backup that was just restored: neither backup_label nor \
-             recovery.signal exists there. Copy the backup to this directory first, or use --from"
+            "{data} does not contain a freshly restored backup (neither backup_label nor \
+             recovery.signal exists); copy the backup into this directory first, or use --from"
         ));
     }
     let arguments = arguments(instance, purpose, wanted)?;
     let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
-    // These are about the directory that the backup has replaced.
+    // These marker files described the data directory that the backup replaced.
     unfinished_rewind::remove(&instance.data).map_err(cannot_prepare)?;
     volumes::forget(&instance.data).map_err(cannot_prepare)?;
     completeness::set_complete(&instance.data).map_err(cannot_prepare)?;
@@ -152,20 +153,24 @@ pub async fn restore(
 
 fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) -> String {
     if OTHER_TIMELINE.iter().any(|sign| log.contains(sign)) {
-        return "the timeline does not continue this backup; restore an earlier one".into();
+        return "this backup is not in the history of the target timeline; restore an earlier backup".into();
     }
     if !log.contains(TARGET_NOT_REACHED) {
         let (why, file) = (error_lines(log), instance.server_log());
-        return format!("the recovery has failed: {why}. The log is {}", file.display());
+        return format!("recovery failed: {why}; see the log in {}", file.display());
     }
-    let end = last_commit.map_or("it has no commit after the backup".into(), |last| {
-        format!("its last commit is of {last}")
+    let end = last_commit.map_or("no commits were archived after the backup".into(), |last| {
+        format!("the last archived commit was at {last}")
     });
-    format!("the archive ends before the target: {end}; leave the target out to restore all of it")
+    format!(
+        "the archive ends before the target ({end}); omit the target to restore to the end of the \
+         archive"
+    )
 }
 
-/// The original may still run. Its copy must neither write to the original's archive, nor take rows
-/// from the replication slots of the original's subscriptions. Returns PostgreSQL's warnings.
+/// Disables archiving and subscriptions in the restored database, and returns PostgreSQL's
+/// warnings. The original cluster may still be running, so the copy must neither write to its
+/// archive nor consume changes from the replication slots that its subscriptions use.
 async fn finish_new_database(
     instance: &PostgresInstance,
     arguments: &[String],
@@ -208,8 +213,8 @@ fn arguments(
     });
     if settings[0].1.is_empty() {
         return Err(format!(
-            "no restore_command is known, so PostgreSQL cannot read the archive: name it with \
-             --restore-command, or let the backup tool write it to {}",
+            "restore_command is not set, so PostgreSQL cannot read the archive; specify \
+             --restore-command, or have the backup tool write the setting to {}",
             file.display()
         ));
     }
@@ -220,10 +225,11 @@ fn arguments(
         "on".clone_into(&mut settings[2].1);
     }
     if purpose == Purpose::Standby {
-        // It is never reached. So the server replays all WAL and ends without a promotion.
+        // This target is unreachable, so the server replays all WAL and exits without being
+        // promoted.
         "FFFFFFFF/FFFFFFFF".clone_into(&mut settings[6].1);
     }
-    // An empty target cancels the one before it.
+    // Empty values go first, because an empty target clears any target that precedes it.
     settings.sort_by_key(|(_, value)| !value.is_empty());
     let own = [
         ("port", instance.port.to_string()),
@@ -248,8 +254,8 @@ fn start(instance: &PostgresInstance, arguments: &[String]) -> io::Result<Child>
     command.kill_on_drop(true).spawn()
 }
 
-/// Waits until the recovery has ended, and shuts the server down. Returns whether it has ended by
-/// itself.
+/// Waits for recovery to finish, and then shuts the server down. Returns `true` if the server
+/// exited before that, or if the shutdown failed.
 async fn recover(
     instance: &PostgresInstance,
     mut server: Child,
@@ -261,8 +267,9 @@ async fn recover(
         if server.try_wait().map_err(|why| why.to_string())?.is_some() {
             return Ok(true);
         }
-        // PostgreSQL removes recovery.signal before it ends the recovery. Until then, the control
-        // file may still be that of the backed-up primary. `crashed` also means a running primary.
+        // PostgreSQL removes recovery.signal shortly before recovery finishes. Until then, the
+        // control file may still show the state of the backed-up primary. Note that `crashed` is
+        // also true for a running primary.
         let is_promoted = !instance.data.join("recovery.signal").exists()
             && ControlFile::read(instance).await.map_err(|why| why.to_string())?.crashed;
         if is_promoted {

@@ -1,5 +1,6 @@
-//! What base backups and rewinds have retained (I7): old data directories, and WAL that only
-//! this member had. It is kept until somebody deletes it, or for as long as the configuration says.
+//! Data retained by base backups and rewinds (I7): old data directories, and WAL that existed only
+//! on this member. Retained data is kept until an operator deletes it or the configured retention
+//! period expires.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,14 +19,15 @@ use crate::postgres::files::{remove_directory, sync_directory};
 use super::tablespaces;
 use super::wal_directory::{own_directory_of, remove_with_wal};
 
-/// What the names of these directories contain after the name of the data directory.
+/// Retained directories are named after the data directory, followed by one of these labels and a
+/// timestamp.
 const DATA: &str = "data-retained";
 const WAL: &str = "wal-retained";
 
-/// Moves the data directory aside and `new` into its place. At no time is there no data directory:
-/// in plugin mode, the service could not start without one.
+/// Retains the data directory and moves `new` into its place. The two are swapped atomically where
+/// possible, because in plugin mode the service cannot start without a data directory.
 pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<(), PostgresError> {
-    // In the same directory, because a rename cannot move a directory to another file system.
+    // Stay in the same parent directory, because a rename cannot cross file systems.
     let aside = unused_path(instance, data_parent(instance), DATA);
     let data = &instance.data;
     let replace = || {
@@ -41,20 +43,21 @@ pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<()
     let to = aside.display();
     replace().map_err(|error: io::Error| {
         let data = data.display();
-        PostgresError::Transient(diagnostic!("cannot move {} aside to {}: {}", data, to, error))
+        PostgresError::Transient(diagnostic!("could not rename {} to {}: {}", data, to, error))
     })?;
-    tracing::info!("moved the old data directory aside to {to}");
+    tracing::info!("retained the old data directory as {to}");
     Ok(())
 }
 
-/// Unused names for a directory with so many bytes of WAL: while it is filled, and afterwards. It
-/// takes at most half of a disk's free space, because the Raft store and the rewind need room, too.
+/// Returns a temporary and a final path for a directory that will hold `bytes` of WAL. The WAL may
+/// use at most half of a disk's free space, to leave room for the Raft store and the rewind.
 pub(super) fn wal_paths(instance: &PostgresInstance, bytes: u64) -> io::Result<(PathBuf, PathBuf)> {
     let places = [&instance.retained_directory(), data_parent(instance)];
     let partial = |place: &Path| place.join(name_of(instance, "wal") + "partial");
     places.iter().try_for_each(|place| remove_directory(&partial(place)))?;
     let place = places.into_iter().find(|place| bytes <= free_bytes(place) / 2);
-    let no_room = || io::Error::other(format!("no disk has room for its {} MB", bytes >> 20));
+    let no_room =
+        || io::Error::other(format!("not enough disk space for {} MB of WAL", bytes >> 20));
     place.map(|place| (partial(place), unused_path(instance, place, WAL))).ok_or_else(no_room)
 }
 
@@ -81,7 +84,7 @@ fn unused_path(instance: &PostgresInstance, directory: &Path, what: &str) -> Pat
     }
 }
 
-/// Deletes what was retained more than `older_than` ago.
+/// Deletes the directories that have been retained for at least `older_than`.
 pub(crate) fn delete(instance: &PostgresInstance, older_than: Duration) -> io::Result<()> {
     let mut result = Ok(());
     for directory in list(instance)? {
@@ -89,16 +92,17 @@ pub(crate) fn delete(instance: &PostgresInstance, older_than: Duration) -> io::R
         if age < older_than {
             continue;
         }
-        // If one of them cannot be deleted, the others still are.
+        // Continue with the remaining directories if one cannot be deleted.
         match delete_one(instance, &directory) {
-            Ok(()) => tracing::info!("deleted {}, which was retained earlier", directory.display()),
+            Ok(()) => tracing::info!("deleted retained directory {}", directory.display()),
             Err(why) => result = Err(why),
         }
     }
     result
 }
 
-/// Deletes the data directory. It is retained first, so that no crash leaves a part in place.
+/// Deletes the data directory. It is renamed first, so that a crash cannot leave a half-deleted
+/// data directory in place.
 pub(super) fn delete_data(instance: &PostgresInstance) -> io::Result<()> {
     let aside = unused_path(instance, data_parent(instance), DATA);
     fs::rename(&instance.data, &aside)?;
@@ -116,8 +120,7 @@ fn delete_one(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
     remove_with_wal(instance, directory)
 }
 
-/// How many bytes everything has that was retained. It does not change there, so its size is
-/// counted once.
+/// The size of each retained directory. Retained data never changes, so it is measured only once.
 #[derive(Debug, Default)]
 pub(crate) struct Retained(Mutex<BTreeMap<PathBuf, u64>>);
 
@@ -166,7 +169,7 @@ fn moved_at(directory: &Path) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }
 
-/// The size of a directory, with the tablespaces that it links to.
+/// The size of a directory, including the tablespaces that it links to.
 pub(crate) fn size_of(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     let mut directories = vec![directory.to_owned()];
@@ -174,7 +177,8 @@ pub(crate) fn size_of(directory: &Path) -> io::Result<u64> {
         directories.extend(tablespaces::contents(&tablespace)?);
     }
     while let Some(next) = directories.pop() {
-        // Somebody may have deleted a tablespace already, or be deleting this directory now.
+        // Ignore missing entries, because a deletion may be in progress or may have been
+        // interrupted.
         for entry in fs::read_dir(next).into_iter().flatten() {
             let entry = entry?;
             let Ok(data) = entry.metadata() else { continue };

@@ -32,8 +32,8 @@ use super::{
 /// A rewind copies at least the WAL files since the last common checkpoint.
 const FREE_BYTES_MIN: u64 = 48 << 20;
 
-/// Rewinds the directory of a stopped server to the point where its history and the source's
-/// diverged. `seen` is what was observed before.
+/// Rewinds the data directory of a stopped server to the point where it diverged from `source`.
+/// `seen` is an observation taken before the rewind.
 pub(crate) async fn rewind(
     instance: &PostgresInstance,
     source: &Upstream,
@@ -45,27 +45,28 @@ pub(crate) async fn rewind(
     let ended = end_leftover_programs(vec![instance.home.clone()], || Ok(())).await;
     ended.map_err(transient)?;
     if is_running(&instance.data) {
-        let why = "cannot rewind the data directory while PostgreSQL is running on it";
+        let why = "cannot rewind the data directory while PostgreSQL is running";
         return Err(PostgresError::Transient(why.into()));
     }
     queries.checkpoint(instance, source).await?;
     let Some(history) = queries.info(instance, source).await?.history else {
-        let why = diagnostic!("cannot rewind to {}: it is in recovery", source.node);
+        let why = diagnostic!("could not rewind from {} because it is in recovery", source.node);
         return Err(PostgresError::Transient(why));
     };
-    // The source answers, so a base backup could succeed where the next steps fail.
+    // The source is reachable, so failures from here on count toward falling back to a base backup.
     let count = |why| attempts.count_failed_rewind(why);
     let control = ControlFile::read(instance).await.map_err(count)?;
     let (fork, end) =
         find_fork(instance, &control, &history, seen.flush_lsn).await.map_err(count)?;
     let signal = instance.data.join("standby.signal");
     let Some(fork) = fork else {
-        // Crash recovery would add a checkpoint, and only that would make the directory diverge.
+        // The histories have not diverged. Skip crash recovery, because the checkpoint that it
+        // writes would itself cause a divergence.
         check_startable(instance)?;
         replace_file(&signal, b"").map_err(transient)?;
         return Ok(RewindReport { diverged_from: end, diverged_to: end });
     };
-    // This only waits: a base backup would need more space.
+    // Lack of space is not counted as a failure, because a base backup would need even more.
     check_free_space(&instance.data)?;
     let rewound = async {
         let client = connect_for_copy(instance, &source.address).await?;
@@ -84,7 +85,7 @@ pub(crate) async fn rewind(
     attempts.forget();
     volumes::forget(&instance.data).map_err(transient)?;
     completeness::set_inconsistent(&instance.data).map_err(transient)?;
-    // It may begin after the point where the histories diverged.
+    // Remove the archive slot, because its position may be past the point of divergence.
     let archive_slot = instance.data.join("pg_replslot").join(archive::SLOT);
     remove_directory(&archive_slot).map_err(transient)?;
     replace_file(&signal, b"").map_err(transient)?;
@@ -96,13 +97,14 @@ pub(crate) async fn rewind(
     Ok(RewindReport { diverged_from, diverged_to: end.max(diverged_from) })
 }
 
-/// A rewind that stops halfway leaves a directory that only a base backup can mend.
+/// Checks for disk space in advance, because only a base backup can repair a half-finished rewind.
 fn check_free_space(data: &Path) -> Result<(), PostgresError> {
     for directory in [data.to_owned(), data.join("pg_wal")] {
         let free = free_bytes(&directory);
         if free < FREE_BYTES_MIN {
             return Err(PostgresError::Transient(diagnostic!(
-                "{} has only {} MB free, and a rewind needs at least {} MB; make room there",
+                "{} has only {} MB free, but a rewind needs at least {} MB; free up some disk \
+                 space",
                 directory.display(),
                 free >> 20,
                 FREE_BYTES_MIN >> 20
@@ -112,42 +114,45 @@ fn check_free_space(data: &Path) -> Result<(), PostgresError> {
     Ok(())
 }
 
-/// Gives the directory a shutdown checkpoint on its newest timeline, by crash recovery.
+/// Runs crash recovery if necessary, so that the newest timeline has a shutdown checkpoint.
 ///
-/// `pg_rewind` needs a clean shutdown. Before PostgreSQL 16 it also takes the timeline of the last
-/// checkpoint for the newest one, and then looks for WAL in the wrong files. A standby has no such
-/// checkpoint if its primary ended within seconds after the promotion.
+/// `pg_rewind` requires a clean shutdown. Before PostgreSQL 16, it also assumes that the last
+/// checkpoint is on the newest timeline, and looks for WAL in the wrong files if it is not. That
+/// happens on a standby whose primary failed within seconds of being promoted.
 async fn recover(instance: &PostgresInstance, control: &ControlFile) -> Result<(), PostgresError> {
     if control.clean && control.checkpoint_timeline == control.timeline {
         return Ok(());
     }
     unfinished_rewind::set_recovered(&instance.data).map_err(transient)?;
-    // Single-user mode refuses a standby.
+    // Single-user mode does not support standby mode.
     remove_file(&instance.data.join("standby.signal")).map_err(transient)?;
     let mut command = instance.server_command(&["--single"]);
-    // Its checkpoints would remove WAL that `pg_rewind` reads: all since the last common one.
+    // Keep checkpoints from removing WAL, because `pg_rewind` reads everything back to the last
+    // common checkpoint.
     command.args(["-c", &format!("wal_keep_size={}", i32::MAX), "template1"]);
     run(command).await.map(drop)
 }
 
-/// Returns what `pg_rewind` has printed.
+/// Runs `pg_rewind` and returns its standard error.
 async fn run_pg_rewind(
     instance: &PostgresInstance,
     source: &Upstream,
     database: &str,
     progress: &CopyProgress,
 ) -> Result<String, PostgresError> {
-    /// It prints this when it has read both directories, before it changes the first file.
+    /// `pg_rewind` prints this after scanning both directories and before modifying any file.
     const BEGINS_TO_COPY: &str = "need to copy";
-    // A read-only file would stop it halfway. A file of another user may not, so that is no error.
+    // A read-only file would make pg_rewind fail halfway. Errors from chmod are ignored, because a
+    // file owned by another user is not necessarily a problem.
     let mut make_writable = Command::new("chmod");
     make_writable.args(["-R", "u+w"]).arg(&instance.data);
     drop(run(make_writable).await);
     let was_recovered = unfinished_rewind::read(&instance.data).is_some();
     unfinished_rewind::set_changing(&instance.data).map_err(transient)?;
     let mut command = instance.command("pg_rewind");
-    // If the node is killed, the next one finds the program by its working directory. That must not
-    // be the data directory: pg_rewind runs `postgres -V`, which would look like a server there.
+    // If the node is killed, it finds the orphaned pg_rewind by its working directory after a
+    // restart. We cannot use the data directory for this, because pg_rewind runs `postgres -V`,
+    // which would be mistaken for a running server.
     command.current_dir(&instance.home).env("PGOPTIONS", session_options(instance));
     let source_server = format!("{} dbname={database}", conninfo(instance, source));
     command.arg("-D").arg(&instance.data).args(["--source-server", &source_server]);
@@ -163,8 +168,8 @@ async fn run_pg_rewind(
     Ok(result?.stderr)
 }
 
-/// `pg_rewind` needs ordinary connections to the source. If clients have taken all of them, those
-/// that have been idle for longest lose theirs.
+/// `pg_rewind` needs ordinary connections to the source. If clients are using all connection slots,
+/// this terminates the sessions that have been idle the longest.
 async fn make_room(client: &Session, source: &Upstream) -> Result<(), PostgresError> {
     const MAKE_ROOM: &str = "select pg_terminate_backend(pid, 1000) from (\
          select pid from pg_stat_activity join pg_roles on pg_roles.oid = usesysid \
@@ -177,15 +182,15 @@ async fn make_room(client: &Session, source: &Upstream) -> Result<(), PostgresEr
     let ended = client.rows(MAKE_ROOM, QUERY_TIMEOUT).await?.len();
     if ended > 0 {
         tracing::warn!(
-            "ended {ended} client connections to {}: all were in use, and pg_rewind needs some",
+            "terminated {ended} client connections on {} to free connection slots for pg_rewind",
             source.node
         );
     }
     Ok(())
 }
 
-/// Returns where the WAL begins that only this directory has, if it has any, and where its WAL
-/// ends. `known_end` is that, if it was observed.
+/// Returns the LSN at which the local WAL diverges from `source`, if it does, and the end of the
+/// local WAL. Pass the end as `known_end` if it has already been observed.
 async fn find_fork(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -208,7 +213,7 @@ async fn find_fork(
     Ok((history.fork_with(source).filter(|fork| *fork < end), end))
 }
 
-/// I7: copies the WAL that only this directory has, before the rewind removes it.
+/// I7: saves the WAL that exists only in this data directory, before the rewind removes it.
 async fn save_own_wal(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -219,20 +224,20 @@ async fn save_own_wal(
     let save = move || save_wal(&instance, segment_bytes, fork, end);
     let saved = blocking(save).await.map_err(|error| {
         PostgresError::Transient(diagnostic!(
-            "cannot save the WAL that only this member has: {}",
+            "could not save the diverged WAL before the rewind: {}",
             error
         ))
     })?;
     tracing::info!(
-        "saved the WAL that only this member has, from {fork} on, in {}; `pg_replica purge {node}` \
-         deletes it",
+        "saved the diverged WAL starting at {fork} in {}; to delete it, run `pg_replica purge \
+         {node}`",
         saved.display()
     );
     Ok(())
 }
 
-/// Copies the WAL files with the WAL between these LSNs. An incomplete copy is deleted, so that
-/// repeated attempts do not fill a full disk further.
+/// Copies the segments that cover this LSN range. An incomplete copy is deleted, so that repeated
+/// attempts do not use up the remaining disk space.
 fn save_wal(
     instance: &PostgresInstance,
     segment_bytes: u64,
@@ -256,7 +261,7 @@ fn save_wal(
     Ok(saved)
 }
 
-/// Where the WAL in this file begins, according to its name.
+/// The start LSN of a segment, derived from its file name.
 fn start_of_file(file: &Path, segment_bytes: u64) -> Option<Lsn> {
     archive::start_of(file.file_name()?.to_str()?, segment_bytes)
 }

@@ -1,7 +1,7 @@
-//! The roles that the node and the members use, and the rights that they need.
+//! The database roles that `pg_replica` uses, and their privileges.
 //!
-//! They are replicated like all other roles, so one statement of an administrator, or one restored
-//! dump, changes them on every member. The primary's node takes such changes back.
+//! These roles are replicated like any others, so a single `ALTER ROLE` or a restored dump changes
+//! them on every member. The node on the primary reverts such changes.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::postgres::programs::error_lines;
 
 use super::QUERY_TIMEOUT;
 
-/// The functions with which `pg_rewind` reads the files of another member.
+/// The functions that `pg_rewind` calls to read files on the source server.
 const FUNCTIONS: [&str; 4] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
@@ -27,13 +27,14 @@ const FUNCTIONS: [&str; 4] = [
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
-/// A missing library could refuse the role, and only a superuser may override this setting at its
-/// login. `ALTER ROLE` cannot set an empty list.
+/// A missing preload library would lock the role out, and only superusers can override this setting
+/// when they connect. `ALTER ROLE` cannot set an empty list, so we name a library that always
+/// exists.
 const NO_LIBRARIES: (&str, &str) = ("session_preload_libraries", "plpgsql");
 
 const NOT_OURS: &str = "pg_replica reserves this name; update clients that use this role";
 
-/// How the roles have to be.
+/// The required definitions of the roles.
 pub(crate) struct Roles {
     all: [OwnRole; 3],
 }
@@ -56,19 +57,20 @@ impl Roles {
         let mut member_of = vec!["pg_read_all_stats", "pg_signal_backend"];
         member_of.extend(instance.installation.has_checkpoint_role().then_some("pg_checkpoint"));
         let mut settings = vec![NO_LIBRARIES];
-        // A login trigger could refuse the role, too.
+        // A login trigger could also lock the role out.
         settings.extend((instance.installation.major() >= 17).then_some(("event_triggers", "off")));
         let of_members =
             OwnRole { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
         Self { all: [superuser(NODE_ROLE), superuser(SPARE_ROLE), of_members] }
     }
 
-    /// Restores the roles that are missing or were changed. Only a primary can do that. If all is
-    /// well, it writes nothing.
+    /// Restores any roles that have been dropped or altered. This works only on a primary, and
+    /// writes nothing if the roles are intact.
     pub(crate) async fn restore(&self, client: &Session) -> Result<(), SessionError> {
         let mut failed = None;
         for role in &self.all {
-            // An open transaction may have locked one role. The others are restored nevertheless.
+            // Continue after an error, because an open transaction may hold a lock on just one
+            // role.
             failed = role.restore(client).await.err().or(failed);
         }
         failed.map_or(Ok(()), Err)
@@ -82,7 +84,7 @@ impl OwnRole {
             Some(found) if found.is_true(0) => return Ok(()),
             Some(found) if found.is_true(1) => {
                 let aside = format!("{name}_{}", found.number::<u32>(2).unwrap_or_default());
-                tracing::warn!("renaming the role {name} to {aside}: {NOT_OURS}");
+                tracing::warn!("renaming role {name} to {aside}: {NOT_OURS}");
                 format!("alter role {name} rename to {aside};\ncreate role {name};\n")
             }
             Some(_) => String::new(),
@@ -90,13 +92,13 @@ impl OwnRole {
         };
         client.execute(&(create + &self.statements()), QUERY_TIMEOUT).await?;
         tracing::warn!(
-            "restored the role {name}, which somebody had changed or dropped: the nodes need it"
+            "restored role {name}, which had been altered or dropped but is required by pg_replica"
         );
         Ok(())
     }
 
-    /// The query for whether the role is as [`Self::statements`] make it, for
-    /// [`Self::is_foreign`], and for its OID.
+    /// A query that returns three columns: whether the role matches [`Self::statements`], the
+    /// result of [`Self::is_foreign`], and the role's OID.
     fn check(&self) -> String {
         let Self { name, is_superuser, .. } = self;
         let member_of =
@@ -111,8 +113,10 @@ impl OwnRole {
         )
     }
 
-    /// The SQL condition that a user with `CREATEROLE` may have created the role, and would gain
-    /// from its rights. A user who can give `REPLICATION` away can already read all data.
+    /// An SQL condition that is true if a user with `CREATEROLE` could have created the role.
+    /// Granting our privileges to such a role would allow privilege escalation. An existing
+    /// replication role with the `REPLICATION` attribute is accepted, because a user who can grant
+    /// that attribute can already read all data.
     fn is_foreign(&self) -> String {
         let replication = if self.is_superuser { "" } else { "or rolreplication" };
         format!("not (rolsuper {replication} or {})", has_setting(NO_LIBRARIES))
@@ -139,8 +143,8 @@ fn has_setting((parameter, value): (&str, &str)) -> String {
     )
 }
 
-/// Gives the members the rights that they lack in the database of this session with a primary.
-/// These may be thousands, and listing them may take up to `limit`.
+/// Grants the replication role any privileges that it is missing in the session's database, which
+/// must be on a primary. There may be thousands, so listing them may take up to `limit`.
 pub(crate) async fn restore_grants(client: &Session, limit: Duration) -> Result<(), SessionError> {
     let may_execute = FUNCTIONS
         .map(|it| format!(" and has_function_privilege('{REPLICATION_ROLE}', '{it}', 'execute')"));
@@ -156,14 +160,15 @@ pub(crate) async fn restore_grants(client: &Session, limit: Duration) -> Result<
     if missing.is_empty() {
         return Ok(());
     }
-    // An event trigger of a user could refuse the grants.
+    // Disable event triggers, which could reject the grants.
     let grants = format!("set local session_replication_role = replica; {missing}");
     client.execute(&grants, limit.max(QUERY_TIMEOUT)).await
 }
 
-/// The query for the rights in `pg_catalog` that `initdb` gave to everybody, and that the members
-/// have lost. Their queries and those of `pg_rewind` need them, down to the functions behind
-/// operators. A function that `initdb` has restricted is listed in `pg_init_privs`.
+/// A query for the `pg_catalog` privileges that `initdb` granted to `PUBLIC` but that the
+/// replication role no longer has. Our queries and those of `pg_rewind` need these privileges, even
+/// on the functions that implement operators. Functions that `initdb` itself restricted are listed
+/// in `pg_init_privs`, and are skipped.
 fn revoked_from_public() -> String {
     format!(
         "select 'execute on function ' || string_agg(oid::regprocedure::text, ', ') from pg_proc \
@@ -189,7 +194,7 @@ fn grants(database: &str) -> String {
 }
 
 /// Creates the roles in a stopped database cluster, or restores them as [`Roles::restore`] does.
-/// `single_user` is `postgres --single` for it. Nobody else can connect to such a server.
+/// `single_user` is a `postgres --single` command, so no client can connect in the meantime.
 pub(super) async fn create_roles(
     instance: &PostgresInstance,
     single_user: Command,
@@ -202,7 +207,7 @@ pub(super) async fn create_roles(
     Ok(())
 }
 
-/// Gives these statements to `postgres --single`, and returns its warnings.
+/// Runs `sql` in `postgres --single`, and returns the server's warnings.
 pub(super) async fn run_alone(
     mut single_user: Command,
     sql: &str,
@@ -225,13 +230,13 @@ pub(super) async fn run_alone(
     let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() || stderr.contains("ERROR:") {
         let why = error_lines(&stderr);
-        return Err(PostgresError::Transient(diagnostic!("cannot {}: {}", what, why)));
+        return Err(PostgresError::Transient(diagnostic!("could not {}: {}", what, why)));
     }
     let warnings = stderr.lines().filter_map(|line| line.split_once("WARNING:  "));
     Ok(warnings.map(|(_, warning)| warning.to_owned()).collect())
 }
 
-/// The SQL that creates the roles, for a superuser in the database `postgres`.
+/// The SQL that creates the roles. It must be run by a superuser in the `postgres` database.
 #[must_use]
 pub fn statements_for_roles(instance: &PostgresInstance) -> String {
     let Roles { all } = Roles::of(instance);
@@ -247,7 +252,7 @@ pub fn statements_for_roles(instance: &PostgresInstance) -> String {
             name = role.name
         )
     };
-    // One transaction, because each commit waits for the disk.
+    // Use a single transaction, because each commit costs an fsync.
     format!(
         "begin;\nset local search_path = pg_catalog, pg_temp;\n{}{}commit;\n",
         all.iter().map(create).collect::<String>(),

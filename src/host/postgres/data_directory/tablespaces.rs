@@ -1,8 +1,8 @@
-//! The directories of tablespaces in a base backup.
+//! Tablespace directories during a base backup.
 //!
-//! A tablespace lies outside of the data directory, at the same path on every member.
-//! `pg_basebackup` needs an empty directory there. If the old data directory still uses that one,
-//! the copy gets another one inside of it.
+//! A tablespace lives outside the data directory, normally at the same path on every member.
+//! `pg_basebackup` requires that location to be empty. If the old data directory is still using it,
+//! the tablespace is mapped to a subdirectory, for example `/mnt/fast` to `/mnt/fast/copy-1`.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -19,17 +19,17 @@ use crate::postgres::process::session::{Session, SessionError};
 
 use super::{QUERY_TIMEOUT, SIZE_TIMEOUT};
 
-/// What the name of a directory begins with, before a number, if the usual directory was in use.
+/// The prefix of the numbered subdirectory that is used when the usual location is occupied.
 const COPY: &str = "copy-";
 
-/// A tablespace of the source.
+/// A tablespace as reported by the source server.
 pub(super) struct SourceTablespace {
-    /// Its directory; empty for the one in the data directory.
+    /// Empty for `pg_default`, which is inside the data directory.
     location: String,
     bytes: u64,
 }
 
-/// A tablespace of the copy.
+/// One `--tablespace-mapping` for `pg_basebackup`.
 pub(super) struct CopiedTablespace {
     /// The directory on the source.
     pub(super) from: String,
@@ -37,19 +37,19 @@ pub(super) struct CopiedTablespace {
     pub(super) to: PathBuf,
 }
 
-/// A directory that has too few free bytes for the copy.
+/// A directory without enough free space for the base backup.
 pub(super) struct Shortage {
     pub(super) directory: PathBuf,
     pub(super) needed: u64,
     pub(super) free: u64,
 }
 
-/// The file that lists the directories which an unfinished copy may have filled.
+/// The file that lists the tablespace directories of an unfinished base backup.
 fn unfinished_file(instance: &PostgresInstance) -> PathBuf {
     instance.home.join("unfinished_tablespaces")
 }
 
-/// The source's tablespaces. It looks at the size of every file, which may take a while.
+/// Lists the source's tablespaces. This can be slow, because the server stats every file.
 pub(super) async fn of_source(client: &Session) -> Result<Vec<SourceTablespace>, SessionError> {
     const ALL: &str = "select pg_tablespace_location(oid), pg_tablespace_size(oid) \
          from pg_tablespace where spcname <> 'pg_global'";
@@ -61,16 +61,16 @@ pub(super) async fn of_source(client: &Session) -> Result<Vec<SourceTablespace>,
     Ok(tablespaces.collect())
 }
 
-/// The directories of a server's tablespaces, as one text. Members differ if one of them has a
-/// copy.
+/// A server's tablespace locations as a single string. They differ between members if a tablespace
+/// has been mapped to a subdirectory.
 pub(super) async fn locations(client: &Session) -> Result<String, SessionError> {
     const ALL: &str =
         "select array_agg(pg_tablespace_location(oid) order by oid)::text from pg_tablespace";
     Ok(client.row(ALL, QUERY_TIMEOUT).await?.text(0).unwrap_or_default().to_owned())
 }
 
-/// The first tablespace that does not fit. A copy that fills a disk would also stop what else
-/// writes to it, for example this node.
+/// Finds the first tablespace that does not fit. Filling up a disk would also break everything else
+/// that writes to it, including this node.
 pub(super) fn shortage(data: &Path, source: &[SourceTablespace]) -> Option<Shortage> {
     source.iter().find_map(|SourceTablespace { location, bytes }| {
         let directory = if location.is_empty() { data } else { Path::new(location) };
@@ -85,9 +85,9 @@ pub(super) fn plan(source: Vec<SourceTablespace>) -> io::Result<Vec<CopiedTables
     outside.map(|from| Ok(CopiedTablespace { to: free_directory(&from)?, from })).collect()
 }
 
-/// Empties the directories that an interrupted copy has filled.
+/// Deletes the tablespace files that an interrupted base backup left behind.
 pub(super) fn remove_leftovers(instance: &PostgresInstance) -> io::Result<()> {
-    // After a power failure the list may be back although the copy was completed.
+    // After a power failure, the list may reappear even though the base backup completed.
     let in_use = used_by(&instance.data).unwrap_or_default();
     for directory in unfinished(instance).iter().filter(|directory| !in_use.contains(directory)) {
         delete(directory)?;
@@ -95,7 +95,7 @@ pub(super) fn remove_leftovers(instance: &PostgresInstance) -> io::Result<()> {
     remove_file(&unfinished_file(instance))
 }
 
-/// The directories that an unfinished copy may have filled.
+/// The directories that an unfinished base backup may have written to.
 fn unfinished(instance: &PostgresInstance) -> Vec<PathBuf> {
     let text = fs::read_to_string(unfinished_file(instance)).unwrap_or_default();
     text.lines().map(PathBuf::from).collect()
@@ -103,19 +103,20 @@ fn unfinished(instance: &PostgresInstance) -> Vec<PathBuf> {
 
 /// Whether the data directory or a copy in progress uses this directory.
 pub(super) fn is_in_use(instance: &PostgresInstance, directory: &Path) -> bool {
-    // In this order, because a completed copy is removed from the list after it is in place.
+    // Read the list first, because a base backup removes it only after the new data directory is in
+    // place.
     let mut in_use = unfinished(instance);
     in_use.extend(used_by(&instance.data).unwrap_or_default());
     in_use.iter().any(|used| used == directory)
 }
 
-/// The copy is complete, and its directories are in use.
+/// Marks the base backup as complete, so that its tablespaces are not cleaned up as leftovers.
 pub(super) fn keep(instance: &PostgresInstance) -> io::Result<()> {
     remove_file(&unfinished_file(instance))?;
     sync_directory(&instance.home)
 }
 
-/// Creates the directories.
+/// Creates the planned directories, after recording them for cleanup in case of an interruption.
 pub(super) fn create(
     instance: &PostgresInstance,
     planned: &[CopiedTablespace],
@@ -125,8 +126,8 @@ pub(super) fn create(
     for CopiedTablespace { to, .. } in planned {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(to).map_err(|why| {
             PostgresError::Transient(diagnostic!(
-                "cannot create {} for a tablespace: {}; create it, and give it to the Linux \
-                 user that runs PostgreSQL",
+                "could not create tablespace directory {}: {}; create it manually, owned by the \
+                 operating system user that runs PostgreSQL",
                 to.display(),
                 why
             ))
@@ -135,8 +136,8 @@ pub(super) fn create(
     Ok(())
 }
 
-/// The usual directory if it is free, otherwise one inside of it: the server's account may not be
-/// able to create directories elsewhere.
+/// Returns the usual location if it is empty, and otherwise a subdirectory of it, because the
+/// server's account may not be allowed to create directories anywhere else.
 fn free_directory(location: &str) -> io::Result<PathBuf> {
     let usual = match location.rsplit_once('/') {
         Some((usual, last)) if last.starts_with(COPY) => usual,
@@ -155,8 +156,8 @@ fn free_directory(location: &str) -> io::Result<PathBuf> {
     }
 }
 
-/// What a tablespace has in its directory. PostgreSQL keeps everything in directories such as
-/// `PG_15_202209061`. A newer copy of the tablespace may be beside them.
+/// Lists the version directories in a tablespace location, such as `PG_15_202209061`. Other entries
+/// are skipped, because they may hold a newer copy of the tablespace.
 pub(crate) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(tablespace) {
         Ok(entries) => entries,
@@ -173,18 +174,19 @@ pub(crate) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Deletes a tablespace, and its directory, unless that is a mount point or has something else.
+/// Deletes a tablespace's files. The directory itself is removed unless it is a mount point or
+/// contains other files.
 pub(super) fn delete(directory: &Path) -> io::Result<()> {
     for path in contents(directory)? {
         remove_directory(&path)?;
     }
     super::volumes::forget(directory)?;
-    // It fails if the directory is still needed.
+    // This fails harmlessly if the directory is still in use.
     let _ = fs::remove_dir(directory);
     Ok(())
 }
 
-/// The directories that the links in `pg_tblspc` lead to.
+/// The targets of the symbolic links in `pg_tblspc`.
 pub(crate) fn used_by(data: &Path) -> io::Result<Vec<PathBuf>> {
     let links = fs::read_dir(data.join("pg_tblspc"))?;
     links.map(|link| fs::read_link(link?.path())).collect()

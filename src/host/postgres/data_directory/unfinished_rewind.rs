@@ -1,7 +1,7 @@
-//! The file that says how far a rewind has come, for as long as it has not ended.
+//! A marker file that records the state of an unfinished rewind.
 //!
-//! It lies beside the data directory, because `pg_rewind` removes the files that its source does
-//! not have.
+//! The marker is stored next to the data directory rather than inside it, because `pg_rewind`
+//! removes files that do not exist on the source.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -11,14 +11,15 @@ use pg_replica_protocol::postgres::Unusable;
 
 use crate::postgres::files::{remove_file, replace_file, sibling};
 
-/// The content for [`Unusable::AwaitsRewind`]. Any other content means damage.
+/// The marker's content for [`Unusable::AwaitsRewind`]. Anything else means that the data directory
+/// is damaged.
 const RECOVERED: &str = "recovered";
 
 fn file(data: &Path) -> PathBuf {
     sibling(data, "unfinished_rewind")
 }
 
-/// What an unfinished rewind has left; `None` if there is none.
+/// Why an unfinished rewind has made the directory unusable, or `None` if there is no marker.
 pub(crate) fn read(data: &Path) -> Option<Unusable> {
     if !file(data).exists() {
         return None;
@@ -26,20 +27,20 @@ pub(crate) fn read(data: &Path) -> Option<Unusable> {
     if fs::read(file(data)).is_ok_and(|content| content == RECOVERED.as_bytes()) {
         return Some(Unusable::AwaitsRewind);
     }
-    Some(Unusable::Damaged(diagnostic!("{} is damaged by an interrupted rewind", data.display())))
+    Some(Unusable::Damaged(diagnostic!("{} was damaged by an interrupted rewind", data.display())))
 }
 
-/// The directory is recovered for a rewind, and `pg_rewind` has changed nothing.
+/// Records that crash recovery may have run, but that `pg_rewind` has not modified anything yet.
 pub(super) fn set_recovered(data: &Path) -> io::Result<()> {
     replace_file(&file(data), RECOVERED.as_bytes())
 }
 
-/// `pg_rewind` may change the directory from now on.
+/// Records that `pg_rewind` is about to modify the directory.
 pub(super) fn set_changing(data: &Path) -> io::Result<()> {
     replace_file(&file(data), b"")
 }
 
-/// A server can be started on the directory.
+/// Removes the marker, which allows the server to start again.
 pub(super) fn remove(data: &Path) -> io::Result<()> {
     remove_file(&file(data))
 }

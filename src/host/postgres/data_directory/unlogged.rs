@@ -1,4 +1,5 @@
-//! Finding unlogged relations by their files, which needs no session and waits for no lock.
+//! Finds unlogged relations by scanning the file system, which requires neither a session nor
+//! locks.
 //!
 //! An unlogged relation has an init fork, such as `16384_init`. Every recovery deletes the other
 //! forks when it begins, and copies the init fork to the main fork when it ends.
@@ -10,7 +11,7 @@ use std::{fs, io};
 /// The suffix of an init fork's file.
 pub(super) const INIT: &str = "_init";
 
-/// The size of all unlogged tables, without indexes. Deleted rows count until they are vacuumed.
+/// The total size of all unlogged tables, excluding indexes but including dead rows.
 pub(crate) fn unlogged_bytes(data: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for directory in database_directories(data)? {
@@ -45,8 +46,8 @@ pub(super) fn database_directories(data: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(directories)
 }
 
-/// A missing directory counts as empty, because a database can be dropped at any time. So does a
-/// stray file in `pg_tblspc`, which PostgreSQL ignores too.
+/// Lists a directory. A missing directory is treated as empty, because a database can be dropped at
+/// any time. The same goes for a stray file in `pg_tblspc`, which PostgreSQL also ignores.
 pub(super) fn file_names(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(Vec::new()),

@@ -1,9 +1,12 @@
-//! L6: whether the data directory, its WAL and its tablespaces have the same age.
+//! L6: detects when the data directory, WAL and tablespaces are from different points in time.
 //!
-//! The WAL position shows that a whole member has gone back. It does not show that only one of its
-//! volumes has, and PostgreSQL runs on such a mixture without an error. So the node counts on every
-//! volume while the server runs. It writes the data directory's count last, so after a crash each
-//! other volume has the same count or the next one.
+//! The WAL position reveals that a whole member has been restored from a snapshot, but not that
+//! only one of its volumes has, and PostgreSQL runs on such a mixture without reporting an error.
+//! The node therefore increments a generation counter on each volume while the server is running.
+//!
+//! The data directory's counter is written last. If it reads 100, every other volume must read 100,
+//! or 101 after a crash in the middle of an update. A WAL volume at 97 has been rolled back,
+//! whereas a WAL volume at 103 means that the data directory has been rolled back.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -17,24 +20,24 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::mounts::{Disks, is_mount_point};
 use crate::postgres::files::{remove_file, replace_file};
 
-/// The file with the count. In the data directory, further lines name the volumes that have one.
+/// The counter file. In the data directory, it also lists the other volumes that have a counter.
 const FILE: &str = "pg_replica.age";
 
-/// Fails for good if a volume is older than another one.
+/// Returns a permanent error if one volume is older than another.
 pub(crate) fn check(data: &Path) -> Result<(), PostgresError> {
-    // The counts may have advanced while they were read.
+    // Retry once, because the counters may have been incremented while we were reading them.
     compare(data, false).or_else(|_| compare(data, false)).map(drop)
 }
 
-/// Compares the counts, and increases them. Only one call may run at a time.
+/// Compares the counters and then increments them. Must not be called concurrently.
 pub(crate) fn advance(data: &Path, has_started: bool) -> Result<(), PostgresError> {
     let volumes = volumes_of(data);
     let count = match compare(data, has_started)? {
         Some(_) if volumes.is_empty() => return Ok(()),
         Some(count) => count.saturating_add(1),
-        // No node has started this server, so it may be somebody else's.
+        // This server was not started by a node, so it may not be ours to modify.
         None if has_started => return Ok(()),
-        // Above every count that an older snapshot can have.
+        // Start above any value that an older snapshot could contain.
         None => clock_gettime(ClockId::Realtime).tv_sec.saturating_mul(1_000),
     };
     for volume in &volumes {
@@ -43,12 +46,13 @@ pub(crate) fn advance(data: &Path, has_started: bool) -> Result<(), PostgresErro
     write(data, &format!("{count}\n{}\n", volumes.join("\n")))
 }
 
-/// The files in this directory were copied from elsewhere, so its count means nothing here.
+/// Removes the counter from a directory that was copied from elsewhere, since it is meaningless
+/// here.
 pub(crate) fn forget(directory: &Path) -> io::Result<()> {
     remove_file(&directory.join(FILE))
 }
 
-/// Returns the count of the data directory; `None` if no count is recorded there.
+/// Checks that the counters agree, and returns the data directory's counter if it has one.
 fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError> {
     let count_in = |text: &str| text.lines().next()?.parse::<i64>().ok();
     let record = read(data)?;
@@ -60,7 +64,8 @@ fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError>
             Some(0 | 1) => continue,
             Some(2..) => (data, &*directory),
             Some(..0) => (&*directory, data),
-            // Only the count was deleted, and the same job may have done that on every host.
+            // Only the counter file is missing. Tolerate that, because a cleanup job may have
+            // deleted it on every host.
             None if has_started && has_files_of_postgres(&directory) => continue,
             None => {
                 let disks = Disks { directories: vec![directory.clone()], ..Disks::default() };
@@ -70,8 +75,8 @@ fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError>
         };
         let [older, newer] = [older, newer].map(Path::display);
         return Err(PostgresError::Permanent(diagnostic!(
-            "{} is older than {} according to their files {}, as after a restored \
-             snapshot or a replaced volume",
+            "{} is older than {} according to their {} files; a volume may have been replaced or \
+             restored from a snapshot",
             older,
             newer,
             FILE
@@ -80,7 +85,7 @@ fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError>
     Ok(Some(count))
 }
 
-/// The paths in the data directory that may lead to another volume.
+/// The symbolic links and mount points in the data directory that may be on another volume.
 fn volumes_of(data: &Path) -> Vec<String> {
     let links = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
     let links = links.map(|link| format!("pg_tblspc/{}", link.file_name().display()));
@@ -101,7 +106,7 @@ fn read(directory: &Path) -> Result<String, PostgresError> {
     }
 }
 
-/// In place if possible: that takes only one sync, and works on a full disk.
+/// Overwrites the file in place if possible, which needs only one fsync and works on a full disk.
 fn write(directory: &Path, text: &str) -> Result<(), PostgresError> {
     let path = directory.join(FILE);
     let written = match fs::OpenOptions::new().write(true).open(&path) {
@@ -135,7 +140,8 @@ mod tests {
         assert!(goes_back(&wal, 1).unwrap_err().contains("/wal is older"));
         assert!(goes_back(&data, 2).unwrap_err().contains("/data is older"));
         assert_eq!(goes_back(&data, 1), Ok(()));
-        // A missing count is harmless only below a running server that still has its files.
+        // A missing counter is tolerated only while the server is running and its files still
+        // exist.
         forget(&wal).unwrap();
         assert!(check(&data).is_err());
         assert_eq!(advance(&data, true).and_then(|()| check(&data)), Ok(()));

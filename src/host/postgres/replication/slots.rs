@@ -1,11 +1,14 @@
 //! Replication slots: which WAL is retained for which member.
 //!
-//! Every member has a slot for every other one, so that whichever becomes primary still has the WAL
-//! that the others need. On a primary, a slot advances as its member confirms WAL. On a standby
-//! nobody streams from the slots, so the node advances them: to where the upstream's slot for the
-//! same member is, but never past the standby's own last restart point. The former primary may need
-//! WAL from there on: a rewind begins at the last checkpoint before the histories diverge, and that
-//! is never earlier than the restart point.
+//! Every member has a slot for each of the others, so that whichever member becomes primary still
+//! has the WAL that the others need. On a primary, a slot advances as its member confirms WAL. On a
+//! standby, the slots are normally idle, so the node advances each one to the position of the
+//! matching slot on the upstream, but never past the standby's last restartpoint.
+//!
+//! For example, if n1's slot for n3 is at 0/80 and n2's restartpoint is at 0/50, n2 advances its
+//! slot for n3 only to 0/50. Should n2 be promoted, the other members may need a rewind. They then
+//! replay WAL from the last checkpoint before the divergence, which may be as early as n2's
+//! restartpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,28 +24,27 @@ use crate::postgres::wal::parse_lsn;
 /// The slot for a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slot {
-    /// Whether the member is streaming from it.
+    /// Whether the member is streaming from this slot.
     active: bool,
-    /// The oldest WAL that it retains; `None` if it is invalid because that exceeded
-    /// `max_slot_wal_keep_size`.
+    /// The oldest retained WAL, or `None` if the slot was invalidated by `max_slot_wal_keep_size`.
     restart_lsn: Option<Lsn>,
-    /// Whether it prevents vacuum from removing old row versions (`hot_standby_feedback`).
+    /// Whether the slot prevents vacuum from removing old row versions (`hot_standby_feedback`).
     holds_back_vacuum: bool,
 }
 
 pub(crate) type Slots = BTreeMap<NodeId, Slot>;
 
-/// The oldest WAL that each member needs; `None` if it needs what a rewind needs.
+/// The oldest WAL that each member needs. `None` stands for the WAL needed after a rewind.
 pub(crate) type NeededWal = BTreeMap<NodeId, Option<Lsn>>;
 
-/// What members need according to their slots on the upstream. The upstream has no slot for itself,
-/// but may have to be rewound later.
+/// Derives each member's WAL requirement from its slot on the upstream. The upstream has no slot
+/// for itself, but is included because it may have to be rewound later.
 pub(crate) fn needed_wal(of_upstream: &Slots, upstream: Option<NodeId>) -> NeededWal {
     let needed = of_upstream.iter().map(|(node, slot)| (*node, slot.restart_lsn));
     needed.chain(upstream.map(|node| (node, None))).collect()
 }
 
-/// A change of the slot for a member.
+/// A change to a member's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlotChange {
     Create(NodeId),
@@ -50,7 +52,7 @@ pub(crate) enum SlotChange {
     Advance(NodeId, Lsn),
 }
 
-/// Reads the members' slots of a server.
+/// Reads the member slots on a server.
 pub(crate) async fn read(client: &Session) -> Result<Slots, SessionError> {
     const SLOTS: &str = "select slot_name::text, active, \
          case when wal_status <> 'lost' then restart_lsn::text end, \
@@ -71,14 +73,15 @@ pub(crate) fn active(slots: &Slots) -> BTreeSet<NodeId> {
     slots.iter().filter(|(_, slot)| slot.active).map(|(node, _)| *node).collect()
 }
 
-/// How many bytes of WAL before `end` are kept for each member that does not stream from here.
+/// The number of WAL bytes before `end` retained for each member that is not streaming from here.
 pub(crate) fn kept_for_absent(slots: &Slots, end: Lsn) -> Vec<(NodeId, u64)> {
     let absent = slots.iter().filter(|(_, slot)| !slot.active);
     absent.filter_map(|(node, slot)| Some((*node, end.ahead_of(slot.restart_lsn?)))).collect()
 }
 
-/// How many bytes of WAL before `end` the standbys need for which commits wait. If too few of them
-/// stream, any of them may be the next one.
+/// The number of WAL bytes before `end` that must be kept so that synchronous commits can proceed.
+/// If too few synchronous standbys are streaming, we keep enough for all of them, because any one
+/// may be the next to reconnect.
 pub(crate) fn kept_for_commits(slots: &Slots, sync: &SyncStandbys, end: Lsn) -> u64 {
     let Some(last) = (sync.confirmations as usize).checked_sub(1) else { return 0 };
     let kept = |slot: &Slot| Some(end.ahead_of(slot.restart_lsn?));
@@ -88,14 +91,14 @@ pub(crate) fn kept_for_commits(slots: &Slots, sync: &SyncStandbys, end: Lsn) -> 
     streaming.get(last).copied().or_else(|| of_sync.filter_map(kept).max()).unwrap_or_default()
 }
 
-/// The last restart point of this host's standby.
+/// The redo position of the local standby's last restartpoint.
 pub(crate) async fn restart_point(client: &Session) -> Result<Lsn, SessionError> {
     const REDO: &str = "select redo_lsn::text from pg_control_checkpoint()";
     let row = client.row(REDO, LOCAL_TIMEOUT).await?;
     Ok(row.text(0).and_then(parse_lsn).unwrap_or_default())
 }
 
-/// The changes on a primary. The members that stream from it advance their slots themselves.
+/// Plans the slot changes on a primary, where streaming members advance their own slots.
 pub(crate) fn changes_on_primary(present: &Slots, members: &BTreeSet<NodeId>) -> Vec<SlotChange> {
     let mut changes = drops(present, members);
     for member in members {
@@ -110,14 +113,15 @@ pub(crate) fn changes_on_primary(present: &Slots, members: &BTreeSet<NodeId>) ->
     changes
 }
 
-/// On a primary: the slots of members that stream from a standby advance by what they report.
+/// On a primary, advances the slots of cascaded standbys to the positions that they have reported.
 pub(crate) fn advances_of_cascaded(
     present: &Slots,
     cascaded: &BTreeMap<NodeId, Lsn>,
 ) -> impl Iterator<Item = SlotChange> {
     cascaded.iter().filter_map(|(node, has)| {
         let slot = present.get(node).filter(|slot| !slot.active)?;
-        // The member's own queries no longer renew that, so it would stay for good.
+        // The member no longer sends feedback to this slot, so its xmin would hold back vacuum
+        // forever.
         if slot.holds_back_vacuum {
             return Some(SlotChange::Drop(*node));
         }
@@ -125,7 +129,7 @@ pub(crate) fn advances_of_cascaded(
     })
 }
 
-/// The changes on a standby with this last restart point.
+/// Plans the slot changes on a standby, given its last restartpoint.
 pub(crate) fn changes_on_standby(
     present: &Slots,
     members: &BTreeSet<NodeId>,
@@ -134,15 +138,15 @@ pub(crate) fn changes_on_standby(
 ) -> Vec<SlotChange> {
     let mut changes = drops(present, members);
     for member in members {
-        // If the upstream has no slot for the member, what it needs is unknown, and its slot stays.
+        // If the upstream has no slot for the member, its position is unknown, so do not advance.
         let needed = needed_wal.get(member).map(|lsn| lsn.unwrap_or(restart_point));
         let target = needed.map(|lsn| lsn.min(restart_point));
         match present.get(member) {
             None => changes.push(SlotChange::Create(*member)),
             Some(Slot { active: true, .. }) => {}
-            // A new slot begins at the restart point, so it replaces one that begins later or is
-            // invalid. It also replaces one from the time when this member was primary and that
-            // still holds back vacuum: no standby reads those rows any more.
+            // A new slot starts at the restartpoint, so recreate a slot that is invalid or is ahead
+            // of that point. Also recreate a slot that still has an xmin from when this member was
+            // primary, because no standby needs those rows any more.
             Some(slot)
                 if slot.holds_back_vacuum
                     || slot.restart_lsn.is_none_or(|lsn| lsn > restart_point) =>
@@ -159,14 +163,14 @@ pub(crate) fn changes_on_standby(
     changes
 }
 
-/// The slot of a former member would retain WAL without end.
+/// Drops the slots of removed members, which would otherwise retain WAL forever.
 fn drops(present: &Slots, members: &BTreeSet<NodeId>) -> Vec<SlotChange> {
     let idle = present.iter().filter(|(_, slot)| !slot.active);
     let former = idle.filter(|(node, _)| !members.contains(node));
     former.map(|(node, _)| SlotChange::Drop(*node)).collect()
 }
 
-/// Makes the change on this host's server.
+/// Applies the change to the local server.
 pub(crate) async fn apply(client: &Session, change: SlotChange) -> Result<(), SessionError> {
     let (action, node) = match change {
         SlotChange::Create(node) => return create(client, node).await,
@@ -182,24 +186,24 @@ pub(crate) async fn apply(client: &Session, change: SlotChange) -> Result<(), Se
     client.execute(&sql, LOCAL_TIMEOUT).await
 }
 
-/// Creates the slot for a member, if there is none. From then on the server retains WAL for it.
+/// Creates a member's slot unless it exists. The slot reserves WAL immediately.
 pub(crate) async fn create(client: &Session, node: NodeId) -> Result<(), SessionError> {
     let slot = literal(&slot_name(node));
     let exists = format!("select from pg_get_replication_slots() where slot_name = {slot}");
-    // One query instead of two, because the server may be far away.
+    // Use a single query to save a round trip, because the server may be remote.
     let create = format!(
         "select pg_create_physical_replication_slot({slot}, true) where not exists ({exists})"
     );
     let Err(why) = client.execute(&create, REMOTE_TIMEOUT).await else { return Ok(()) };
-    // The server's own node and the member may both create it at the same time.
+    // The server's own node and the member may race to create the slot.
     if client.rows(&exists, REMOTE_TIMEOUT).await?.is_empty() { Err(why) } else { Ok(()) }
 }
 
-/// What an operator can do if other tools have taken `all` slots of this member's server.
+/// The hint for a member whose replication slots are all in use. `all` is the current limit.
 pub(crate) fn how_to_make_room(node: NodeId, all: u32) -> String {
     format!(
-        "drop some on {node}, or run `pg_replica config set parameters.max_replication_slots={} \
-         --restart`",
+        "drop unused slots on {node}, or run `pg_replica config set \
+         parameters.max_replication_slots={} --restart`",
         all.saturating_mul(2)
     )
 }
@@ -285,7 +289,7 @@ mod tests {
         assert_eq!(changes, replace(3));
     }
 
-    /// Such a slot is from the time when this member was primary.
+    /// A slot past the restartpoint is left over from when this member was primary.
     #[test]
     fn a_slot_past_the_restart_point_is_replaced_and_others_never_move_back() {
         let present = slots(&[(1, false, Some(50)), (3, false, Some(10)), (4, false, Some(70))]);

@@ -1,22 +1,26 @@
-//! When a change of `synchronous_standby_names` has really taken effect ("settled").
+//! Determines when a change to `synchronous_standby_names` has fully taken effect ("settled").
 //!
-//! `SHOW` is no proof, because two other kinds of processes decide when a commit is acknowledged,
-//! and each has its own copy of the setting:
+//! `SHOW` does not prove this, because two other kinds of process decide when a commit is
+//! acknowledged, and each process has its own copy of the setting:
 //!
-//! - Whether commits wait at all is a flag in shared memory. The checkpointer sets it from its
-//!   copy, and may read the new configuration late if the disk is slow.
-//! - A walsender releases waiting commits when, by its copy, enough standbys have confirmed them.
-//!   It counts every standby whose own walsender considers itself synchronous. Only this last fact
-//!   is visible, in `pg_stat_replication.sync_priority`.
+//! - A flag in shared memory determines whether commits wait at all. The checkpointer sets the
+//!   flag, and may be late to reload the configuration if the disk is slow.
+//! - A walsender releases waiting commits when enough standbys have confirmed them, according to
+//!   its own copy of the setting. It counts every standby whose walsender is marked as synchronous.
+//!   Only this mark is visible, as `pg_stat_replication.sync_priority`.
 //!
-//! So a change is made in two steps, unless it only adds standbys or needs fewer confirmations.
-//! First, commits are blocked by a name that no standby has. That has settled when no walsender
-//! considers itself synchronous and the flag has been set. Then the new names are written, and
-//! no process is left that could acknowledge a commit by the old ones. A standby blocks commits
-//! from its start if its primary is synchronous.
+//! Consider a change from `ANY 2 (n2, n3)` to `ANY 1 (n2)`. If n2's walsender reloads first, it
+//! requires only one confirmation but still counts n3. It could then release a commit that only n3
+//! has, which neither setting allows.
 //!
-//! The settled value is stored for the current run of the server, so that a restarted node knows
-//! it.
+//! A change therefore takes two steps, unless it only adds standbys or requires fewer
+//! confirmations. First, commits are blocked by listing a name that no standby uses. This step has
+//! settled once the flag is set and no walsender is marked as synchronous. Then the new names are
+//! written, at which point no process can acknowledge a commit under the old setting. A standby of
+//! a synchronous primary has the blocking setting from startup.
+//!
+//! The settled value is saved for the lifetime of the postmaster, so that it survives a node
+//! restart.
 
 use std::io;
 
@@ -32,7 +36,7 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
 
 const FILE: RunFile = RunFile("settled_sync_standbys");
 
-/// The setting that every process of a certain run of the server uses.
+/// The setting that all processes of one postmaster are known to be using.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SettledSync {
     run_id: String,
@@ -40,7 +44,7 @@ pub(crate) struct SettledSync {
 }
 
 impl SettledSync {
-    /// What is known to have settled on this server; `None` if a change may be pending.
+    /// The settled setting on this server, or `None` if a change may be pending.
     pub(crate) fn read(instance: &PostgresInstance, server: &Postmaster) -> Option<Self> {
         Self::of_run(instance, &server.run_id)
     }
@@ -52,36 +56,37 @@ impl SettledSync {
         Some(Self { run_id: run_id.to_owned(), names })
     }
 
-    /// Notes that a user has changed the setting: even if it changes back, it has to settle again.
+    /// Records that a user has changed the setting. It must settle again even if the change is
+    /// reverted.
     pub(crate) fn invalidate(&self, instance: &PostgresInstance) {
         if Self::of_run(instance, &self.run_id).as_ref() == Some(self) {
-            // If it cannot be removed, the next observation tries again.
+            // If the file cannot be removed, the next observation retries.
             let _ = forget(instance);
         }
     }
 }
 
-/// Stores that every process of the running server uses this setting.
+/// Records that every process of the running server is using this setting.
 pub(crate) fn store(instance: &PostgresInstance, names: &SyncStandbyNames) -> io::Result<()> {
     let Some(server) = postmaster(&instance.data) else { return forget(instance) };
     FILE.write(instance, &server.run_id, &format!("{}\n{}", names.names, names.epoch))
 }
 
-/// The setting is about to change, so nothing is known to have settled.
+/// Discards the settled value. Call this before changing the setting.
 pub(crate) fn forget(instance: &PostgresInstance) -> io::Result<()> {
     FILE.remove(instance)
 }
 
-/// Whether the change may be made in one step, because every commit that is acknowledged under the
-/// old setting also has the confirmations that the new one requires. That is not so if a standby
-/// leaves or gets another name: it may still consider itself synchronous, and walsenders that
-/// already use the new setting would count it.
+/// Whether the change is safe in one step, meaning that every commit acknowledged under the old
+/// setting also satisfies the new one. This is not the case if a standby is removed or renamed,
+/// because its walsender may still be marked as synchronous, and walsenders that have already
+/// reloaded would count it.
 pub(crate) fn can_change_directly(old: &SyncStandbys, new: &SyncStandbys) -> bool {
     let only_adds = old.epoch == new.epoch && old.standbys.is_subset(&new.standbys);
     old.confirmations > 0 && only_adds && old.confirmations >= new.confirmations
 }
 
-/// Whether exactly the walsenders with these names consider themselves synchronous.
+/// Whether the walsenders with these names, and no others, are marked as synchronous.
 pub(crate) fn walsenders_use(state: &ServerState, names: &[String]) -> bool {
     state.walsenders.iter().all(|walsender| {
         // A standby that is still connecting has not evaluated the setting yet.
@@ -123,7 +128,8 @@ mod tests {
         let two_of_two = sync(1, 2, &[2, 3]);
         assert!(!can_change_directly(&one_of_two, &two_of_two), "one confirmation may be enough");
         assert!(!can_change_directly(&one_of_two, &sync(1, 1, &[2])), "n3 alone may be enough");
-        // n3 still considers itself synchronous, and n2's walsender already needs only one.
+        // n3 may still be marked as synchronous when n2's walsender already requires only one
+        // confirmation.
         assert!(!can_change_directly(&two_of_two, &sync(1, 1, &[2])));
         assert!(!can_change_directly(&one_of_two, &sync(2, 1, &[2, 3])), "other names");
     }

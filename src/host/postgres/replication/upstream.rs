@@ -1,12 +1,12 @@
-//! The upstream of a standby: what the node has to know before the standby streams from it.
+//! Queries that the node runs on an upstream before the local standby starts streaming from it.
 //!
-//! The node asks on the same kind of connection that the standby will use. So whatever has happened
-//! to databases and grants on the upstream, a standby that could stream is told to.
+//! The queries use a replication connection, just as the standby will. Dropped databases or revoked
+//! privileges on the upstream therefore cannot hold up a standby that would be able to stream.
 //!
-//! These queries take a dozen round trips, and TCP waits for a second before it sends a lost first
-//! packet again. An operation must not wait so long, because it blocks every other one on this
-//! server. So the queries run in a task. If they are not complete in time, the operation fails, and
-//! the next operation with the same upstream continues to wait for the same task.
+//! The queries take a dozen round trips, and TCP waits a full second before retransmitting a lost
+//! SYN. An operation must not wait that long, because it blocks all other operations on this
+//! server, so the queries run in a background task. If the task does not finish in time, the
+//! operation fails, and the next operation for the same upstream resumes waiting for the same task.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -35,16 +35,15 @@ use crate::postgres::wal::timeline_history::TimelineHistory;
 use super::slots;
 use super::upstream_ping::UpstreamPing;
 
-/// The upstream that the server was told to follow, and earlier ones.
+/// The server's current upstream, and the addresses of earlier upstreams.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FollowedUpstream {
-    /// The addresses of all members that were followed. PostgreSQL tells from which address it
-    /// streams, but not from which member.
+    /// The addresses of all members followed so far. PostgreSQL reports only the address that it is
+    /// streaming from, so we need these to identify the member.
     pub(crate) addresses: BTreeMap<NodeId, String>,
-    /// Whether the present upstream answers; `None` if there is none.
+    /// The liveness check of the current upstream, if there is an upstream.
     pub(crate) ping: Option<Arc<UpstreamPing>>,
-    /// How long the server log was when the server was told to follow the present upstream; `None`
-    /// if there is none.
+    /// The server log offset at which the current upstream was configured, if there is an upstream.
     pub(crate) log_from: Option<u64>,
 }
 
@@ -56,18 +55,18 @@ impl FollowedUpstream {
     }
 }
 
-/// What the queries found out.
+/// The results of the upstream queries.
 pub(crate) struct UpstreamInfo {
     /// The upstream's timeline history; `None` while it is in recovery.
     pub(crate) history: Option<TimelineHistory>,
-    /// Where its WAL ends while it is in recovery.
+    /// The end of the upstream's WAL, used while it is in recovery.
     pub(crate) wal_end: Option<Lsn>,
-    /// Whether its commits wait for no standby.
+    /// Whether the upstream commits without waiting for a standby.
     pub(crate) is_async: bool,
     completed: Instant,
 }
 
-/// A conversation with an upstream that may take longer than an operation.
+/// A background task that queries an upstream, and may outlive the operation that started it.
 struct Conversation<T>(Mutex<Option<(Upstream, Answer<T>)>>);
 
 type Answer<T> = AbortOnDropHandle<Result<T, PostgresError>>;
@@ -79,8 +78,9 @@ impl<T> Default for Conversation<T> {
 }
 
 impl<T: Send + 'static> Conversation<T> {
-    /// Waits for the answer until `until`; `None` if that was too short. The next call for the same
-    /// upstream continues to wait. `begin` begins a new conversation.
+    /// Waits for the result, and returns `None` if the deadline `until` passes first. The next call
+    /// for the same upstream resumes waiting. If no task exists for this upstream, `begin` starts
+    /// one.
     async fn answer<F>(
         &self,
         upstream: &Upstream,
@@ -103,7 +103,7 @@ impl<T: Send + 'static> Conversation<T> {
     }
 }
 
-/// The conversations with the upstream.
+/// The background queries in progress on the upstream.
 #[derive(Default)]
 pub(crate) struct UpstreamQueries {
     info: Conversation<UpstreamInfo>,
@@ -111,8 +111,8 @@ pub(crate) struct UpstreamQueries {
 }
 
 impl UpstreamQueries {
-    /// Waits until the queries to `upstream` are complete, but no longer than an observation may
-    /// take. The next call continues to wait for the same queries.
+    /// Waits up to [`OBSERVE_TIMEOUT`] for the queries on `upstream` to finish. After a timeout,
+    /// the next call resumes waiting for the same queries.
     pub(crate) async fn info(
         &self,
         instance: &PostgresInstance,
@@ -123,7 +123,7 @@ impl UpstreamQueries {
             let begin = || query(instance.clone(), upstream.clone());
             let Some(info) = self.info.answer(upstream, until, begin).await else {
                 return Err(PostgresError::Transient(diagnostic!(
-                    "still waiting for {} at {} to answer the first queries",
+                    "still waiting for {} at {} to respond to the initial queries",
                     upstream.node,
                     upstream.address
                 )));
@@ -132,12 +132,12 @@ impl UpstreamQueries {
             if info.completed.elapsed() < REMOTE_TIMEOUT {
                 return Ok(info);
             }
-            // The answers are so old that they may be outdated: query again.
+            // The results may be stale, so query again.
         }
     }
 
-    /// Waits for a moment until `source` has completed a checkpoint since its promotion. That may
-    /// take minutes, and the next call continues to wait for the same one.
+    /// Waits briefly for `source` to complete its first checkpoint after promotion. The checkpoint
+    /// may take minutes, in which case the next call resumes waiting for it.
     pub(crate) async fn checkpoint(
         &self,
         instance: &PostgresInstance,
@@ -148,27 +148,27 @@ impl UpstreamQueries {
         let answer = self.checkpoint.answer(source, until, begin).await;
         answer.unwrap_or_else(|| {
             Err(PostgresError::Transient(diagnostic!(
-                "waiting for {}, which is still writing its first checkpoint since the promotion",
+                "waiting for {} to finish its first checkpoint after promotion",
                 source.node
             )))
         })
     }
 
-    /// The server will have no upstream.
+    /// Cancels the pending queries when the server is detached from its upstream.
     pub(crate) async fn cancel(&self) {
         *self.info.0.lock().await = None;
     }
 }
 
-/// `pg_rewind` compares the timelines in the two control files. The source's control file has the
-/// timeline of its promotion only after a checkpoint.
+/// Ensures that the source has completed a checkpoint on its current timeline. `pg_rewind` compares
+/// the timelines in the two control files, and a promotion only shows up there after a checkpoint.
 async fn checkpoint(instance: PostgresInstance, source: Upstream) -> Result<(), PostgresError> {
     const IS_CURRENT: &str = "select timeline_id = \
          ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int \
          from pg_control_checkpoint()";
     let client = connect_for_copy(&instance, &source.address).await?;
-    // The source's own node requests a checkpoint after the promotion, too. Before PostgreSQL 15,
-    // only a superuser may request one.
+    // Before PostgreSQL 15, only a superuser can request a checkpoint. On those versions, we wait
+    // for the checkpoint that the source's own node requests after promotion.
     if !client.row(IS_CURRENT, Duration::MAX).await?.is_true(0)
         && instance.installation.has_checkpoint_role()
     {
@@ -178,7 +178,7 @@ async fn checkpoint(instance: PostgresInstance, source: Upstream) -> Result<(), 
         return Ok(());
     }
     Err(PostgresError::Transient(diagnostic!(
-        "{} has not completed a checkpoint since its promotion yet",
+        "{} has not yet completed a checkpoint since its promotion",
         source.node
     )))
 }
@@ -188,8 +188,8 @@ async fn query(
     upstream: Upstream,
 ) -> Result<UpstreamInfo, PostgresError> {
     let client = connect_for_streaming(&instance, &upstream.address).await?;
-    // These are sent at once, and answered in this order. A server that is promoted in between
-    // counts as in recovery.
+    // The queries are pipelined and run in this order. A server that is promoted in the meantime is
+    // treated as still being in recovery.
     let (in_recovery, system, sync, ()) = try_join4(
         client.row("SHOW in_hot_standby", REMOTE_TIMEOUT),
         client.row("IDENTIFY_SYSTEM", REMOTE_TIMEOUT),
@@ -211,14 +211,16 @@ async fn query(
     })
 }
 
-/// Creates the slot for this member on the upstream. Usually the upstream's node has done that.
+/// Creates this member's slot on the upstream, although the upstream's node usually gets there
+/// first.
 async fn create_slot(
     client: &Session,
     instance: &PostgresInstance,
     upstream: NodeId,
 ) -> Result<(), SessionError> {
     let slot = slot_name(instance.node);
-    // PostgreSQL 14 cannot tell whether the slot exists, and logs an error if it does.
+    // Creating an existing slot logs an error, so check first. PostgreSQL 14 has no command for
+    // that.
     if instance.installation.major() >= 15 {
         let known = client.row(&format!("READ_REPLICATION_SLOT {slot}"), REMOTE_TIMEOUT).await?;
         if known.text(0).is_some() {
@@ -249,7 +251,7 @@ async fn query_history(
     let row = client.row(&format!("TIMELINE_HISTORY {}", timeline.0), REMOTE_TIMEOUT).await?;
     row.text(1).and_then(|text| TimelineHistory::parse(timeline, text)).ok_or_else(|| {
         PostgresError::Transient(diagnostic!(
-            "{} has an invalid history of {}",
+            "{} returned an invalid history file for {}",
             upstream.node,
             timeline
         ))

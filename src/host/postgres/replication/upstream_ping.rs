@@ -1,8 +1,8 @@
-//! Whether the upstream's PostgreSQL answers queries.
+//! Monitors whether the upstream's PostgreSQL server is responding to queries.
 //!
-//! The walsender of an idle primary sends nothing for seconds, so a standby cannot tell from the
-//! stream soon enough whether the primary is alive. It asks the primary's PostgreSQL, not its node:
-//! that the node is silent is another signal, and the two have to be independent.
+//! The walsender of an idle primary can be silent for seconds, so the replication stream does not
+//! reveal a failure quickly enough. We ping the primary's PostgreSQL server rather than its node,
+//! because an unresponsive node is a separate failure signal, and the two must be independent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,22 +16,22 @@ use crate::OsClock;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::session::{REMOTE_TIMEOUT, check_streaming};
 
-/// If an answer takes longer, the node opens a new connection.
+/// If a response takes longer than this, the node reconnects.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Leaves a third of [`KEEPALIVE`] for the answer.
+/// The ping interval, which leaves a third of [`KEEPALIVE`] for the response.
 const INTERVAL: Duration = KEEPALIVE.saturating_sub(Duration::from_millis(100));
-/// A command of the replication protocol, which reads no catalog that a client could lock.
+/// A replication protocol command, so it does not read any catalog that a client could lock.
 const IN_RECOVERY: &str = "SHOW in_hot_standby";
 
 #[derive(Debug, Default)]
 struct PingResults {
-    /// When the upstream last answered as a primary.
+    /// When the upstream last responded as a primary.
     primary_at: Option<Instant>,
-    /// Whether its last answer on the current connection was that of a standby.
+    /// Whether the last response on the current connection came from a standby.
     is_standby: bool,
 }
 
-/// Queries the upstream regularly until it is dropped.
+/// Pings the upstream periodically until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct UpstreamPing {
     results: Arc<Mutex<PingResults>>,
@@ -39,19 +39,19 @@ pub(crate) struct UpstreamPing {
 }
 
 impl UpstreamPing {
-    /// Connects to `address`, and again whenever the connection breaks.
+    /// Connects to `address`, and reconnects whenever the connection is lost.
     pub(crate) fn start(instance: &PostgresInstance, address: &str) -> Self {
         let results = Arc::new(Mutex::default());
         let task = ping(instance.clone(), address.to_owned(), results.clone());
         Self { results, task: tokio::spawn(task).abort_handle() }
     }
 
-    /// How long ago the upstream last answered as a primary; `None` if it never did.
+    /// The time since the upstream last responded as a primary, or `None` if it never has.
     pub(crate) fn silent_for(&self) -> Option<Duration> {
         self.results.lock().primary_at.map(|at| at.elapsed())
     }
 
-    /// Whether the upstream is currently answering as a standby.
+    /// Whether the upstream is currently responding as a standby.
     pub(crate) fn is_standby(&self) -> bool {
         self.results.lock().is_standby
     }

@@ -1,15 +1,18 @@
-//! Replication slots of users: those of subscribers, and of tools that receive WAL.
+//! User-created replication slots, such as those of subscribers and WAL streaming tools.
 //!
-//! PostgreSQL keeps slots on one server only. So that users find them on the next primary, every
-//! standby has copies, which the node advances with the originals. It creates physical slots with
-//! the usual function. For a logical slot, it copies the file with the slot's state and restarts
-//! the standby, which reads such files only when it starts.
+//! PostgreSQL does not replicate slots. To make them available after a failover, the node keeps
+//! copies on every standby and advances them along with the originals. Physical slots are created
+//! through SQL. For a logical slot, the node copies the slot's state file and restarts the standby,
+//! because state files are read only at startup.
 //!
-//! A copy is usable because `hot_standby_feedback` makes the primary keep the catalog rows that it
-//! needs. From PostgreSQL 17 on, a subscriber whose slot has the property `failover` never gets
-//! ahead of the standbys (`synchronized_standby_slots`), so that a failover costs it nothing.
-//! PostgreSQL 17 can also copy such slots itself. But a former primary would first have to drop its
-//! own slot, and could not become primary again before it has a new copy.
+//! A copied logical slot remains usable because `hot_standby_feedback` makes the primary keep the
+//! catalog rows that the slot needs. Since PostgreSQL 17, a subscriber whose slot has the
+//! `failover` option never gets ahead of the standbys (`synchronized_standby_slots`), so it stays
+//! consistent across a failover.
+//!
+//! We do not use PostgreSQL 17's built-in slot synchronization, because a former primary would
+//! first have to drop its own slot, and could not be promoted again until the slot had been
+//! synchronized.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -28,21 +31,21 @@ use crate::postgres::process::session::{
 };
 use crate::postgres::wal::parse_lsn;
 
-/// The file in the node's home with the timeline of the upstream and the names of its slots. When a
-/// slot is gone there, a standby drops its copy. If the upstream never had the slot since its
-/// promotion, this may be the last copy, so it stays.
+/// The file in the node's home that records the upstream's timeline and slot names. When a listed
+/// slot disappears from the upstream, the standby drops its copy. A slot that the upstream has not
+/// had since its promotion is kept, because this may be the last copy.
 const KNOWN: &str = "user_slots";
 
-/// The directory of the data directory in which every slot has a directory with its state.
+/// The subdirectory of the data directory in which PostgreSQL stores slot state.
 const DIRECTORY: &str = "pg_replslot";
 const STATE: &str = "state";
 
-/// To advance a logical slot, PostgreSQL reads all WAL in between. If the node gave up, the next
-/// attempt would begin at the same place.
+/// This timeout is generous because advancing a logical slot reads all the WAL in between, and a
+/// retry would have to start from the beginning.
 const CHANGE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// All but those of members, of the initial copy of a table, and of a subscription that is being
-/// created.
+/// Lists all persistent slots except our own, table synchronization slots, and logical slots that
+/// are still being created.
 const SLOTS: &str = "select slot_name::text, slot_type = 'logical', active, restart_lsn::text, \
      confirmed_flush_lsn::text, (to_jsonb(slot) ->> 'failover')::boolean, \
      concat_ws(' ', slot_type, plugin, datoid, to_jsonb(slot) ->> 'two_phase', \
@@ -52,27 +55,27 @@ const SLOTS: &str = "select slot_name::text, slot_type = 'logical', active, rest
      where not temporary and slot_name !~ '^pg_(replica_|[0-9]+_sync_)' \
      and (slot_type = 'physical' or confirmed_flush_lsn is not null)";
 
-/// The slot of a user.
+/// A user-created replication slot, or a standby's copy of one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UserSlot {
     pub(crate) name: String,
     pub(crate) logical: bool,
     active: bool,
-    /// The oldest WAL that it retains; `None` if it was never used.
+    /// The oldest retained WAL, or `None` if the slot has never been used.
     restart_lsn: Option<Lsn>,
-    /// What the subscriber has confirmed.
+    /// The position that the subscriber has confirmed.
     confirmed_lsn: Option<Lsn>,
-    /// Whether its subscriber gets only what the standbys have.
+    /// Whether changes are sent to the subscriber only after the standbys have received them.
     pub(crate) failover: bool,
-    /// What was chosen when it was created or altered, such as its plugin.
+    /// The slot's type and options, such as its output plugin, for comparison with a copy.
     definition: String,
-    /// It has no WAL any more (`max_slot_wal_keep_size`).
+    /// Whether the slot's WAL has been removed (`max_slot_wal_keep_size`).
     is_lost: bool,
-    /// Whether it is physical and prevents vacuum from removing old row versions.
+    /// Whether this is a physical slot that prevents vacuum from removing old row versions.
     holds_back_vacuum: bool,
 }
 
-/// A change of the copies on a standby.
+/// A change to the slot copies on a standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CopyChange {
     Create {
@@ -81,16 +84,16 @@ pub(crate) enum CopyChange {
     },
     Drop(String),
     Advance(String, Lsn),
-    /// Copy the file with the state of a logical slot, and restart.
+    /// Copy a logical slot's state file, and restart the standby.
     Load(String),
 }
 
-/// Where this standby is.
+/// The WAL positions of the local standby.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Standby {
     pub(crate) restart_point: Lsn,
     pub(crate) replay_lsn: Lsn,
-    /// The oldest WAL on its disk.
+    /// The oldest WAL still on disk.
     pub(crate) oldest_wal: Lsn,
 }
 
@@ -111,8 +114,8 @@ pub(crate) async fn read(client: &Session) -> Result<Vec<UserSlot>, SessionError
     Ok(rows.iter().map(slot).collect())
 }
 
-/// The changes that make the standby's `own` slots match the upstream's. `known` has the names that
-/// the cluster had before.
+/// Plans the changes that make the standby's `own` slots match the upstream's. `known` lists the
+/// slots previously seen on the upstream.
 pub(crate) fn changes(
     own: &[UserSlot],
     upstream: &[UserSlot],
@@ -130,7 +133,8 @@ pub(crate) fn changes(
         let name = slot.name.clone();
         let mut copy = own.iter().find(|copy| copy.name == name);
         let is_idle = copy.is_some_and(|copy| !copy.active);
-        // From the time when this member was primary, or from before the slot was changed.
+        // An outdated copy dates from when this member was primary, or from before the slot was
+        // altered.
         let is_outdated = |copy: &&UserSlot| {
             copy.is_lost || copy.holds_back_vacuum || copy.definition != slot.definition
         };
@@ -161,7 +165,7 @@ pub(crate) fn changes(
     changes
 }
 
-/// Makes the change, except for [`CopyChange::Load`].
+/// Applies the change, except for [`CopyChange::Load`], which is handled by [`load`].
 pub(crate) async fn apply(
     instance: &PostgresInstance,
     client: &Session,
@@ -173,15 +177,16 @@ pub(crate) async fn apply(
         }
         CopyChange::Drop(name) => {
             tracing::info!(
-                "dropping the replication slot {name} on this standby: the primary has dropped or \
-                 changed it"
+                "dropping replication slot \"{name}\" on this standby because it was dropped or \
+                 altered on the primary"
             );
             format!("select pg_drop_replication_slot({})", literal(name))
         }
         CopyChange::Advance(name, to) => {
             let name = literal(name);
             let advance = format!("select pg_replication_slot_advance({name}, '{to}')");
-            // Before PostgreSQL 17, only a session in its own database can advance a logical slot.
+            // Before PostgreSQL 17, a logical slot can only be advanced from the database that it
+            // belongs to.
             let other_database = format!(
                 "select datname from pg_get_replication_slots() join pg_database on oid = datoid \
                  where slot_name = {name} and datname <> current_database()"
@@ -199,8 +204,8 @@ pub(crate) async fn apply(
     client.execute(&sql, CHANGE_TIMEOUT).await
 }
 
-/// Copies the state of a logical slot from the upstream. The server reads it at its next start. It
-/// would overwrite the file if it still had an older copy.
+/// Copies a logical slot's state file from the upstream, to be read at the next startup. Any older
+/// copy of the slot is dropped first, because the running server would overwrite the new file.
 pub(crate) async fn load(
     instance: &PostgresInstance,
     client: &Session,
@@ -226,7 +231,7 @@ pub(crate) async fn load(
 
 fn write_state(instance: &PostgresInstance, name: &str, state: &[u8]) -> io::Result<()> {
     let slots = instance.data.join(DIRECTORY);
-    // PostgreSQL deletes a directory with this ending when it starts.
+    // PostgreSQL removes slot directories with this suffix at startup.
     let new = slots.join(format!("{name}.tmp"));
     remove_directory(&new)?;
     DirBuilder::new().mode(0o700).create(&new)?;
@@ -237,13 +242,13 @@ fn write_state(instance: &PostgresInstance, name: &str, state: &[u8]) -> io::Res
     sync_directory(&slots)
 }
 
-/// Removes the copies of logical slots from a standby whose `wal_level` is too low for them: it
-/// would not start.
+/// Removes the copies of logical slots if the standby's `wal_level` is too low for them, because
+/// they would prevent it from starting.
 pub(crate) fn remove_unusable(instance: &PostgresInstance) -> io::Result<()> {
     for directory in unusable(instance)? {
         tracing::info!(
-            "removing the logical replication slot in {} on this standby: PostgreSQL would not \
-             start, because wal_level is not logical",
+            "removing the logical replication slot in {} because this standby cannot start with \
+             it unless wal_level is logical",
             directory.display()
         );
         remove_directory(&directory)?;
@@ -251,12 +256,12 @@ pub(crate) fn remove_unusable(instance: &PostgresInstance) -> io::Result<()> {
     Ok(())
 }
 
-/// The directories of the slots with which PostgreSQL would not start.
+/// The directories of the slots that would prevent PostgreSQL from starting.
 pub(crate) fn unusable(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
     if instance.is_logical()? { Ok(Vec::new()) } else { instance.logical_slots() }
 }
 
-/// Refuses parameters with which a server that has these slots would not start.
+/// Rejects parameter changes that would prevent a server with these slots from starting.
 pub(crate) fn check_parameters(
     own: &[UserSlot],
     changes: &BTreeMap<String, Option<String>>,
@@ -267,15 +272,15 @@ pub(crate) fn check_parameters(
     match logical.filter(|_| !level.eq_ignore_ascii_case("logical")) {
         None => Ok(()),
         Some(slot) => Err(format!(
-            "with wal_level = {level}, PostgreSQL would not start, because there is the logical \
-             replication slot {}: drop it first, or keep wal_level = logical",
+            "PostgreSQL would not start with wal_level = \"{level}\" because logical replication \
+             slot \"{}\" exists; drop the slot first, or keep wal_level = logical",
             slot.name
         )),
     }
 }
 
-/// The slots that the upstream had on this timeline when this member last looked, and those of
-/// copies that could not be dropped since.
+/// The slots last seen on the upstream on this timeline, plus any copies that could not be dropped
+/// yet.
 pub(crate) fn known(instance: &PostgresInstance, timeline: &str) -> BTreeSet<String> {
     let text = fs::read_to_string(instance.home.join(KNOWN)).unwrap_or_default();
     let mut lines = text.lines();
@@ -352,7 +357,7 @@ mod tests {
             own.iter_mut().for_each(make_outdated);
             assert_eq!(changes(&own, &upstream, &known, STANDBY), replaced);
             own.iter_mut().for_each(|copy| copy.active = true);
-            assert_eq!(changes(&own, &upstream, &known, STANDBY), [], "somebody uses them");
+            assert_eq!(changes(&own, &upstream, &known, STANDBY), [], "the slots are in use");
         }
     }
 
@@ -371,7 +376,7 @@ mod tests {
         };
         for too_low in [Some("replica"), None] {
             let refused = check_parameters(&slots, &level(too_low)).unwrap_err();
-            assert!(refused.contains("subscriber: drop it first"), "{refused}");
+            assert!(refused.contains("\"subscriber\" exists; drop the slot first"), "{refused}");
             assert_eq!(check_parameters(&slots[..1], &level(too_low)), Ok(()));
         }
         assert_eq!(check_parameters(&slots, &level(Some("LOGICAL"))), Ok(()));

@@ -1,10 +1,12 @@
-//! The WAL archive of the cluster, to which only the primary writes.
+//! Keeps the WAL archive free of gaps across failovers. Only the primary writes to the archive.
 //!
-//! PostgreSQL notes in `pg_wal/archive_status` which files it still has to archive: `NAME.ready`
-//! becomes `NAME.done`. A standby notes every file that it receives as done, so WAL that the former
-//! primary had not archived would be missing in the archive. To prevent that, every member has a
-//! replication slot that retains this WAL, and a standby marks its files as ready before it is
-//! promoted. The archive may get a file twice, with the same content.
+//! PostgreSQL tracks archiving in `pg_wal/archive_status`, where `NAME.ready` is renamed to
+//! `NAME.done`. A standby marks every segment that it receives as done. If n1 fails after archiving
+//! segment 10 and n2 is promoted in segment 13, segments 11 and 12 would thus never be archived.
+//!
+//! To prevent this, every member retains unarchived WAL with a replication slot, and a standby
+//! marks those segments as ready before it is promoted. As a result, a segment may be archived
+//! twice with identical contents.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -18,10 +20,11 @@ use crate::postgres::files::{replace_file, sync_directory};
 
 use super::timeline_history::{TimelineHistory, history_file, timelines_with_history, wal_files};
 
-/// The replication slot that retains the WAL that is not archived yet.
+/// The replication slot that retains WAL until it has been archived.
 pub(crate) const SLOT: &str = "pg_replica_archive";
 
-/// After so long, a file that the archive refuses and no restore needs is given up.
+/// How long archiving may keep failing for a file that no restore needs, before the file is
+/// skipped.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) fn status_directory(data: &Path) -> PathBuf {
@@ -32,7 +35,7 @@ fn name_of(file: &Path) -> String {
     file.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// The part of the WAL that a file is for. All files have the same size.
+/// The WAL range that a segment file covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Segment {
     timeline: Timeline,
@@ -50,7 +53,7 @@ fn segment(name: &str, bytes: u64) -> Option<Segment> {
     Some(Segment { timeline: Timeline(number(0)?), start: Lsn(start), end: Lsn(start + bytes) })
 }
 
-/// Where the WAL in the file with this name begins; `None` if it is no WAL file.
+/// The start LSN of the segment with this name, or `None` if it is not a segment name.
 pub(crate) fn start_of(name: &str, segment_bytes: u64) -> Option<Lsn> {
     segment(name, segment_bytes).map(|segment| segment.start)
 }
@@ -60,8 +63,8 @@ pub(crate) fn segment_name(timeline: Timeline, lsn: Lsn, segment_bytes: u64) -> 
     format!("{:08X}{:08X}{:08X}", timeline.0, lsn.0 >> 32, (lsn.0 & 0xffff_ffff) / segment_bytes)
 }
 
-/// What a primary has yet to archive, and the LSN up to which everything is in the archive.
-/// `failed_file` is the file that could not be archived last.
+/// Returns a primary's archive backlog, and the LSN up to which all WAL has been archived.
+/// `failed_file` is the file that most recently failed to archive.
 pub(crate) fn state(
     data: &Path,
     failed_file: Option<&str>,
@@ -76,7 +79,7 @@ pub(crate) fn state(
         let Some(name) = name.to_str().and_then(|name| name.strip_suffix(".ready")) else {
             continue;
         };
-        // PostgreSQL may have archived it by now.
+        // PostgreSQL may have archived the file in the meantime.
         let Ok(since) = entry.metadata().and_then(|metadata| metadata.modified()) else { continue };
         let age = SystemTime::now().duration_since(since).unwrap_or_default();
         if failed_file == Some(name) {
@@ -96,7 +99,7 @@ pub(crate) fn state(
     Ok((state, archived_to))
 }
 
-/// A file that is waiting for the archive and that a restore would need, if there is one.
+/// Finds a file that a restore would need but that has not been archived yet.
 pub(crate) fn unarchived_file(data: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(status_directory(data))? {
         if let Some(name) = name_of(&entry?.path()).strip_suffix(".ready")
@@ -109,20 +112,23 @@ pub(crate) fn unarchived_file(data: &Path) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Gives up a file that the archive refuses, if no restore needs it. Returns whether it did.
+/// Skips a file that the archive rejects, provided that no restore needs it. Returns whether the
+/// file was skipped. Two kinds of file qualify:
 ///
-/// - Every standby that is promoted archives the incomplete last file of the old timeline as
-///   `NAME.partial`. If two of them were promoted at the same point, the contents differ. No
-///   restore needs these files, because the first file of the next timeline begins with a copy.
-/// - A placeholder is not needed if a lost primary has archived the history of such a timeline. If
-///   the archive refuses everything, it is needed later (see [`mark_placeholders`]).
+/// - A promoted standby archives the last, incomplete segment of the old timeline as
+///   `NAME.partial`. Two standbys promoted in the same segment produce different files with the
+///   same name. Restores never need them, because the first segment of the next timeline starts
+///   with a copy of the same WAL.
+/// - A placeholder history file is not needed if a failed primary has already archived a real
+///   history file for that timeline. If the archive is merely unavailable, the placeholder must be
+///   archived later (see [`mark_placeholders`]).
 fn give_up(data: &Path, name: &str) -> io::Result<bool> {
     if !may_be_given_up(data, name)? {
         return Ok(false);
     }
     let status = |suffix: &str| status_directory(data).join(format!("{name}.{suffix}"));
     fs::rename(status("ready"), status("done"))?;
-    tracing::info!("the archive refuses {name}, which no restore needs: it is skipped");
+    tracing::info!("skipping {name}, which could not be archived and is not needed for restores");
     Ok(true)
 }
 
@@ -135,9 +141,9 @@ fn may_be_given_up(data: &Path, name: &str) -> io::Result<bool> {
     Ok(name.ends_with(".partial") || is_placeholder)
 }
 
-/// Has all placeholders archived again. The archive refuses a file that every restore needs, so
-/// perhaps it was out of order, too, when placeholders were given up. Without them, a restore would
-/// stop before the newest timeline.
+/// Queues all placeholders for archiving again. This is called when an essential file fails to
+/// archive, which suggests that any skipped placeholders failed only because the archive was
+/// unavailable. Without them, a restore would stop short of the newest timeline.
 fn mark_placeholders(data: &Path) -> io::Result<()> {
     for timeline in timelines_with_history(data)? {
         if TimelineHistory::read(data, timeline)?.is_placeholder() {
@@ -147,9 +153,9 @@ fn mark_placeholders(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks the history files that PostgreSQL has neither archived nor marked itself: those from the
-/// time before `archive_mode` was on, and those that the node has written. Without them, a restore
-/// does not find the newest timeline, or uses a number for the second time.
+/// Queues the history files that PostgreSQL would not archive: those that predate `archive_mode`,
+/// and those written by the node. Without them, a restore could miss the newest timeline or reuse a
+/// timeline ID.
 pub(crate) fn mark_histories(data: &Path) -> io::Result<()> {
     let status = status_directory(data);
     for timeline in timelines_with_history(data)? {
@@ -161,9 +167,9 @@ pub(crate) fn mark_histories(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks all complete WAL files from `archived_to` on as ready, and the history files of the
-/// timelines that begin there. `history` is that of this standby, whose WAL ends at `flush_lsn`.
-/// Returns how many files it marked.
+/// Marks all complete segments after `archived_to` as ready, along with the history files of the
+/// timelines that start in that range. `history` and `flush_lsn` describe this standby. Returns the
+/// number of files marked.
 pub(crate) fn mark_ready(
     data: &Path,
     history: &TimelineHistory,
@@ -177,7 +183,7 @@ pub(crate) fn mark_ready(
             None if timeline == history.timeline => flush_lsn,
             None => continue,
         };
-        // PostgreSQL may have removed it by now.
+        // PostgreSQL may have removed the file in the meantime.
         let Ok(metadata) = file.metadata() else { continue };
         let name = name_of(&file);
         let Some(segment) = segment(&name, metadata.len()) else { continue };
@@ -186,8 +192,8 @@ pub(crate) fn mark_ready(
             names.push(name);
         }
     }
-    // A restore looks for the newest timeline one by one, and stops at the first missing file. So
-    // the placeholders are needed, too.
+    // Include the placeholders, because recovery probes for history files in sequence and stops at
+    // the first missing one.
     for timeline in timelines_with_history(data)?.into_iter().rev() {
         let begins = TimelineHistory::read(data, timeline)?.start_lsn();
         if begins.is_some_and(|begins| begins < archived_to) {
@@ -203,7 +209,7 @@ pub(crate) fn mark_ready(
     Ok(marked)
 }
 
-/// Returns whether the file was not marked before.
+/// Marks a file as ready for archiving. Returns `false` if it was already marked.
 fn mark(directory: &Path, name: &str) -> io::Result<bool> {
     let ready = directory.join(format!("{name}.ready"));
     if ready.exists() {
@@ -213,7 +219,7 @@ fn mark(directory: &Path, name: &str) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => replace_file(&ready, b"")?,
         renamed => renamed?,
     }
-    // It has been waiting since now.
+    // Reset the modification time, from which `state` computes how long the file has been waiting.
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let times = Timestamps { last_access: now, last_modification: now };
     utimensat(CWD, &ready, &times, AtFlags::SYMLINK_NOFOLLOW)?;
@@ -258,8 +264,8 @@ mod tests {
         let seen = state(&data, Some(partial), at(13), SEGMENT);
         let gave_up = [partial, "000000010000000000000003"].map(|it| give_up(&data, it).unwrap());
         fs::remove_dir_all(&data).unwrap();
-        // File 3 of timeline 1, file 4 of timeline 2, and the history of timeline 2. File 5 of
-        // timeline 2 was waiting already.
+        // Newly marked are segment 3 of timeline 1, segment 4 of timeline 2, and the history file
+        // of timeline 2. Segment 5 of timeline 2 was already marked.
         assert_eq!(marked.unwrap(), 3);
         let (state, archived_to) = seen.unwrap();
         assert_eq!((state.waiting_files, archived_to), (5, at(6)));

@@ -1,13 +1,14 @@
 //! Whether a data directory has all the WAL that it needs.
 //!
-//! - After a rewind, it needs what the source wrote during the rewind to become consistent. It has
-//!   to stream that. The same holds if its disk has lost WAL whose changes are in the tables.
-//! - After a restore from a backup, it lacks commits that are not in the archive. This member may
-//!   have confirmed them before, and another member may rely on that. So it needs everything that
-//!   the primary had when the two first connected.
+//! - After a rewind, the server must stream the WAL that the source wrote during the rewind before
+//!   it becomes consistent. The same applies if the disk has lost WAL whose changes had already
+//!   reached the data files.
+//! - After a restore from a backup, any commits that were not yet archived are missing. This member
+//!   may have confirmed them earlier, and other members may rely on that confirmation. It must
+//!   therefore catch up to the position that the primary had when they first connected.
 //!
-//! A file beside the data directory says so. It cannot be inside, because `pg_rewind` removes what
-//! the source does not have.
+//! The state is kept in a marker file next to the data directory. The file cannot be inside it,
+//! because `pg_rewind` removes files that do not exist on the source.
 
 use std::path::Path;
 use std::{fs, io};
@@ -18,50 +19,50 @@ use crate::postgres::files::{remove_file, replace_file, sibling};
 
 use super::parse_lsn;
 
-/// The suffix of the file's name.
+/// The suffix of the marker file.
 const FILE: &str = "needs_wal";
-/// What the file contains after a restore. The first connection to a primary replaces it by an LSN.
-/// After a rewind, the file is empty.
+/// The marker's content after a restore. It is replaced with an LSN on the first connection to a
+/// primary. After a rewind, the marker is empty.
 const RESTORED: &str = "restored";
 
-/// What the data directory lacks.
+/// What is missing from the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Missing {
     Nothing,
-    /// WAL without which no server can become consistent on it.
+    /// WAL that is needed to reach a consistent state.
     WalOfRewind,
     /// Commits that are not in the archive.
     RecentCommits,
 }
 
-/// What the directory lacks. A server that is consistent has the WAL of the rewind.
+/// Reads the marker file. [`note_consistent`] clears it once the missing WAL has arrived.
 pub(crate) fn missing(data: &Path) -> Missing {
     match fs::read_to_string(sibling(data, FILE)) {
         Ok(text) if text.is_empty() => Missing::WalOfRewind,
         Ok(_) => Missing::RecentCommits,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Missing::Nothing,
-        // Whatever it is, it needs a primary.
+        // The marker is unreadable, but either state requires WAL from a primary.
         Err(_) => Missing::WalOfRewind,
     }
 }
 
-/// The directory is about to be rewound, or has lost WAL.
+/// Records that the directory needs WAL because of a rewind, or because WAL was lost.
 pub(crate) fn set_inconsistent(data: &Path) -> io::Result<()> {
     replace_file(&sibling(data, FILE), b"")
 }
 
-/// The directory was restored from a backup as a standby, or adopted without the last commits.
+/// Records that the directory was restored as a standby, or adopted without the latest commits.
 pub(crate) fn set_restored(data: &Path) -> io::Result<()> {
     replace_file(&sibling(data, FILE), RESTORED.as_bytes())
 }
 
-/// The directory was replaced.
+/// Records that nothing is missing, for example after a base backup.
 pub(crate) fn set_complete(data: &Path) -> io::Result<()> {
     remove_file(&sibling(data, FILE))
 }
 
-/// A server on the directory is consistent, and has WAL up to `flush_lsn`. `end_at_primary` is the
-/// end of the WAL of the primary that it streams from. Returns what it still lacks.
+/// Records that the server is consistent and has flushed WAL up to `flush_lsn`, and returns what is
+/// still missing. `end_at_primary` is the end of WAL on the primary that it is streaming from.
 pub(crate) fn note_consistent(
     data: &Path,
     flush_lsn: Option<Lsn>,

@@ -1,4 +1,4 @@
-//! The control file of a data directory, as `pg_controldata` prints it.
+//! Reads a data directory's control file by parsing the output of `pg_controldata`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ use crate::postgres::programs::run;
 
 use super::parse_lsn;
 
-/// The size of the file, in every version.
+/// The size of `pg_control`, which is the same in all versions.
 const FILE_BYTES: u64 = 8_192;
 /// PostgreSQL's `FirstNormalUnloggedLSN`.
 const FIRST_FAKE_LSN: Lsn = Lsn(1_000);
@@ -28,32 +28,32 @@ pub(crate) struct ControlFile {
     pub(crate) system_id: SystemId,
     /// Whether the server was shut down cleanly.
     pub(crate) clean: bool,
-    /// Whether a primary ended without a shutdown.
+    /// Whether a primary has not been shut down, which means that it crashed unless it is still
+    /// running.
     pub(crate) crashed: bool,
     /// Whether the server was in recovery when the file was written.
     pub(crate) in_recovery: bool,
-    /// The newest timeline in the file: that of the last checkpoint, or that of the minimum
-    /// recovery point.
+    /// The later of the last checkpoint's timeline and the minimum recovery point's timeline.
     pub(crate) timeline: Timeline,
     /// The timeline of the last checkpoint.
     pub(crate) checkpoint_timeline: Timeline,
     /// Recovery has to replay WAL up to this point before the directory is consistent.
     pub(crate) min_recovery_point: (Timeline, Lsn),
-    /// Where the record of the last checkpoint begins.
+    /// The start of the last checkpoint record.
     pub(crate) checkpoint: Lsn,
     /// Whether the last primary had `wal_level = logical`.
     pub(crate) is_logical: bool,
-    /// Whether an unlogged index has advanced the counter that replaces WAL positions in its pages.
+    /// Whether an unlogged index has advanced the fake LSN counter.
     pub(crate) has_used_fake_lsns: bool,
-    /// The size of a WAL file.
+    /// The WAL segment size.
     pub(crate) segment_bytes: u64,
-    /// Parameters and their values on the primary. A standby does not start with lower ones.
+    /// The primary's values of the parameters that must be at least as high on a standby.
     pub(crate) standby_minimums: Vec<(&'static str, u64)>,
     /// The fields of [`PAGE_FORMAT`] that this version has.
     pub(crate) page_format: BTreeMap<String, String>,
 }
 
-/// The fields that determine how the files of tables and indexes are read.
+/// The fields that determine the on-disk format of tables and indexes.
 const PAGE_FORMAT: [&str; 12] = [
     "Catalog version number",
     "Maximum data alignment",
@@ -69,7 +69,7 @@ const PAGE_FORMAT: [&str; 12] = [
     "Default char data signedness",
 ];
 
-/// The label that `pg_controldata` prints, and the parameter.
+/// Maps `pg_controldata` labels to parameter names.
 const STANDBY_MINIMUMS: [(&str, &str); 5] = [
     ("max_connections setting", "max_connections"),
     ("max_worker_processes setting", "max_worker_processes"),
@@ -81,8 +81,9 @@ const STANDBY_MINIMUMS: [(&str, &str); 5] = [
 impl ControlFile {
     /// Reads the control file of the instance's data directory.
     ///
-    /// Every observation of a server that is starting or down needs the file. Starting a program
-    /// each time would slow a switchover, so the result is reused while the bytes are the same.
+    /// The file is needed for every observation of a server that is starting or down. Running
+    /// `pg_controldata` each time would slow down switchovers, so the result is cached until the
+    /// file changes.
     pub(crate) async fn read(instance: &PostgresInstance) -> Result<Self, PostgresError> {
         /// The major version of `pg_controldata`, and the file's content.
         type Input = (u32, Vec<u8>);
@@ -116,7 +117,7 @@ impl ControlFile {
             let size = file.metadata().map(|file| file.len());
             size.map_or_else(|error| error.kind() == ErrorKind::NotFound, |size| size < FILE_BYTES)
         };
-        // `pg_controldata` distrusts the file of another version, too.
+        // `pg_controldata` also reports an intact file from another major version as untrustworthy.
         let is_own_version =
             || major_version_of(&instance.data).is_ok_and(|it| it == instance.installation.major());
         if (is_distrusted || (printed.is_err() && is_lost())) && is_own_version() {

@@ -1,5 +1,4 @@
-//! What the files of a data directory say about its WAL and timelines. No server is needed to read
-//! them.
+//! Reads WAL and timeline information directly from a data directory, without a running server.
 
 pub(super) mod archive;
 pub(super) mod completeness;

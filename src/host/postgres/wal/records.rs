@@ -18,7 +18,7 @@ use super::archive::start_of;
 pub(crate) const PAGE_BYTES: usize = 8192;
 const SHORT_PAGE_HEADER: usize = 24;
 const LONG_PAGE_HEADER: usize = 40;
-/// The flag of a page that begins with the rest of the previous page's last record.
+/// Set on a page that starts with the continuation of a record from the previous page.
 const FIRST_IS_CONTRECORD: u16 = 1;
 const RECORD_HEADER: usize = 24;
 const RECORD_CRC_OFFSET: usize = 20;
@@ -27,12 +27,12 @@ const RECORD_ALIGNMENT: usize = 8;
 const RM_XLOG: u8 = 0;
 const RM_XACT: u8 = 1;
 
-/// PostgreSQL counts from 2000-01-01.
+/// PostgreSQL's timestamp epoch, 2000-01-01, in Unix time.
 const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
 
 static CRC_32C: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 
-/// A time in microseconds since 1970. Commits are ordered by it, so [`UnixTime`] is too coarse.
+/// Microseconds since the Unix epoch. [`UnixTime`] is too coarse for ordering commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Timestamp(pub(crate) i64);
@@ -66,7 +66,7 @@ impl fmt::Display for Timestamp {
 impl FromStr for Timestamp {
     type Err = String;
 
-    /// Accepts the same texts as [`UnixTime`].
+    /// Accepts the same formats as [`UnixTime`].
     fn from_str(text: &str) -> Result<Self, String> {
         let coarse = Self::from(text.parse::<UnixTime>().map_err(|why| why.to_string())?);
         let compact = text.trim().replacen(' ', "T", 1).replace(' ', "");
@@ -77,7 +77,7 @@ impl FromStr for Timestamp {
     }
 }
 
-/// A record that matters to a restore.
+/// A WAL record that is relevant to choosing a recovery target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WalRecord {
     /// Where the record begins.
@@ -107,15 +107,15 @@ impl WalRecord {
     }
 }
 
-/// How far a [`RecordReader`] has come in the current segment.
+/// The state of a [`RecordReader`] within the current segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SegmentState {
     /// All pages so far were full of records.
     #[default]
     Reading,
-    /// `pg_switch_wal()` has ended the segment, so the WAL continues in the next one.
+    /// The segment was closed by a WAL switch, so the WAL continues in the next segment.
     Switched,
-    /// The file still has its old content: PostgreSQL has recycled it for future use.
+    /// The segment has been recycled for future use, and still has its old contents.
     Unused,
     /// The WAL ends inside this segment.
     EndOfWal,
@@ -124,7 +124,7 @@ pub(crate) enum SegmentState {
 /// Parses segments page by page. A record may continue from one segment into the next.
 #[derive(Default)]
 pub(crate) struct RecordReader {
-    /// The records that were found. The caller takes them.
+    /// The records found so far, to be drained by the caller.
     pub(crate) records: Vec<WalRecord>,
     /// The size of a segment, once a valid one has been read.
     pub(crate) segment_bytes: Option<u64>,
@@ -135,7 +135,8 @@ pub(crate) struct RecordReader {
     new_segment: Option<String>,
     next_page: u64,
     record_lsn: Lsn,
-    /// The current record so far. Only its header is kept, unless its contents matter.
+    /// The bytes read so far of the current record. For irrelevant records, only the header is
+    /// needed.
     record: Vec<u8>,
     missing_bytes: usize,
 }
@@ -230,7 +231,7 @@ impl RecordReader {
         checksum.update(&self.record[RECORD_HEADER..]);
         checksum.update(&self.record[..RECORD_CRC_OFFSET]);
         if checksum.finalize() != u32::from_ne_bytes(field(&self.record, RECORD_CRC_OFFSET)) {
-            // The server was killed while it wrote this record.
+            // The server was killed while writing this record.
             self.state = SegmentState::EndOfWal;
             return;
         }
@@ -259,7 +260,7 @@ impl RecordReader {
     }
 }
 
-/// Types of records, from `pg_control.h`.
+/// Record types from `pg_control.h`.
 mod xlog {
     pub(super) const SWITCH: u8 = 0x40;
     pub(super) const BACKUP_END: u8 = 0x50;
@@ -267,7 +268,7 @@ mod xlog {
     pub(super) const END_OF_RECOVERY: u8 = 0x90;
 }
 
-/// Types of records, from `xact.h`.
+/// Record types from `xact.h`.
 mod xact {
     pub(super) const COMMIT: u8 = 0x00;
     pub(super) const PREPARE: u8 = 0x10;
@@ -276,7 +277,7 @@ mod xact {
     pub(super) const PREPARED_AT_OFFSET: usize = 16;
 }
 
-/// Skips the optional headers of a record that refers to no data block.
+/// Skips the optional headers of a record without block references.
 fn main_data(body: &[u8]) -> &[u8] {
     const TOPLEVEL_XID: u8 = 252;
     const ORIGIN: u8 = 253;

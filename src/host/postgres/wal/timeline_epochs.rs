@@ -1,12 +1,14 @@
-//! `pg_replica.timelines`: in which epoch each timeline of a data directory was created, and which
-//! cluster created the database.
+//! `pg_replica.timelines` records the epoch in which each timeline was created, and which cluster
+//! created the database.
 //!
-//! PostgreSQL only numbers timelines, so two primaries that were promoted independently may both
-//! have created timeline 2. The epoch tells them apart. This file is in the data directory, so base
-//! backups and rewinds copy it. The epoch of a timeline that a standby gets by streaming follows
-//! from its number, so the node need not have seen that promotion. A promotion is written down
-//! before PostgreSQL is asked for it, and its new timeline is added by whichever node process sees
-//! it first. So no crash leaves a timeline without its epoch.
+//! A timeline ID alone is ambiguous, because two servers that were promoted independently may both
+//! have created timeline 2. The epoch tells them apart. The file is in the data directory, so base
+//! backups and rewinds copy it.
+//!
+//! When a standby receives a new timeline by streaming, the epoch is derived from the timeline ID,
+//! so the node does not need to have witnessed the promotion. A local promotion is recorded before
+//! it is requested, and the new timeline is added by whichever node process sees it first. A crash
+//! therefore never leaves a timeline without an epoch.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,35 +25,35 @@ use super::timeline_history::TimelineHistory;
 /// The file's name, in the data directory.
 pub(crate) const FILE: &str = "pg_replica.timelines";
 
-/// The format that this program writes, and the newest that it reads.
+/// The format version that this build writes, which is also the newest that it can read.
 const FORMAT: u32 = 1;
 
-/// The content of the file.
+/// The contents of `pg_replica.timelines`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimelineEpochs {
     format: u32,
-    /// The cluster whose node ran `initdb`; `None` if the database is older than any cluster.
+    /// The cluster whose node ran `initdb`, or `None` for a pre-existing database.
     pub(crate) created_by: Option<ClusterId>,
     /// Whether `pg_replica adopt` has prepared the directory.
     #[serde(default)]
     pub(crate) is_adopted: bool,
     /// A timeline that is missing here was created before the cluster managed the directory.
     epochs: BTreeMap<Timeline, Epoch>,
-    /// A promotion that was requested and whose new timeline was not seen yet: its epoch, and the
-    /// timeline that the server was on.
+    /// The epoch and starting timeline of a requested promotion, until its new timeline has been
+    /// seen.
     requested_promotion: Option<(Epoch, Timeline)>,
     /// Whether a server was ever started on the directory.
     pub(crate) started: bool,
 }
 
 impl TimelineEpochs {
-    /// For a database cluster that `cluster` has created in `epoch`.
+    /// The initial state for a database that `cluster` created in `epoch`.
     pub(crate) fn of_new_cluster(cluster: ClusterId, epoch: Epoch) -> Self {
         let epochs = BTreeMap::from([(Timeline(1), epoch)]);
         Self { created_by: Some(cluster), epochs, started: false, ..Self::unknown() }
     }
 
-    /// For a directory without the file.
+    /// The state that is assumed if the file does not exist.
     fn unknown() -> Self {
         Self {
             format: FORMAT,
@@ -76,19 +78,20 @@ impl TimelineEpochs {
             .map_err(|error| damaged(format!("{FILE} is damaged: {error}")))?;
         if epochs.format > FORMAT {
             return Err(io::Error::other(format!(
-                "{FILE} has format {}, and this version of pg_replica reads up to {FORMAT}: run \
-                 the newer version that wrote it",
+                "{FILE} has format version {}, but this release of pg_replica only supports \
+                 versions up to {FORMAT}; run the newer release that wrote the file",
                 epochs.format
             )));
         }
         Ok(epochs)
     }
 
-    /// Reads the file of a directory with this history, and adds the timelines that are new. Call
-    /// it after the history was read: a promotion removes `standby.signal` before it writes that.
+    /// Reads the file and adds any new timelines from `history`. The history must be read before
+    /// this call, because a promotion removes `standby.signal` before it writes the new history
+    /// file.
     ///
-    /// `of_standby`: the server has named this history while it was in recovery. It may have been
-    /// promoted since, and then this is not the history of the promotion.
+    /// `of_standby` means that the server reported this history while in recovery. The history then
+    /// predates the promotion, even if the server has been promoted since.
     pub(crate) fn observe(
         data: &Path,
         history: &TimelineHistory,
@@ -99,7 +102,7 @@ impl TimelineEpochs {
         if of_standby || data.join("standby.signal").exists() {
             epochs.add_by_number(history);
         } else if !epochs.note_promotion(history.timeline) && epochs.has_any() {
-            // Somebody has promoted this server by hand. The number of its timeline says nothing.
+            // The server was promoted manually, so no epoch can be derived from its timeline ID.
             epochs.epochs.entry(history.timeline).or_default();
         }
         if epochs != before {
@@ -117,21 +120,21 @@ impl TimelineEpochs {
         !self.epochs.is_empty() || self.requested_promotion.is_some()
     }
 
-    /// Notes that a promotion from timeline `from` will be requested. If the same promotion is
-    /// requested again, the server may be on the new timeline already, so the first `from` stays.
+    /// Records that a promotion from timeline `from` is about to be requested. A retry keeps the
+    /// original `from`, because the server may already be on the new timeline.
     pub(crate) fn request_promotion(&mut self, epoch: Epoch, from: Timeline) {
         if self.requested_promotion.is_none_or(|(requested, _)| requested != epoch) {
             self.requested_promotion = Some((epoch, from));
         }
     }
 
-    /// Whether a promotion was requested whose new timeline was not seen yet.
+    /// Whether a promotion has been requested but its new timeline has not been seen yet.
     pub(crate) fn has_requested_promotion(&self) -> bool {
         self.requested_promotion.is_some()
     }
 
-    /// Adds the timeline of the requested promotion if `current`, the timeline that the directory
-    /// is on, is a new one. Returns whether anything changed.
+    /// Assigns the requested promotion's epoch to the `current` timeline, if that timeline is new.
+    /// Returns whether anything changed.
     fn note_promotion(&mut self, current: Timeline) -> bool {
         let Some((epoch, from)) = self.requested_promotion else { return false };
         if current == from {
@@ -142,8 +145,10 @@ impl TimelineEpochs {
         true
     }
 
-    /// Adds the epochs of timelines that came from an upstream or from the WAL archive. They follow
-    /// from the numbers. See [`pg_replica_protocol::postgres::timeline_of_promotion`].
+    /// Derives the epochs of timelines that came from an upstream or from the WAL archive.
+    ///
+    /// Timeline IDs and epochs differ by a constant. If timeline 9 was created in epoch 2, timeline
+    /// 12 was created in epoch 5. See [`pg_replica_protocol::postgres::timeline_of_promotion`].
     pub(crate) fn add_by_number(&mut self, history: &TimelineHistory) {
         let first = self.epochs.iter().find(|(_, epoch)| **epoch != Epoch::default());
         let Some((&first, &Epoch(epoch))) = first else { return };
@@ -154,20 +159,20 @@ impl TimelineEpochs {
         }
     }
 
-    /// The directory is on timeline `current` and gets a new upstream, whose newer timelines may be
-    /// others than those that were expected.
+    /// Discards the entries after timeline `current` when the upstream changes, because the new
+    /// upstream's later timelines may differ from the expected ones.
     pub(crate) fn forget_after(&mut self, current: Timeline) {
         self.requested_promotion = None;
         self.epochs.retain(|timeline, _| *timeline <= current);
     }
 
-    /// The upstream is about to be promoted in `epoch` and creates this timeline.
+    /// Records that the upstream is about to be promoted in `epoch` and will create `timeline`.
     pub(crate) fn expect_promotion(&mut self, timeline: Timeline, epoch: Epoch) {
         self.epochs.insert(timeline, epoch);
     }
 
-    /// An adopted standby has no epoch yet from which the others would follow. It takes them from
-    /// its first primary, which has this history in `epoch`.
+    /// An adopted standby has no known epoch to derive the others from, so it learns them from its
+    /// first primary, which has `history` in `epoch`.
     pub(crate) fn learn_from_primary(&mut self, history: &TimelineHistory, epoch: Epoch) {
         if !self.is_adopted || self.has_any() {
             return;
@@ -201,7 +206,8 @@ mod tests {
     use super::super::timeline_history::Switch;
     use super::*;
 
-    /// The server had WAL of timeline 2 from an interrupted promotion, and had not reached it.
+    /// The server had WAL for timeline 2 from an interrupted promotion, but had not replayed that
+    /// far.
     #[test]
     fn what_a_standby_said_just_before_its_promotion_is_not_taken_for_that_promotion() {
         let data = tempfile::tempdir().unwrap();
@@ -246,7 +252,7 @@ mod tests {
         let switches =
             [7, 9, 10].map(|timeline| Switch { timeline: Timeline(timeline), lsn: Lsn(1) });
         let history = TimelineHistory { timeline: Timeline(12), switches: switches.to_vec() };
-        // The cluster began with an existing database on timeline 7.
+        // The cluster was created from an existing database on timeline 7.
         let mut epochs = TimelineEpochs::unknown();
         epochs.epochs.insert(Timeline(9), Epoch(2));
         epochs.add_by_number(&history);

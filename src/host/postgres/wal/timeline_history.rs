@@ -1,9 +1,10 @@
 //! Timeline history files (`pg_wal/00000002.history`), and the timelines that a directory has WAL
 //! for.
 //!
-//! A promotion gives the new timeline the first number after its own that has no history file. The
-//! node chooses the number (`timeline_of_promotion`), and writes a placeholder for each one before
-//! it: a history file that contains only a comment.
+//! On promotion, PostgreSQL picks the first ID after the current timeline that has no history file.
+//! The node forces a particular ID (`timeline_of_promotion`) by writing placeholders, which are
+//! history files that contain only a comment. To go from timeline 2 to timeline 5, for example, it
+//! writes placeholders for 3 and 4.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -16,7 +17,7 @@ use crate::postgres::files::{
     damaged, remove_file, replace_file, replace_file_unsynced, sync_directory,
 };
 
-/// The content of a history file that only takes up a timeline number.
+/// The contents of a history file that only reserves a timeline ID.
 const PLACEHOLDER: &str = "# This timeline is not in the history of its cluster.\n";
 
 /// One line of a history file: `timeline` ended at `lsn`, where the next timeline begins.
@@ -26,7 +27,7 @@ pub(crate) struct Switch {
     pub(crate) lsn: Lsn,
 }
 
-/// A timeline and all those before it.
+/// A timeline and its ancestors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TimelineHistory {
     pub(crate) timeline: Timeline,
@@ -42,12 +43,13 @@ impl TimelineHistory {
         }
         let file = history_file(data, timeline);
         let text = fs::read_to_string(&file).map_err(|error| {
-            let why = format!("cannot read {}: {error}", file.display());
+            let why = format!("could not read {}: {error}", file.display());
             let is_lost = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData);
             if is_lost { damaged(why) } else { io::Error::other(why) }
         })?;
-        Self::parse(timeline, &text)
-            .ok_or_else(|| damaged(format!("{} is not a valid timeline history", file.display())))
+        Self::parse(timeline, &text).ok_or_else(|| {
+            damaged(format!("{} is not a valid timeline history file", file.display()))
+        })
     }
 
     /// Parses the text of a history file.
@@ -62,7 +64,7 @@ impl TimelineHistory {
         Some(Self { timeline, switches: switches.collect::<Option<_>>()? })
     }
 
-    /// Whether the history file only takes up the number, and there is no such timeline.
+    /// Whether the history file only reserves the ID, rather than describing a real timeline.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.timeline != Timeline(1) && self.switches.is_empty()
     }
@@ -72,13 +74,14 @@ impl TimelineHistory {
         self.switches.last().map(|switch| switch.lsn)
     }
 
-    /// Where this history leaves `timeline` for the next one; `None` if it does not.
+    /// The LSN at which this history switches away from `timeline`, or `None` if it never does.
     pub(crate) fn end_of(&self, timeline: Timeline) -> Option<Lsn> {
         let switch = self.switches.iter().find(|switch| switch.timeline == timeline);
         switch.map(|switch| switch.lsn)
     }
 
-    /// Where this history and `other` diverge; `None` if one of them continues the other.
+    /// The first LSN at which the two histories are on different timelines, or `None` if they are
+    /// identical.
     pub(crate) fn fork_with(&self, other: &Self) -> Option<Lsn> {
         let parts = |history: &Self| {
             let ended = history.switches.iter().map(|switch| (switch.timeline, Some(switch.lsn)));
@@ -106,8 +109,8 @@ impl TimelineHistory {
         lsn == Lsn(0) || (is_part && self.end_of(timeline).is_none_or(|end| lsn <= end))
     }
 
-    /// Whether all timelines after `timeline` begin at `lsn`, so that none of them has WAL before
-    /// the newest one begins.
+    /// Whether all timelines after `timeline` start at `lsn`, which means that the intermediate
+    /// timelines contain no WAL.
     pub(crate) fn continues_at(&self, timeline: Timeline, lsn: Lsn) -> bool {
         let at = self.switches.iter().position(|switch| switch.timeline == timeline);
         at.is_some_and(|at| self.switches[at..].iter().all(|switch| switch.lsn == lsn))
@@ -142,8 +145,9 @@ pub(crate) fn timelines_with_history(data: &Path) -> io::Result<Vec<Timeline>> {
 /// Writes the history files that are missing before timeline `end`. `current` is the timeline that
 /// the directory is on.
 ///
-/// Standbys on an earlier timeline ask their primary for all of them, and a base backup has only
-/// the newest one. Before a promotion, `end` is the timeline that PostgreSQL has to create.
+/// Standbys on an earlier timeline request every intermediate history file from their primary, but
+/// a base backup contains only the newest. Before a promotion, `end` is the timeline that
+/// PostgreSQL must create.
 pub(crate) fn write_missing_before(
     data: &Path,
     end: Timeline,
@@ -161,15 +165,16 @@ pub(crate) fn write_missing_before(
         let file = history_file(data, timeline);
         match history_of_ancestor(newest, timeline) {
             Some(text) => replace_file(&file, text.as_bytes())?,
-            // After a power loss it may be empty, which does as well.
+            // No fsync is needed, because a file left empty by a power failure is also a valid
+            // placeholder.
             None => replace_file_unsynced(&file, PLACEHOLDER.as_bytes())?,
         }
     }
     if newest.is_some() { sync_directory(&data.join("pg_wal")) } else { Ok(()) }
 }
 
-/// Removes the placeholders after timeline `current`, which an unfinished promotion has written.
-/// The next primary may have a real timeline with such a number.
+/// Removes the placeholders after timeline `current` that an unfinished promotion left behind. The
+/// next primary may have a real timeline with one of those IDs.
 pub(crate) fn remove_placeholders_after(data: &Path, current: Timeline) -> io::Result<()> {
     for timeline in timelines_with_history(data)?.into_iter().filter(|it| *it > current) {
         if TimelineHistory::read(data, timeline)?.is_placeholder() {
@@ -179,8 +184,9 @@ pub(crate) fn remove_placeholders_after(data: &Path, current: Timeline) -> io::R
     Ok(())
 }
 
-/// The history file of `ancestor`, if it is in this history. PostgreSQL begins each history file
-/// with a copy of the parent's, and adds an empty line and the parent.
+/// Extracts the history file of `ancestor` from that of a descendant. PostgreSQL builds each
+/// history file by copying the parent's file and appending a blank line and an entry for the
+/// parent.
 fn history_of_ancestor(text: &str, ancestor: Timeline) -> Option<&str> {
     let (before, _) = text.split_once(&format!("\n{}\t", ancestor.0))?;
     Some(before)
@@ -200,9 +206,9 @@ pub(crate) fn wal_files(data: &Path) -> io::Result<Vec<(Timeline, PathBuf)>> {
     Ok(found)
 }
 
-/// The timelines that the directory has WAL for, in order. A timeline without a history file, or
-/// with a placeholder, does not count: a promotion creates its first WAL file before anything else,
-/// and may have failed after that.
+/// The timelines for which the directory contains WAL, in ascending order. Timelines without a real
+/// history file are ignored, because a promotion creates its first segment before anything else,
+/// and may have failed right after that.
 pub(crate) fn timelines_with_wal(data: &Path) -> io::Result<BTreeSet<Timeline>> {
     let mut found: BTreeSet<_> =
         wal_files(data)?.into_iter().map(|(timeline, _)| timeline).collect();
@@ -262,10 +268,10 @@ mod tests {
         let second = history(2, "1\t0/64\tno recovery target specified\n");
         assert!(second.is_part_of(&second));
         assert!(second.is_part_of(&history(3, "1\t0/64\tno\n\n2\t0/80\tno\n")));
-        // Here, timeline 2 is another one with the same number.
+        // These histories have a different timeline with the same ID, 2.
         assert!(!second.is_part_of(&history(2, "1\t0/60\tno\n")));
         assert!(!second.is_part_of(&history(3, "1\t0/60\tno\n\n2\t0/80\tno\n")));
-        // And here, timeline 3 was created from timeline 1.
+        // In this history, timeline 3 branched directly off timeline 1.
         assert!(!second.is_part_of(&history(3, "1\t0/64\tno\n")));
         assert!(!second.is_part_of(&history(1, "")));
     }

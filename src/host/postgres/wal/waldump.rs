@@ -18,13 +18,12 @@ const SHORT_HEADER: u64 = 24;
 /// The size of the header of the first page of a file.
 const LONG_HEADER: u64 = 40;
 
-/// The error of `pg_waldump` when a record is incomplete or missing. The LSN follows.
+/// What `pg_waldump` prints, followed by the LSN, when a record is incomplete or missing.
 const INVALID_RECORD: &str = "error in WAL record at ";
 
 /// The WAL files of a data directory.
 pub(crate) struct WalReader<'a> {
     instance: &'a PostgresInstance,
-    /// The size of a WAL file.
     segment_bytes: u64,
 }
 
@@ -63,12 +62,13 @@ impl<'a> WalReader<'a> {
         start_lsn: Lsn,
     ) -> Result<Lsn, PostgresError> {
         let at = self.last_record(timeline, checkpoint, start_lsn).await?;
-        // pg_waldump may have named the first incomplete record instead of the last complete one.
+        // pg_waldump may have reported the first incomplete record instead of the last complete
+        // one.
         Ok(self.end_of_record(timeline, at).await.unwrap_or(at))
     }
 
-    /// Whether that WAL ends with the checkpoint of a shutdown. A primary writes that record last,
-    /// so a copy that has it has every commit.
+    /// Whether the WAL of `timeline` ends with a shutdown checkpoint. A primary writes this record
+    /// last, so a standby that has received it has every commit.
     pub(crate) async fn ends_with_shutdown(
         &self,
         timeline: Timeline,
@@ -80,7 +80,7 @@ impl<'a> WalReader<'a> {
         Ok(printed.is_ok_and(|printed| printed.contains("desc: CHECKPOINT_SHUTDOWN")))
     }
 
-    /// Where the last record of that WAL begins.
+    /// The start of the last record on `timeline`.
     async fn last_record(
         &self,
         timeline: Timeline,
@@ -105,18 +105,17 @@ impl<'a> WalReader<'a> {
         };
         last_record.ok_or_else(|| {
             PostgresError::Transient(diagnostic!(
-                "cannot find the end of the WAL of {} after {}: pg_waldump printed \
-                 something unexpected",
+                "could not find the end of WAL on {} after {}: unexpected output from pg_waldump",
                 timeline,
                 from
             ))
         })
     }
 
-    /// The first WAL file of a timeline begins with a copy of the previous timeline's WAL, up to
-    /// `start_lsn`. Returns whether a part of that copy is missing. PostgreSQL reads the newest
-    /// timeline's file, so it would not find the missing part, although the previous timeline's
-    /// file has it.
+    /// The first segment of a timeline starts with a copy of the previous timeline's WAL up to
+    /// `start_lsn`. Returns whether part of that copy is missing. PostgreSQL prefers the newest
+    /// timeline's segment, so recovery would stop at the gap even though the previous timeline's
+    /// segment contains the missing WAL.
     pub(crate) async fn has_incomplete_first_file(
         &self,
         timeline: Timeline,
@@ -131,7 +130,7 @@ impl<'a> WalReader<'a> {
         let up_to_start = ["--quiet", "--end", &start_lsn.to_string()];
         match self.dump(timeline, file, file, &up_to_start).await {
             Ok(_) => Ok(false),
-            // No record begins in the copied part, so the record after it decides.
+            // No record starts in the copied part, so check the first record after it instead.
             Err(why) if found_no_record(&why) => {
                 match self.first_record(timeline, start_lsn).await {
                     Ok(_) => Ok(false),
@@ -149,12 +148,12 @@ impl<'a> WalReader<'a> {
 
     /// What `pg_waldump` prints about the first record at or after `from`.
     async fn first_record(&self, timeline: Timeline, from: Lsn) -> Result<String, PostgresError> {
-        // The record may continue in the next files.
+        // The record may span several segments.
         let last = self.last_file(timeline, from);
         self.dump(timeline, from, last, &["--limit", "1"]).await
     }
 
-    /// An LSN in the last file of the unbroken sequence that begins with the file of `from`.
+    /// Returns an LSN in the last of the consecutive segments that start at `from`.
     fn last_file(&self, timeline: Timeline, from: Lsn) -> Lsn {
         let mut last = from;
         while self.path(timeline, Lsn(last.0 + self.segment_bytes)).exists() {
@@ -178,8 +177,8 @@ impl<'a> WalReader<'a> {
     ) -> Result<String, PostgresError> {
         let mut command = self.instance.command("pg_waldump");
         command.args(options).args(["--start", &from.to_string()]);
-        // Without file names, pg_waldump reads the segment size from any WAL file, and fails if
-        // that one is still empty.
+        // Without file names, pg_waldump reads the segment size from an arbitrary segment, and
+        // fails if that segment is still empty.
         command.args([self.path(timeline, from), self.path(timeline, last)]);
         Ok(run(command).await?.stdout)
     }
@@ -197,8 +196,8 @@ fn found_no_record(why: &PostgresError) -> bool {
     why.to_string().contains("valid record")
 }
 
-/// Where a record of `length` bytes that begins at `start` ends: after the headers of the pages
-/// that it crosses, rounded up to eight bytes.
+/// Computes the end of a record of `length` bytes at `start`, allowing for the page headers that it
+/// crosses and for 8-byte alignment.
 fn end_of_record(start: Lsn, length: u64, segment_bytes: u64) -> Lsn {
     let mut at = start.0;
     let mut left = length;
@@ -230,7 +229,7 @@ mod tests {
         assert_eq!(end_of_record(Lsn(0x150_0028), 114, segment), Lsn(0x150_00A0));
         // 20 bytes fit on the page; the rest follows the next page's header.
         assert_eq!(end_of_record(Lsn(2 * PAGE - 20), 114, segment), Lsn(2 * PAGE + 24 + 96));
-        // The same at the end of a file.
+        // At a segment boundary, the next page has a long header.
         assert_eq!(end_of_record(Lsn(segment - 20), 114, segment), Lsn(segment + 40 + 96));
     }
 

@@ -1,5 +1,6 @@
-//! Reads a file of the user's together with all files that it includes. The result means the same
-//! in any directory, and after those files are gone. PostgreSQL judges whether it is valid.
+//! Reads a user's configuration file and expands its includes. The result is self-contained, so it
+//! can be used from any directory, even after the included files are gone. Validation is left to
+//! PostgreSQL.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -9,14 +10,14 @@ use crate::postgres::configuration::settings;
 
 use super::{BrokenFile, UserFile};
 
-/// PostgreSQL's own limit for files that include each other.
+/// PostgreSQL's maximum nesting depth for includes.
 const DEPTH_MAX: u8 = 10;
 
-/// A line that is more than a comment.
+/// A line that is neither blank nor a comment.
 #[derive(Debug)]
 pub(crate) struct Line {
     pub(crate) text: String,
-    /// Its file and its number there.
+    /// The file name and line number, for messages.
     pub(crate) place: String,
 }
 
@@ -42,7 +43,8 @@ pub(super) fn configured_rules(instance: &PostgresInstance) -> Result<Vec<Line>,
     let reader = LineReader { instance, file: UserFile::Hba, depth: 0 };
     let mut lines = reader.expand(&instance.hba.join("\n"), "postgres.hba", &instance.data)?;
     let of_cluster = instance.cluster_hba_file();
-    // With a rule of its own, an admin could log in as a superuser, and run programs.
+    // Under `restrict_commands`, ignore the cluster's rules. An admin could otherwise add a rule to
+    // log in as a superuser and run commands.
     if of_cluster.exists() && !instance.locks_programs {
         let rules = instance.read_text(&of_cluster);
         let rules = rules.map_err(|why| reader.cannot_read(&of_cluster, "hba", &why))?;
@@ -51,7 +53,7 @@ pub(super) fn configured_rules(instance: &PostgresInstance) -> Result<Vec<Line>,
     Ok(lines)
 }
 
-/// Only the lines of the file in the data directory.
+/// Reads the file in the data directory, without the [`configured_rules`].
 pub(super) fn read_own(
     instance: &PostgresInstance,
     file: UserFile,
@@ -61,20 +63,20 @@ pub(super) fn read_own(
         return Ok(Vec::new());
     }
     let lines = LineReader { instance, file, depth: 0 }.read(&path, file.name())?;
-    // As after a write to a full disk. PostgreSQL alone refuses such a file, too.
+    // An empty file can result from a write to a full disk. PostgreSQL itself would also reject it.
     if file == UserFile::Hba && lines.is_empty() {
         let place = path.display().to_string();
-        return Err(BrokenFile { file, place, why: "the file has no rule".into() });
+        return Err(BrokenFile { file, place, why: "the file contains no rules".into() });
     }
     Ok(lines)
 }
 
 impl LineReader<'_> {
-    /// `place` is the line that names this path.
+    /// `place` identifies the line that refers to `path`, for error messages.
     fn read(self, path: &Path, place: &str) -> Result<Vec<Line>, BrokenFile> {
         let text = match self.depth {
             ..=DEPTH_MAX => fs::metadata(path).and_then(|_| self.instance.read_text(path)),
-            _ => Err(io::Error::other("the files include each other")),
+            _ => Err(io::Error::other("maximum include nesting depth exceeded")),
         };
         let text = text.map_err(|why| self.cannot_read(path, place, &why))?;
         let deeper = Self { depth: self.depth + 1, ..self };
@@ -128,7 +130,7 @@ impl LineReader<'_> {
         }))
     }
 
-    /// Replaces each `@file` by the names in that file.
+    /// Replaces each `@file` with the names listed in that file.
     fn with_lists(self, line: String, directory: &Path, place: &str) -> Result<String, BrokenFile> {
         if self.file.has_parameters() {
             return Ok(line);
@@ -138,7 +140,8 @@ impl LineReader<'_> {
             if let Some(name) = word.strip_prefix('@').filter(|name| !name.is_empty()) {
                 let list = self.read(&directory.join(name.replace('"', "")), place)?;
                 let names: Vec<_> = list.iter().flat_map(|line| self.words(&line.text)).collect();
-                // A comma without a name would join two columns. An empty name matches nobody.
+                // A dangling comma would merge two columns, so substitute an empty name, which
+                // never matches.
                 let has_comma = separator == "," || expanded.trim_end().ends_with(',');
                 expanded +=
                     &if names.is_empty() && has_comma { "\"\"".into() } else { names.join(",") };
@@ -154,7 +157,8 @@ impl LineReader<'_> {
         self.pieces(line).into_iter().map(|(word, _)| word).filter(|word| !word.is_empty())
     }
 
-    /// The words before a comment, each with the character that ends it. A word may be empty.
+    /// Splits a line, up to any comment, into pairs of a word and its delimiter. Words may be
+    /// empty.
     fn pieces(self, line: &str) -> Vec<(&str, &str)> {
         let (quote, separator) = if self.file.has_parameters() { ('\'', '=') } else { ('"', ',') };
         let (mut pieces, mut start, mut end, mut is_quoted) = (Vec::new(), 0, line.len(), false);
@@ -174,12 +178,12 @@ impl LineReader<'_> {
     }
 
     fn cannot_read(self, path: &Path, place: &str, why: &io::Error) -> BrokenFile {
-        let why = format!("cannot read {}: {why}", path.display());
+        let why = format!("could not read {}: {why}", path.display());
         BrokenFile { file: self.file, place: place.into(), why }
     }
 }
 
-/// What `include_dir` reads, in its order.
+/// The files that `include_dir` reads, in the order in which PostgreSQL reads them.
 fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {

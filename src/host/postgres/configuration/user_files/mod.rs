@@ -1,12 +1,14 @@
-//! The user's configuration files. They cannot change a promise, and cannot block a step.
+//! The user's configuration files. No edit to these files may weaken the cluster's guarantees or
+//! block an operation such as a failover.
 //!
 //! The server's `config_file` belongs to the node. It includes `postgresql.conf` and then
-//! `pg_replica.conf`, so a template cannot remove the node's settings.
+//! `pg_replica.conf`, so overwriting `postgresql.conf` from a template cannot remove the node's
+//! settings.
 //!
-//! One invalid line makes PostgreSQL refuse a whole reload or start. So each new version of a file
-//! gets a [`trial`], and the node keeps the last version that has passed. PostgreSQL reads that
-//! copy while the user's file is broken. The copies are in the data directory, because base backups
-//! and rewinds bring broken files along, too.
+//! A single invalid line makes PostgreSQL reject a whole reload or fail to start. Each new version
+//! of a file is therefore validated in a [`trial`], and the node keeps a copy of the last good
+//! version, which PostgreSQL reads while the user's file is broken. The copies are stored in the
+//! data directory, so that they accompany any broken files that a base backup or rewind transfers.
 
 mod lines;
 mod trial;
@@ -24,10 +26,10 @@ use super::settings;
 
 use lines::Line;
 
-/// The directory in the data directory with the server's `config_file` and the good copies.
+/// The subdirectory of the data directory that holds `config_file` and the last good copies.
 pub(super) const DIRECTORY: &str = "pg_replica.d";
 
-/// A file of the user's in the data directory.
+/// A user-managed configuration file in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UserFile {
     Parameters,
@@ -36,13 +38,13 @@ pub(crate) enum UserFile {
     Ident,
 }
 
-/// Why PostgreSQL would refuse a file.
+/// Why PostgreSQL would reject a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BrokenFile {
     pub(crate) file: UserFile,
-    /// The path of that file or of an included file, and the line.
+    /// The path and line number of the error, which may be in an included file.
     pub(crate) place: String,
-    /// It may quote the line, and so a password.
+    /// The error message. It may quote the line, and therefore contain a password.
     pub(crate) why: String,
 }
 
@@ -58,17 +60,17 @@ impl UserFile {
         }
     }
 
-    /// The last version that has passed its trial; `None` if no version has.
+    /// The last version that passed validation, if any.
     pub(crate) fn last_good(self, instance: &PostgresInstance) -> Option<String> {
         fs::read_to_string(self.copy(instance)).ok()
     }
 
-    /// The present version, whether it is valid or not; empty if it cannot be read.
+    /// The current contents, whether valid or not. Empty if the file cannot be read.
     pub(crate) fn present(self, instance: &PostgresInstance) -> String {
         lines::text(&self.present_lines(instance))
     }
 
-    /// The same, with the origin of each line.
+    /// Like [`Self::present`], but with the origin of each line.
     pub(super) fn present_lines(self, instance: &PostgresInstance) -> Vec<Line> {
         lines::read(instance, self).unwrap_or_default()
     }
@@ -79,7 +81,7 @@ impl UserFile {
         lines::read_own(instance, self).ok().map(|lines| lines::text(&lines))
     }
 
-    /// Whether the present version has passed its trial.
+    /// Whether the current contents have passed validation.
     pub(crate) fn is_good(self, instance: &PostgresInstance) -> bool {
         self.last_good(instance) == Some(self.present(instance))
     }
@@ -100,17 +102,18 @@ impl ToDiagnostic for BrokenFile {
 }
 
 impl BrokenFile {
-    /// The sentence for `status`.
+    /// The message shown by `status`.
     pub(crate) fn sentence(&self) -> Diagnostic {
         diagnostic!(
-            "{}; the last good version of {} stays in use until you correct that and reload",
+            "{}; the last good version of {} stays in use until you fix the error and reload",
             self,
             Diagnostic::public(self.file.name())
         )
     }
 }
 
-/// Tries the files that have changed, keeps copies of the good ones, and returns the broken ones.
+/// Validates the files that have changed, saves copies of the good ones, and returns the broken
+/// ones.
 pub(crate) async fn check(instance: &PostgresInstance) -> io::Result<Vec<BrokenFile>> {
     let own = instance.clone();
     let read = move || {
@@ -131,8 +134,9 @@ pub(crate) async fn check(instance: &PostgresInstance) -> io::Result<Vec<BrokenF
     Ok(broken)
 }
 
-/// A typo in `pg_hba.conf` must not block a revocation in the cluster's setting `hba`. So the good
-/// copy is rebuilt from the current settings and the last good rules of the file itself.
+/// Rebuilds the good copy from the current settings and the last good rules of `pg_hba.conf`, so
+/// that a typo in the file cannot prevent access from being revoked through the `hba` cluster
+/// setting.
 async fn update_configured_rules(instance: &PostgresInstance) -> io::Result<()> {
     let own = instance.clone();
     let read = move || {
@@ -152,17 +156,18 @@ fn own_rules_copy(instance: &PostgresInstance) -> PathBuf {
     instance.data.join(DIRECTORY).join("pg_hba.conf.own.good")
 }
 
-/// Fails if PostgreSQL would refuse these rules in the cluster's setting `hba`.
+/// Fails if PostgreSQL would reject these rules for the `hba` cluster setting.
 pub(crate) async fn check_rules(
     instance: &PostgresInstance,
     rules: &[String],
 ) -> Result<(), Diagnostic> {
     let text = rules.join("\n") + "\nlocal all all reject\n";
     let complaint = trial::complaint_about(instance, UserFile::Hba, &text).await;
-    let complaint =
-        complaint.map_err(|why| diagnostic!("this member cannot check hba now: {}", why))?;
-    complaint
-        .map_or(Ok(()), |it| Err(diagnostic!("rule {} of hba: {}", it.line.unwrap_or(1), it.why)))
+    let complaint = complaint
+        .map_err(|why| diagnostic!("could not validate the hba rules on this member: {}", why))?;
+    complaint.map_or(Ok(()), |it| {
+        Err(diagnostic!("invalid hba rule {}: {}", it.line.unwrap_or(1), it.why))
+    })
 }
 
 /// Writes the server's `config_file`, and returns whether it has changed.
@@ -181,8 +186,8 @@ pub(crate) fn write_config_file(
     instance.write_if_changed(&instance.config_file(), &text)
 }
 
-/// Replaces a broken file of parameters with its last good version, and keeps the broken one beside
-/// it. Returns a warning for the operator; `None` if there is no good version.
+/// Replaces a broken parameter file with its last good version, and saves the broken version next
+/// to it. Returns a warning for the operator, or `None` if there is no good version.
 pub(crate) fn revert(instance: &PostgresInstance, file: UserFile) -> io::Result<Option<String>> {
     let Some(good) = file.last_good(instance) else { return Ok(None) };
     let name = file.name();
@@ -191,13 +196,14 @@ pub(crate) fn revert(instance: &PostgresInstance, file: UserFile) -> io::Result<
     replace_file(&sibling(&path, "refused"), broken.as_bytes())?;
     replace_file(&path, good.as_bytes())?;
     Ok(Some(format!(
-        "reverted {name} to its last good version; the version that PostgreSQL refuses is now \
+        "reverted {name} to its last good version; the invalid version was saved as \
          {name}.refused in the data directory"
     )))
 }
 
-/// Makes a server that somebody starts by hand read the node's settings, too: its commits then wait
-/// for standbys. The node does not depend on this, so the file may be read-only.
+/// Includes the node's settings from `postgresql.conf`, so that commits still wait for standbys if
+/// the server is started manually. The node does not depend on this, so errors such as a read-only
+/// file are ignored.
 pub(crate) fn include_for_start_by_hand(instance: &PostgresInstance) {
     let file = instance.data.join(UserFile::Parameters.name());
     let include = format!("include_if_exists = '{}'", settings::FILE);
@@ -223,7 +229,8 @@ async fn try_and_keep(
         }
         return replace_file(&file.copy(instance), text.as_bytes()).map(|()| None);
     };
-    // PostgreSQL names no line for an invalid value, but it quotes a part of that line.
+    // For an invalid value, PostgreSQL does not report a line number, but it quotes part of the
+    // line.
     let good = good.unwrap_or_default();
     let mut changed = present.iter().filter(|line| good.lines().all(|it| it != line.text));
     let quoted = complaint.why.split('"').nth(1);

@@ -1,9 +1,10 @@
-//! Asks PostgreSQL whether it would start with a file, while the real server runs or not.
+//! Tests whether PostgreSQL would start with a given configuration file. This works whether or not
+//! the real server is running.
 //!
-//! A second server starts in a temporary directory that has a control file and no data. It reads
-//! the configuration, loads the libraries and the rules for clients, and ends because it finds no
-//! WAL. That takes about 50 ms. `pg_file_settings` could not replace it: that view needs a running
-//! server, knows only the files in use, and accepts a library that does not exist.
+//! A second server is started in a temporary directory that contains a control file but no data. It
+//! reads the configuration, loads the libraries and the authentication rules, and then exits
+//! because there is no WAL. This takes about 50 ms. `pg_file_settings` is no substitute, because it
+//! needs a running server, covers only the files in use, and accepts nonexistent libraries.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,13 +21,14 @@ use crate::postgres::programs::{run, run_with};
 
 use super::UserFile;
 
-/// A library may wait for something while it is loaded.
+/// Timeout for the trial server, because a library may block while it is being loaded.
 const TIME_LIMIT: Duration = Duration::from_secs(5);
 
-/// The directories that PostgreSQL looks for before it starts its recovery.
+/// The directories that must exist for PostgreSQL to get as far as recovery.
 const DIRECTORIES: [&str; 5] = ["base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc"];
 
-/// The trial shares nothing with the real server. PostgreSQL still checks the file's own values.
+/// Options that isolate the trial from the real server. PostgreSQL still validates the values in
+/// the file that they override.
 const OVERRIDES: [&str; 12] = [
     "--unix_socket_directories=.",
     "--listen_addresses=",
@@ -43,18 +45,18 @@ const OVERRIDES: [&str; 12] = [
     "--logging_collector=off",
 ];
 
-/// Files that a start reads. Their paths may be relative to the real data directory.
+/// Parameters that refer to files read at startup, possibly relative to the real data directory.
 const PATH_PARAMETERS: [&str; 2] = ["ssl_crl_file", "ssl_dh_params_file"];
 
-/// What PostgreSQL says about a file that it refuses.
+/// The error with which PostgreSQL rejected a file.
 #[derive(Debug)]
 pub(super) struct Complaint {
     pub(super) why: String,
-    /// The number of the line; `None` if the message names no line.
+    /// The line number, if the message contains one.
     pub(super) line: Option<usize>,
 }
 
-/// `None` if PostgreSQL accepts this text in the place of the file.
+/// Runs a trial with `text` as the contents of `file`. Returns `None` if PostgreSQL accepts it.
 pub(super) async fn complaint_about(
     instance: &PostgresInstance,
     file: UserFile,
@@ -80,7 +82,7 @@ pub(super) async fn complaint_about(
         }
     }
     if parameters::load(instance)?.contains_key(LIBRARIES) {
-        // The real server ignores the libraries in files then.
+        // The cluster parameter overrides the library list in the files, so do not load that list.
         command.arg(format!("--{LIBRARIES}="));
     }
     let mut log = Vec::new();
@@ -95,7 +97,8 @@ pub(super) async fn complaint_about(
     }
 }
 
-/// The other files are empty or good, so that only this text can be at fault.
+/// Creates the trial directory. All other files are empty or known to be good, so any error must
+/// come from `text`.
 fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Result<TempDir> {
     let directory = tempfile::tempdir_in(instance.socket_directory())?;
     let data = directory.path().join("data");
