@@ -69,7 +69,7 @@ impl AdoptArgs {
 
 fn warn_of_unlogged_tables(instance: &PostgresInstance) -> Result<(), CliError> {
     let runtime = start_runtime(Builder::new_current_thread())?;
-    match runtime.block_on(UnloggedOutlook::of(instance)).map_err(CliError::failed)? {
+    match runtime.block_on(UnloggedOutlook::of(instance))? {
         UnloggedOutlook::Empty => {}
         UnloggedOutlook::Kept(bytes) => print_error(&format!(
             "WARNING: unlogged tables ({}) are kept only if this member becomes the first primary, \
@@ -96,8 +96,7 @@ pub(super) fn prepare(
 ) -> Result<(), CliError> {
     install_log(LogConfig { format: LogFormat::Text, level: LogLevel::Warn });
     let adopted = adopt(plan, config_dir, accept_data_loss);
-    let adopted = start_runtime(Builder::new_current_thread())?.block_on(adopted);
-    let adopted = adopted.map_err(CliError::failed)?;
+    let adopted = start_runtime(Builder::new_current_thread())?.block_on(adopted)?;
     let system_id = adopted.system_id.0;
     print(&format!(
         "{} is ready: {}, system identifier {system_id}, timeline {}.\n",

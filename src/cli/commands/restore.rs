@@ -123,7 +123,7 @@ impl RestoreArgs {
             return Ok(());
         }
         restored::for_new_cluster(plan, &loaded.config, &mut instance).await?;
-        adopt(&instance, None, false).await.map_err(CliError::failed)?;
+        adopt(&instance, None, false).await?;
         let end = plan.end.time.map_or_else(|| plan.end.lsn.to_string(), |time| time.to_string());
         let members = member_names(&restored::first_members(&loaded.config, &plan.cluster));
         print_line(&format!("Restored {data} up to {end}. Now start pg_replica on {members}."));
@@ -150,7 +150,7 @@ impl RestoreArgs {
         let wanted = wanted.into_iter().filter_map(|(name, value)| Some((name, value?)));
         let recovered =
             restore(instance, self.purpose(), &Vec::from_iter(wanted), print_line).await;
-        let last = recovered.map_err(CliError::failed)?.unwrap_or("none after the backup".into());
+        let last = recovered?.unwrap_or("none after the backup".into());
         print_line(&format!("Recovered {data}. Last commit: {last}."));
         if self.standby {
             print_line("Now start pg_replica on this host.");

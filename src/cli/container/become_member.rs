@@ -228,12 +228,11 @@ impl BecomeMemberArgs {
             restored::for_new_cluster(&plan, config, &mut instance).await?;
         }
         if self.bootstrap {
-            let adopted =
-                adopt(&instance, Some(&self.config_dir), false).await.map_err(CliError::failed)?;
+            let adopted = adopt(&instance, Some(&self.config_dir), false).await?;
             tracing::info!("the cluster begins with the database in {}", self.data_dir.display());
             return Ok(adopted.system_id);
         }
-        leave_until_copied(&instance).await.map_err(CliError::failed)?;
+        leave_until_copied(&instance).await?;
         let connector = connector(&instance.tls.member)?;
         let others: Vec<&str> =
             self.peers.iter().map(String::as_str).filter(|host| *host != self.own_host()).collect();

@@ -229,7 +229,9 @@ pub(super) fn refuse_member_of_cluster(server: &LocalServer) -> Result<(), CliEr
 /// Creates the database and runs the files of [`INIT_DIRECTORY`].
 pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
     let new = empty_new_directory(server)?;
-    server.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal).map_err(CliError::usage)?;
+    if let Some(parent) = &server.wal_parent {
+        check_no_old_wal(parent).map_err(|why| CliError::usage(format!("{why:#}")))?;
+    }
     log(&format!("creating a database in {}", server.data.display()));
     initdb(server, &new, options)?;
     let unfinished = LocalServer { data: new, ..server.clone() };

@@ -25,7 +25,7 @@ impl RestorePlan {
     /// Fills the data directory. The caller has checked [`Self::occupied_directories`].
     pub async fn run(&self, instance: &PostgresInstance, report: impl Fn(&str)) -> Result<()> {
         let installation = instance.installation.of_version(self.major);
-        instance.installation.change_to(&installation.map_err(anyhow::Error::msg)?);
+        instance.installation.change_to(&installation?);
         instance.prepare().context("cannot prepare this host")?;
         let work = PostgresInstance { data: Self::work_directory(instance), ..instance.clone() };
         let repository = Repository::new(&work, &self.settings, self.stanza())?;
@@ -86,7 +86,7 @@ impl RestorePlan {
                 fetch_tail(repository, tail, work).await?;
             }
         }
-        restore(work, self.purpose, &wanted, report).await.map(drop).map_err(|why| anyhow!(why))
+        restore(work, self.purpose, &wanted, report).await.map(drop)
     }
 
     fn restore_command(&self, repository: &Repository) -> String {

@@ -33,7 +33,8 @@ pub(crate) fn conninfo(instance: &PostgresInstance, upstream: &Upstream) -> Stri
     let ip = last_ip_address(&upstream.address).map_or(host.to_owned(), |ip| ip.to_string());
     let name = member_name(upstream.node, &instance.cluster);
     let [authority, own, _] = ServerTls::files(&instance.home);
-    let (authority, own) = (authority.display(), own.display());
+    let authority = authority.display();
+    let own = own.display();
     format!(
         "host={name} hostaddr={ip} port={port} {HOST}={host} user={REPLICATION_ROLE} \
          connect_timeout=3 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 \

@@ -31,17 +31,17 @@ const NODE_MAP: &str = "pg_replica_node";
 pub(crate) fn write(instance: &PostgresInstance, accepts_clients: bool) -> io::Result<()> {
     let own = |role: &str| format!("{NODE_MAP} \"{}\" {role}\n", instance.user);
     let mut maps = [NODE_ROLE, SPARE_ROLE].map(own).concat();
-    let of_upgrade =
+    let upgrade_login =
         fs::read_to_string(instance.upgrade_login_file()).map(|it| format!("\"{it}\""));
-    maps.extend(of_upgrade.as_deref().map(own));
+    maps.extend(upgrade_login.as_deref().map(own));
     let members = instance.read_text(&instance.home.join(MEMBERS_FILE))?;
     maps += &(members.replace(REPLICATION_ROLE, DRILL_ROLE) + &members);
     maps.extend(UserFile::Ident.last_good(instance));
     instance.write_if_changed(&instance.ident_file(), &maps)?;
     let clients = UserFile::Hba.last_good(instance);
     let clients = clients.unwrap_or_else(|| UserFile::Hba.present(instance));
-    let of_upgrade = of_upgrade.map(|role| format!("local all {role} peer map={NODE_MAP}\n"));
-    let clients = of_upgrade.unwrap_or_default() + &clients;
+    let upgrade_login = upgrade_login.map(|role| format!("local all {role} peer map={NODE_MAP}\n"));
+    let clients = upgrade_login.unwrap_or_default() + &clients;
     instance.write_if_changed(&instance.hba_file(), &text(&clients, accepts_clients)).map(drop)
 }
 
@@ -120,7 +120,8 @@ mod tests {
         assert!(closed.contains(CLIENTS_REJECTED) && !closed.contains("trust"));
         let open = text("host all all all trust\n", true);
         assert!(!open.contains(CLIENTS_REJECTED) && open.ends_with("host all all all trust\n"));
-        let of_members = |line: &&str| line.contains(REPLICATION_ROLE) && !line.ends_with("reject");
-        assert!(open.lines().filter(of_members).all(|line| line.starts_with("hostssl ")));
+        let admits_members =
+            |line: &&str| line.contains(REPLICATION_ROLE) && !line.ends_with("reject");
+        assert!(open.lines().filter(admits_members).all(|line| line.starts_with("hostssl ")));
     }
 }

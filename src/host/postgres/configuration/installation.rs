@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use anyhow::{Context, bail};
 use parking_lot::Mutex;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 
@@ -50,7 +51,7 @@ pub enum InstallationError {
 #[derive(Clone, Debug)]
 pub struct Installation {
     /// The binary directory and the major version.
-    programs: Arc<Mutex<(PathBuf, u32)>>,
+    binaries: Arc<Mutex<(PathBuf, u32)>>,
     /// Whether `postgres.bin_dir` is set, in which case no other installation may be used.
     is_configured: bool,
 }
@@ -75,9 +76,9 @@ impl Installation {
         if let Some(directory) = configured {
             return Ok(Self { is_configured: true, ..Self::at(directory)? });
         }
-        let of_data = data.and_then(|data| major_version_of(data).ok());
+        let data_major = data.and_then(|data| major_version_of(data).ok());
         Self::all()
-            .max_by_key(|it| (Some(it.major()) == of_data, it.has_extension(), it.major()))
+            .max_by_key(|it| (Some(it.major()) == data_major, it.has_extension(), it.major()))
             .ok_or_else(|| {
                 let mut directories = usual_directories();
                 let patterns = ["/usr/lib/postgresql/*/bin", "/usr/pgsql-*/bin", "$PATH"];
@@ -100,18 +101,20 @@ impl Installation {
     }
 
     /// Finds the installation for the given major version, which may be the current installation.
-    pub(crate) fn of_version(&self, major: u32) -> Result<Self, String> {
+    pub(crate) fn of_version(&self, major: u32) -> anyhow::Result<Self> {
         if major == self.major() {
             return Ok(self.clone());
         }
         if self.is_configured {
-            return Err(format!(
+            bail!(
                 "postgres.bin_dir points to {self}; install PostgreSQL {major}, remove that \
                  setting, and restart pg_replica"
-            ));
+            );
         }
         let found = Self::all().filter(|it| it.major() == major).max_by_key(Self::has_extension);
-        found.ok_or(format!("PostgreSQL {major} is not installed; install it alongside {self}"))
+        found.with_context(|| {
+            format!("PostgreSQL {major} is not installed; install it alongside {self}")
+        })
     }
 
     /// The oldest installation that the node may use. Its connection options are accepted by all
@@ -123,8 +126,8 @@ impl Installation {
 
     /// Switches this installation and all its clones to the binaries of `other`.
     pub(crate) fn change_to(&self, other: &Self) {
-        let programs = other.programs.lock().clone();
-        *self.programs.lock() = programs;
+        let binaries = other.binaries.lock().clone();
+        *self.binaries.lock() = binaries;
     }
 
     fn at(directory: &Path) -> Result<Self, InstallationError> {
@@ -151,7 +154,7 @@ impl Installation {
             )));
         }
         Ok(Self {
-            programs: Arc::new(Mutex::new((directory.to_owned(), major))),
+            binaries: Arc::new(Mutex::new((directory.to_owned(), major))),
             is_configured: false,
         })
     }
@@ -159,7 +162,7 @@ impl Installation {
     /// The path of a binary, such as `pg_rewind`, in this installation.
     #[must_use]
     pub fn program(&self, name: &str) -> PathBuf {
-        self.programs.lock().0.join(name)
+        self.binaries.lock().0.join(name)
     }
 
     /// Whether the `pg_replica` extension, which implements the commit fence, is installed.
@@ -186,9 +189,8 @@ impl Installation {
 
     /// The parent of `extension` and `tsearch_data`, or `None` if it is in a nonstandard location.
     pub(crate) fn share_directory(&self) -> Option<PathBuf> {
-        let of_debian = format!("../../../share/postgresql/{}", self.major());
-        let directories =
-            self.below_prefix(&["share", "share/postgresql", "share/pgsql", &of_debian]);
+        let debian = format!("../../../share/postgresql/{}", self.major());
+        let directories = self.below_prefix(&["share", "share/postgresql", "share/pgsql", &debian]);
         directories.iter().find(|it| it.join("postgres.bki").exists())?.canonicalize().ok()
     }
 
@@ -208,7 +210,7 @@ impl Installation {
     /// The major version, which must match that of the data directory.
     #[must_use]
     pub fn major(&self) -> u32 {
-        self.programs.lock().1
+        self.binaries.lock().1
     }
 
     /// Whether the role `pg_checkpoint` exists. Without it, only a superuser may run `CHECKPOINT`.
@@ -244,8 +246,8 @@ fn has_server(directory: &Path) -> bool {
 /// The binary directories of the Debian and PGDG RPM packages.
 fn packaged_directories(usr: &Path) -> Vec<PathBuf> {
     let below = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
-    let is_of_pgdg = |it: &fs::DirEntry| it.file_name().to_string_lossy().starts_with("pgsql-");
-    let all = below(usr.into()).filter(is_of_pgdg).chain(below(usr.join("lib/postgresql")));
+    let is_pgdg = |it: &fs::DirEntry| it.file_name().to_string_lossy().starts_with("pgsql-");
+    let all = below(usr.into()).filter(is_pgdg).chain(below(usr.join("lib/postgresql")));
     all.map(|entry| entry.path().join("bin")).collect()
 }
 

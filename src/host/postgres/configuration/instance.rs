@@ -168,13 +168,12 @@ impl PostgresInstance {
     /// the node from detaching or promoting the server.
     pub(crate) fn read_text(&self, file: &Path) -> io::Result<String> {
         // A named pipe would block the node.
-        let without_waiting = OFlags::NONBLOCK.bits().cast_signed();
-        let mut opened =
-            match OpenOptions::new().read(true).custom_flags(without_waiting).open(file) {
-                Ok(opened) => opened,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
-                Err(why) => return Err(io::Error::other(format!("{}: {why}", file.display()))),
-            };
+        let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
+        let mut opened = match OpenOptions::new().read(true).custom_flags(nonblocking).open(file) {
+            Ok(opened) => opened,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+            Err(why) => return Err(io::Error::other(format!("{}: {why}", file.display()))),
+        };
         if !opened.metadata()?.is_file() {
             return Err(io::Error::other(format!("{} is not a regular file", file.display())));
         }

@@ -252,8 +252,8 @@ pub(crate) const LIBRARIES: &str = "shared_preload_libraries";
 /// or, failing that, from the user's configuration files.
 pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, PostgresError> {
     const OWN: &str = "pg_replica";
-    let of_cluster = load(instance).map_err(transient)?.remove(LIBRARIES);
-    let chosen = match of_cluster {
+    let cluster_value = load(instance).map_err(transient)?.remove(LIBRARIES);
+    let chosen = match cluster_value {
         Some(libraries) => libraries,
         None => run(instance.server_command(&["-C", LIBRARIES])).await?.stdout,
     };

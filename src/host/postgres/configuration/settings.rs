@@ -257,8 +257,8 @@ const COMMIT_FENCE: &str = "pg_replica.commit_fence";
 
 /// The parameters that no other file may set, because the node or the cluster manages them.
 pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
-    let of_backups = instance.backup_config().exists().then_some(&ARCHIVE_LIBRARY);
-    let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(of_backups);
+    let archive_library = instance.backup_config().exists().then_some(&ARCHIVE_LIBRARY);
+    let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(archive_library);
     let cluster = parameters::load(instance)?.into_keys().filter(|name| name != LIBRARIES);
     let too_low = minimums(instance)
         .into_iter()

@@ -39,9 +39,10 @@ impl ServerTls {
     }
 
     fn authorities(&self) -> Pem {
-        let ([mut all, ..], [of_server, ..]) = (self.member.pem(), self.server.pem());
-        if all != of_server {
-            all.text = [all.text, of_server.text].join(&b'\n');
+        let [mut all, ..] = self.member.pem();
+        let [server_ca, ..] = self.server.pem();
+        if all != server_ca {
+            all.text = [all.text, server_ca.text].join(&b'\n');
         }
         all
     }

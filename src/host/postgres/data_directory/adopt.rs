@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use anyhow::{Context, anyhow, bail};
 use pg_replica_protocol::ids::{SystemId, Timeline};
 use pg_replica_protocol::postgres::PostgresError;
 use rustix::process::geteuid;
@@ -60,35 +61,38 @@ pub async fn adopt(
     instance: &PostgresInstance,
     config_dir: Option<&Path>,
     accept_data_loss: bool,
-) -> Result<Adopted, String> {
+) -> anyhow::Result<Adopted> {
     let (control, is_standby) = check(instance).await?;
     let data = instance.data.display();
-    let cannot_prepare = |why: io::Error| format!("could not prepare {data}: {why}");
+    let cannot_prepare = || format!("could not prepare {data}");
     let timeline = control.timeline.max(newest_with_wal(&instance.data));
     let lacks_commits =
         is_standby && !accept_data_loss && !has_all_commits(instance, &control, timeline).await?;
     let signal = instance.data.join("standby.signal");
-    instance.prepare().map_err(cannot_prepare)?;
-    remove_file(&unneeded_file(&instance.data)).map_err(cannot_prepare)?;
+    instance.prepare().with_context(cannot_prepare)?;
+    remove_file(&unneeded_file(&instance.data)).with_context(cannot_prepare)?;
     copy_configuration(instance, config_dir)?;
-    let kept = configure(instance, &control).await.map_err(cannot_prepare)?;
+    let kept = configure(instance, &control).await.with_context(cannot_prepare)?;
     if !is_standby {
         // The roles are created in single-user mode, which does not support standby mode.
-        remove_file(&signal).map_err(cannot_prepare)?;
+        remove_file(&signal).with_context(cannot_prepare)?;
         let single_user = instance.server_command(&["--single"]);
-        create_roles(instance, single_user).await.map_err(|why| why.to_string())?;
+        create_roles(instance, single_user).await?;
     }
     // These changes come last, so that the user can still start the server as before if one of the
     // steps above fails.
     user_files::include_for_start_by_hand(instance);
-    replace_file(&signal, b"").map_err(cannot_prepare)?;
-    super::volumes::forget(&instance.data).map_err(cannot_prepare)?;
-    let mark = if lacks_commits { completeness::set_restored } else { completeness::set_complete };
-    mark(&instance.data).map_err(cannot_prepare)?;
-    let mut epochs = TimelineEpochs::read(&instance.data).map_err(cannot_prepare)?;
+    replace_file(&signal, b"").with_context(cannot_prepare)?;
+    super::volumes::forget(&instance.data).with_context(cannot_prepare)?;
+    if lacks_commits {
+        completeness::set_restored(&instance.data).with_context(cannot_prepare)?;
+    } else {
+        completeness::set_complete(&instance.data).with_context(cannot_prepare)?;
+    }
+    let mut epochs = TimelineEpochs::read(&instance.data).with_context(cannot_prepare)?;
     epochs.is_adopted = true;
-    epochs.write(&instance.data).map_err(cannot_prepare)?;
-    sync_file_system(instance.data.clone()).await.map_err(cannot_prepare)?;
+    epochs.write(&instance.data).with_context(cannot_prepare)?;
+    sync_file_system(instance.data.clone()).await.with_context(cannot_prepare)?;
     Ok(Adopted { system_id: control.system_id, timeline, is_standby, lacks_commits, kept })
 }
 
@@ -144,12 +148,11 @@ async fn has_all_commits(
     instance: &PostgresInstance,
     control: &ControlFile,
     timeline: Timeline,
-) -> Result<bool, String> {
-    let history = TimelineHistory::read(&instance.data, timeline).map_err(|why| why.to_string())?;
+) -> anyhow::Result<bool> {
+    let history = TimelineHistory::read(&instance.data, timeline)?;
     let wal = WalReader::new(instance, control.segment_bytes);
     let start_lsn = history.start_lsn().unwrap_or_default();
-    let ends = wal.ends_with_shutdown(timeline, control.checkpoint, start_lsn).await;
-    ends.map_err(|why| why.to_string())
+    Ok(wal.ends_with_shutdown(timeline, control.checkpoint, start_lsn).await?)
 }
 
 /// Whether the node's role exists on a stopped standby. There is no server to query, but role names
@@ -168,58 +171,56 @@ fn has_role(data: &Path) -> io::Result<bool> {
 
 /// Checks that the data directory can be adopted safely. Returns its control file, and whether it
 /// belongs to a standby.
-pub(super) async fn check(instance: &PostgresInstance) -> Result<(ControlFile, bool), String> {
+pub(super) async fn check(instance: &PostgresInstance) -> anyhow::Result<(ControlFile, bool)> {
     let data = instance.data.display();
-    check_startable(instance).map_err(|why| why.to_string())?;
+    check_startable(instance)?;
     check_stopped(instance)?;
-    let epochs = TimelineEpochs::read(&instance.data).map_err(|why| why.to_string())?;
+    let epochs = TimelineEpochs::read(&instance.data)?;
     if epochs.has_any() {
-        return Err(format!(
+        bail!(
             "{data} already belongs to a pg_replica cluster (it contains {}); to create a new \
              cluster from a backup of that cluster, run `pg_replica restore`",
             timeline_epochs::FILE
-        ));
+        );
     }
-    let control = ControlFile::read(instance).await.map_err(|why| why.to_string())?;
+    let control = ControlFile::read(instance).await?;
     // An interrupted adoption may have left a standby.signal on a primary.
     let was_prepared = instance.data.join(settings::FILE).exists();
     let has_signal = instance.data.join("standby.signal").exists();
     let is_standby = control.in_recovery || (has_signal && !was_prepared);
-    if is_standby
-        && !has_role(&instance.data).map_err(|why| format!("could not read {data}: {why}"))?
-    {
-        return Err(format!(
+    if is_standby && !has_role(&instance.data).with_context(|| format!("could not read {data}"))? {
+        bail!(
             "{data} belongs to a standby, so the roles that pg_replica needs cannot be created \
              here; start the servers again, and first run the output of `pg_replica adopt \
              --print-sql` on the primary"
-        ));
+        );
     }
     // An unclean state is acceptable after an interrupted adoption, because the single-user server
     // that creates the roles will perform crash recovery.
     if !control.clean && !was_prepared && !is_standby {
-        return Err(format!(
+        bail!(
             "PostgreSQL was not shut down cleanly in {data}; start it the way you normally do, \
              then stop it with `pg_ctl stop -m fast`"
-        ));
+        );
     }
     Ok((control, is_standby))
 }
 
 /// Fails if PostgreSQL is running in the data directory, or if another user owns the directory.
-pub(super) fn check_stopped(instance: &PostgresInstance) -> Result<(), String> {
+pub(super) fn check_stopped(instance: &PostgresInstance) -> anyhow::Result<()> {
     if is_running(&instance.data) {
-        return Err(format!(
+        bail!(
             "PostgreSQL is running in {}; stop it and make sure that it is not restarted, for \
              example with `systemctl disable --now postgresql`",
             instance.data.display()
-        ));
+        );
     }
-    let owner = fs::metadata(&instance.data).map_err(|why| why.to_string())?.uid();
+    let owner = fs::metadata(&instance.data)?.uid();
     let runs_as = geteuid().as_raw();
     if owner == runs_as {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "{} is owned by user {owner}, but PostgreSQL would run as user {runs_as}; set \
          postgres.user to the owner, or run this command as the owner",
         instance.data.display()
@@ -230,13 +231,13 @@ pub(super) fn check_stopped(instance: &PostgresInstance) -> Result<(), String> {
 fn copy_configuration(
     instance: &PostgresInstance,
     config_dir: Option<&Path>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     if instance.data.join("postgresql.conf").exists() {
         return Ok(());
     }
     let directory = match config_dir {
         Some(directory) => directory.to_owned(),
-        None => debian_config_dir(instance).ok_or_else(|| {
+        None => debian_config_dir(instance).with_context(|| {
             format!(
                 "could not find postgresql.conf for {} in the data directory or under \
                  {DEBIAN_DIRECTORY}; specify its location with --config-dir",
@@ -244,20 +245,19 @@ fn copy_configuration(
             )
         })?,
     };
-    let cannot_copy =
-        |file: &Path, why: io::Error| format!("could not copy {}: {why}", file.display());
+    let cannot_copy = |file: &Path| format!("could not copy {}", file.display());
     for name in ["pg_hba.conf", "pg_ident.conf"] {
         let file = directory.join(name);
-        let bytes = fs::read(&file).map_err(|why| cannot_copy(&file, why))?;
-        replace_file(&instance.data.join(name), &bytes).map_err(|why| cannot_copy(&file, why))?;
+        let bytes = fs::read(&file).with_context(|| cannot_copy(&file))?;
+        replace_file(&instance.data.join(name), &bytes).with_context(|| cannot_copy(&file))?;
     }
-    copy_conf_d(instance, &directory).map_err(|why| cannot_copy(&directory.join("conf.d"), why))?;
+    copy_conf_d(instance, &directory).with_context(|| cannot_copy(&directory.join("conf.d")))?;
     // postgresql.conf is copied last, so its presence means that the other files are in place.
     let file = directory.join("postgresql.conf");
-    let text = fs::read_to_string(&file).map_err(|why| cannot_copy(&file, why))?;
+    let text = fs::read_to_string(&file).with_context(|| cannot_copy(&file))?;
     let text = without_path_parameters(&text);
     let copy = instance.data.join("postgresql.conf");
-    replace_file(&copy, text.as_bytes()).map_err(|why| cannot_copy(&file, why))
+    replace_file(&copy, text.as_bytes()).with_context(|| cannot_copy(&file))
 }
 
 fn copy_conf_d(instance: &PostgresInstance, config_dir: &Path) -> io::Result<()> {

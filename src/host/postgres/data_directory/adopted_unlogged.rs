@@ -12,6 +12,7 @@
 //! If the server follows another member instead, or crashes in between, the links are discarded and
 //! the tables end up empty, as after any failover.
 
+use anyhow::Context;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
@@ -44,13 +45,16 @@ pub enum UnloggedOutlook {
 
 impl UnloggedOutlook {
     /// Inspects a data directory that is about to be adopted.
-    pub async fn of(instance: &PostgresInstance) -> Result<Self, String> {
+    pub async fn of(instance: &PostgresInstance) -> anyhow::Result<Self> {
         let (control, _) = super::adopt::check(instance).await?;
-        match unlogged_bytes(&instance.data) {
-            Ok(0) => Ok(Self::Empty),
-            Ok(bytes) if can_keep(&control) => Ok(Self::Kept(bytes)),
-            Ok(bytes) => Ok(Self::Lost(bytes)),
-            Err(why) => Err(format!("cannot read {}: {why}", instance.data.display())),
+        let bytes = unlogged_bytes(&instance.data)
+            .with_context(|| format!("could not read {}", instance.data.display()))?;
+        if bytes == 0 {
+            Ok(Self::Empty)
+        } else if can_keep(&control) {
+            Ok(Self::Kept(bytes))
+        } else {
+            Ok(Self::Lost(bytes))
         }
     }
 }
@@ -83,8 +87,8 @@ impl UnloggedStep {
     pub(crate) fn run(&self, data: &Path) -> io::Result<()> {
         // Serialize the steps, because observations run concurrently, and because the thread of a
         // cancelled operation keeps running.
-        static TURN: Mutex<()> = Mutex::new(());
-        let _turn = TURN.lock();
+        static LOCK: Mutex<()> = Mutex::new(());
+        let _guard = LOCK.lock();
         match self {
             Self::Save(control) => save(data, control),
             Self::PutBack => in_each_database(data, put_back),
@@ -109,7 +113,7 @@ fn save(data: &Path, control: &ControlFile) -> io::Result<()> {
     }
     replace_file(&data.join(MARKER), checkpoint.as_bytes())?;
     in_each_database(data, |directory, names| {
-        for name in forks_beside(names, INIT) {
+        for name in sibling_forks(names, INIT) {
             fs::hard_link(directory.join(name), directory.join(format!("{SAVED}{name}")))?;
         }
         Ok(())
@@ -140,7 +144,7 @@ fn put_back(directory: &Path, names: &[String]) -> io::Result<()> {
 
 /// Undoes step 2. A later promotion would fail if it found a main fork next to an init fork.
 fn remove_put_back(directory: &Path, names: &[String]) -> io::Result<()> {
-    forks_beside(names, HIDDEN).into_iter().try_for_each(|name| remove_file(&directory.join(name)))
+    sibling_forks(names, HIDDEN).into_iter().try_for_each(|name| remove_file(&directory.join(name)))
 }
 
 fn finish(data: &Path) -> io::Result<()> {
@@ -173,7 +177,7 @@ fn in_each_database(
 }
 
 /// Finds the relations that have a file with this suffix, and returns all their other files.
-fn forks_beside<'a>(names: &'a [String], suffix: &str) -> Vec<&'a String> {
+fn sibling_forks<'a>(names: &'a [String], suffix: &str) -> Vec<&'a String> {
     let relations: BTreeSet<&str> = names.iter().filter_map(|it| it.strip_suffix(suffix)).collect();
     let others = names.iter().filter(|name| !name.ends_with(suffix));
     others.filter(|name| relations.contains(relfilenode_of(name))).collect()

@@ -92,15 +92,20 @@ impl Attempts {
         epoch: Epoch,
     ) -> Result<&'a [Upstream], PostgresError> {
         let Failures { copies, last_copy, .. } = &*self.0.lock();
-        match last_copy.as_ref().filter(|_| *copies >= QUICK_COPIES_MAX) {
-            Some((why, of, at)) if *of == epoch && at.elapsed() < COPY_PAUSE => Err(why.clone()),
-            _ => Ok(&standbys[copies % (standbys.len() + 1)..]),
+        if *copies >= QUICK_COPIES_MAX
+            && let Some((why, failed_epoch, failed_at)) = last_copy
+            && *failed_epoch == epoch
+            && failed_at.elapsed() < COPY_PAUSE
+        {
+            return Err(why.clone());
         }
+        Ok(&standbys[copies % (standbys.len() + 1)..])
     }
 
     /// Returns a shortage if the last base backup filled the disk and little has been freed since.
     pub(super) fn known_shortage(&self, instance: &PostgresInstance) -> Option<Shortage> {
-        let ((too_few, at), free) = (self.0.lock().no_space?, instance.free_bytes());
+        let (too_few, at) = self.0.lock().no_space?;
+        let free = instance.free_bytes();
         let needed = too_few + too_few / 8;
         let is_short = at.elapsed() <= NO_SPACE_PAUSE && free <= needed;
         is_short.then(|| Shortage { directory: instance.data.clone(), needed, free })
@@ -121,8 +126,10 @@ impl Attempts {
         instance: &PostgresInstance,
         shortage: Shortage,
     ) -> io::Result<String> {
-        let (Shortage { directory, needed, free }, node) = (shortage, instance.node);
-        let (data, instance) = (instance.data.clone(), instance.clone());
+        let Shortage { directory, needed, free } = shortage;
+        let node = instance.node;
+        let data = instance.data.clone();
+        let instance = instance.clone();
         let next = if !retained::list(&instance)?.is_empty() {
             format!("enlarge the disk, or delete retained data with `pg_replica purge {node}`")
         } else if free + blocking(move || retained::size_of(&data)).await? < needed {
@@ -137,7 +144,9 @@ impl Attempts {
                  data directory first"
             )
         };
-        let (directory, needed, free) = (directory.display(), needed >> 20, free >> 20);
+        let directory = directory.display();
+        let needed = needed >> 20;
+        let free = free >> 20;
         Ok(format!(
             "the base backup needs {needed} MB in {directory}, but only {free} MB is free; {next}"
         ))

@@ -28,8 +28,8 @@ use super::copy_progress::CopyProgress;
 use super::tablespaces::{self, CopiedTablespace};
 use super::wal_directory::{new_wal_option, remove_with_wal};
 use super::{
-    QUERY_TIMEOUT, SIZE_TIMEOUT, end_leftover_programs, move_into_place, retained,
-    unfinished_rewind, unneeded_file, volumes,
+    QUERY_TIMEOUT, SIZE_TIMEOUT, kill_orphaned_tools, move_into_place, retained, unfinished_rewind,
+    unneeded_file, volumes,
 };
 
 /// How long the primary may take to admit a new member. It normally needs a fraction of a second.
@@ -56,14 +56,16 @@ pub(crate) async fn base_backup(
         ));
     };
     instance.disks.check().map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
-    let of_any =
+    let oldest =
         PostgresInstance { installation: instance.installation.oldest(), ..instance.clone() };
     let installation =
-        programs_for(instance, primary, &connect_when_admitted(&of_any, primary).await?).await?;
-    let (present, instance) = (instance, &PostgresInstance { installation, ..instance.clone() });
+        installation_for(instance, primary, &connect_when_admitted(&oldest, primary).await?)
+            .await?;
+    let present = instance;
+    let instance = &PostgresInstance { installation, ..instance.clone() };
     let client = connect_for_copy(instance, &primary.address).await?;
     check_is_primary(primary, &client).await?;
-    let source = tablespaces::of_source(&client).await.map_err(not_begun)?;
+    let source = tablespaces::of_source(&client).await.map_err(not_started)?;
     let copy = sibling(&instance.data, "copy");
     remove_unfinished_copy(instance)
         .await
@@ -144,15 +146,16 @@ async fn connect_when_admitted(
 }
 
 async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
-    let (copy, of_instance) = (sibling(&instance.data, "copy"), instance.clone());
+    let copy = sibling(&instance.data, "copy");
+    let owned_instance = instance.clone();
     // An orphaned pg_rewind, whose working directory is the node's home, must be killed as well. It
     // would keep writing to the data directory's path after the new copy has been moved there.
     let directories = vec![copy.clone(), instance.home.clone()];
     let clear = move || {
-        remove_with_wal(&of_instance, &copy)?;
-        tablespaces::remove_leftovers(&of_instance)
+        remove_with_wal(&owned_instance, &copy)?;
+        tablespaces::remove_leftovers(&owned_instance)
     };
-    end_leftover_programs(directories, clear).await
+    kill_orphaned_tools(directories, clear).await
 }
 
 /// A killed server leaves files in `/dev/shm`, and only a server started on the same data directory
@@ -171,13 +174,13 @@ async fn free_shared_memory(instance: &PostgresInstance) {
 async fn choose_source<'a>(
     instance: &PostgresInstance,
     primary: &'a Upstream,
-    of_primary: &Session,
+    primary_session: &Session,
     standbys: &'a [Upstream],
 ) -> &'a Upstream {
     for standby in standbys {
         let check = async {
             let client = connect_for_copy(instance, &standby.address).await?;
-            can_be_copied(&client, of_primary).await
+            can_be_copied(&client, primary_session).await
         };
         if let Ok(Ok(true)) = timeout(CHECK_TIMEOUT, check).await {
             tracing::info!(
@@ -249,7 +252,7 @@ impl Drop for RunningBackup<'_> {
 /// L6: if the primary's host is restored from a snapshot, it briefly runs as a stale standby. A
 /// base backup of that server would replace this member's newer data.
 async fn check_is_primary(source: &Upstream, client: &Session) -> Result<(), PostgresError> {
-    let answer = client.row("show in_hot_standby", QUERY_TIMEOUT).await.map_err(not_begun)?;
+    let answer = client.row("show in_hot_standby", QUERY_TIMEOUT).await.map_err(not_started)?;
     if answer.text(0) == Some("off") {
         return Ok(());
     }
@@ -261,24 +264,25 @@ async fn check_is_primary(source: &Upstream, client: &Session) -> Result<(), Pos
 }
 
 /// Finds the local binaries that match the source's major version.
-async fn programs_for(
+async fn installation_for(
     instance: &PostgresInstance,
     source: &Upstream,
     client: &Session,
 ) -> Result<Installation, PostgresError> {
-    let answer = client.row("show server_version_num", QUERY_TIMEOUT).await.map_err(not_begun)?;
-    let (major, node) = (answer.number::<u32>(0).unwrap_or_default() / 10_000, source.node);
+    let answer = client.row("show server_version_num", QUERY_TIMEOUT).await.map_err(not_started)?;
+    let major = answer.number::<u32>(0).unwrap_or_default() / 10_000;
+    let node = source.node;
     instance.installation.of_version(major).map_err(|why| {
         PostgresError::Transient(diagnostic!(
             "could not take a base backup from {}, which runs PostgreSQL {}: {}",
             node,
             major,
-            why
+            why.to_string()
         ))
     })
 }
 
 /// Reports a failure as `Transient` rather than `Unknown`, because the base backup has not started.
-fn not_begun(why: SessionError) -> PostgresError {
+fn not_started(why: SessionError) -> PostgresError {
     PostgresError::Transient(PostgresError::from(why).to_diagnostic())
 }

@@ -35,12 +35,12 @@ impl CopyProgress {
     pub(super) async fn run(
         &self,
         mut command: Command,
-        mut reads: impl FnMut(&str),
+        mut on_line: impl FnMut(&str),
     ) -> Result<Printed, PostgresError> {
         let _running = Running(self);
         command.arg("--progress");
         let note = |line: &str| {
-            reads(line);
+            on_line(line);
             let progress = parse(line);
             self.set(progress.or_else(|| self.get()));
             progress.is_some()
@@ -80,8 +80,10 @@ impl Drop for Running<'_> {
 /// Parses a line such as `412/980 kB (42%), 0/1 tablespace`.
 fn parse(line: &str) -> Option<Progress> {
     let (done, total) = line.split_once(" kB (")?.0.trim().split_once('/')?;
-    let [done, total] = [done, total].map(|number| number.trim().parse::<u64>().ok());
-    let (done_bytes, total_bytes) = (done? * 1_024, Some(total? * 1_024));
+    let done: u64 = done.trim().parse().ok()?;
+    let total: u64 = total.trim().parse().ok()?;
+    let done_bytes = done * 1_024;
+    let total_bytes = Some(total * 1_024);
     Some(Progress { done_bytes, total_bytes, ..Progress::default() })
 }
 
@@ -91,7 +93,8 @@ mod tests {
 
     #[test]
     fn the_progress_of_both_programs_is_parsed() {
-        let (done_bytes, total_bytes) = (2_048, Some(4_096));
+        let done_bytes = 2_048;
+        let total_bytes = Some(4_096);
         let halved = Some(Progress { done_bytes, total_bytes, ..Progress::default() });
         assert_eq!(parse("    2/4 kB (50%), 0/1 tablespace"), halved);
         assert_eq!(parse("2/4 kB (50%) copied"), halved);

@@ -16,7 +16,7 @@ use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use super::copy_progress::CopyProgress;
 use super::roles::create_roles;
 use super::wal_directory::{check_no_old_wal, new_wal_option, remove_with_wal};
-use super::{end_leftover_programs, move_into_place};
+use super::{kill_orphaned_tools, move_into_place};
 
 /// Creates a database cluster for `cluster`, whose first timeline belongs to `epoch`.
 pub(crate) async fn initdb(
@@ -31,13 +31,14 @@ pub(crate) async fn initdb(
         return Err(PostgresError::Permanent(why));
     }
     let new = sibling(&instance.data, "new");
-    let (leftover, of_instance) = (new.clone(), instance.clone());
+    let leftover = new.clone();
+    let owned_instance = instance.clone();
     let clear = move || {
         // A single-user server from an interrupted attempt may still be running there.
         kill_postgres(&leftover);
-        remove_with_wal(&of_instance, &leftover)
+        remove_with_wal(&owned_instance, &leftover)
     };
-    end_leftover_programs(vec![instance.home.clone()], clear).await.map_err(transient)?;
+    kill_orphaned_tools(vec![instance.home.clone()], clear).await.map_err(transient)?;
     let is_new = instance.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal);
     is_new.map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
     let mut command = instance.command("initdb");

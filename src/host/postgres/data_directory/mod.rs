@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use anyhow::{Context, bail};
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
@@ -73,25 +74,25 @@ pub(super) fn relfilenode_of(name: &str) -> &str {
 
 /// Marks a freshly initialized or standby data directory as replaceable, but leaves it in place
 /// until the member has taken a base backup. Fails if the database has been used.
-pub async fn leave_until_copied(instance: &PostgresInstance) -> Result<(), String> {
+pub async fn leave_until_copied(instance: &PostgresInstance) -> anyhow::Result<()> {
     if !instance.data.join("PG_VERSION").exists() {
         return Ok(());
     }
     let is_copy = instance.data.join("standby.signal").exists();
-    let control = ControlFile::read(instance).await.map_err(|why| why.to_string())?;
+    let control = ControlFile::read(instance).await?;
     let data = instance.data.display();
-    let is_used = || Ok(!control.clean || has_tables(&instance.data)?);
-    if !is_copy && is_used().map_err(|why: io::Error| format!("{data}: {why}"))? {
-        return Err(format!(
+    let cannot_read = || format!("could not read {data}");
+    if !is_copy && (!control.clean || has_tables(&instance.data).with_context(cannot_read)?) {
+        bail!(
             "the database in {data} is not new, but joining the cluster would replace it with a \
              base backup of another member. To create the cluster from this database, set \
              pg_replica.bootstrap = on for this member only. If you do not need the database, \
              replace it with an empty one using initdb"
-        ));
+        );
     }
     fs::read(instance.data.join(CONTROL_FILE))
         .and_then(|control| replace_file(&unneeded_file(&instance.data), &control))
-        .map_err(|why| format!("cannot write beside {data}: {why}"))
+        .with_context(|| format!("could not create a marker file next to {data}"))
 }
 
 /// Whether the data directory contains user tables, tablespaces or large objects.
@@ -154,15 +155,15 @@ pub(super) fn check_version(instance: &PostgresInstance) -> Result<(), PostgresE
             return Err(PostgresError::Transient(why));
         }
     };
-    let programs = instance.installation.of_version(version).map_err(|why| {
+    let installation = instance.installation.of_version(version).map_err(|why| {
         PostgresError::Transient(diagnostic!(
             "{} was created by PostgreSQL {}, but {}",
             data,
             version,
-            why
+            why.to_string()
         ))
     })?;
-    instance.installation.change_to(&programs);
+    instance.installation.change_to(&installation);
     Ok(())
 }
 
@@ -178,7 +179,7 @@ pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
 
 /// Kills any `initdb`, `pg_basebackup` or `pg_rewind` that an earlier node process left running in
 /// these directories, and then calls `next`, which may block.
-async fn end_leftover_programs(
+async fn kill_orphaned_tools(
     directories: Vec<PathBuf>,
     next: impl FnOnce() -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {

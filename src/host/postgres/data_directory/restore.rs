@@ -5,6 +5,7 @@
 //! timelines. Recovery is therefore performed before the node starts, by a temporary server that
 //! rejects all clients.
 
+use anyhow::{Context, bail};
 use std::process::Stdio;
 use std::time::Duration;
 use std::{fs, io};
@@ -25,7 +26,7 @@ use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 
 use super::adopt::check_stopped;
-use super::roles::run_alone;
+use super::roles::run_single_user;
 use super::{check_startable, unfinished_rewind, volumes};
 
 /// Where `pg_replica restore` and backup tools write recovery settings.
@@ -94,37 +95,37 @@ pub async fn restore(
     purpose: Purpose,
     wanted: &[(&'static str, String)],
     mut report: impl FnMut(&str),
-) -> Result<Option<String>, String> {
+) -> anyhow::Result<Option<String>> {
     check_stopped(instance)?;
     let data = instance.data.display();
-    let [signal, standby_signal, label] =
-        ["recovery.signal", "standby.signal", "backup_label"].map(|name| instance.data.join(name));
+    let signal = instance.data.join("recovery.signal");
+    let standby_signal = instance.data.join("standby.signal");
+    let label = instance.data.join("backup_label");
     if !signal.exists() && !label.exists() {
-        return Err(format!(
+        bail!(
             "{data} does not contain a freshly restored backup (neither backup_label nor \
              recovery.signal exists); copy the backup into this directory first, or use --from"
-        ));
+        );
     }
     let arguments = arguments(instance, purpose, wanted)?;
-    let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
+    let cannot_prepare = || format!("could not prepare {data}");
     // These marker files described the data directory that the backup replaced.
-    unfinished_rewind::remove(&instance.data).map_err(cannot_prepare)?;
-    volumes::forget(&instance.data).map_err(cannot_prepare)?;
-    completeness::set_complete(&instance.data).map_err(cannot_prepare)?;
-    check_startable(instance).map_err(|why| why.to_string())?;
-    instance.prepare().map_err(cannot_prepare)?;
-    hba::write(instance, false).map_err(cannot_prepare)?;
+    unfinished_rewind::remove(&instance.data).with_context(cannot_prepare)?;
+    volumes::forget(&instance.data).with_context(cannot_prepare)?;
+    completeness::set_complete(&instance.data).with_context(cannot_prepare)?;
+    check_startable(instance)?;
+    instance.prepare().with_context(cannot_prepare)?;
+    hba::write(instance, false).with_context(cannot_prepare)?;
     if purpose == Purpose::NewCluster {
-        remove_file(&instance.data.join(timeline_epochs::FILE)).map_err(cannot_prepare)?;
+        remove_file(&instance.data.join(timeline_epochs::FILE)).with_context(cannot_prepare)?;
     }
-    replace_file(&signal, b"").map_err(cannot_prepare)?;
-    remove_file(&standby_signal).map_err(cannot_prepare)?;
-    remove_file(&instance.data.join("postmaster.pid")).map_err(cannot_prepare)?;
+    replace_file(&signal, b"").with_context(cannot_prepare)?;
+    remove_file(&standby_signal).with_context(cannot_prepare)?;
+    remove_file(&instance.data.join("postmaster.pid")).with_context(cannot_prepare)?;
 
     let log_from = server_log::length(instance);
-    let server =
-        start(instance, &arguments).map_err(|why| format!("cannot run postgres: {why}"))?;
-    let ended_itself = recover(instance, server, log_from, &mut report).await?;
+    let server = start(instance, &arguments).context("could not run postgres")?;
+    let exited_early = recover(instance, server, log_from, &mut report).await?;
     let text = server_log::read_since(&instance.server_log(), log_from);
     let reached_end = text.contains(TARGET_NOT_REACHED);
     let last_commit = text.lines().rev().find_map(|line| {
@@ -132,31 +133,31 @@ pub async fn restore(
     });
     match purpose {
         Purpose::Standby if reached_end => {
-            add_epochs(instance).map_err(cannot_prepare)?;
-            completeness::set_restored(&instance.data).map_err(cannot_prepare)?;
-            replace_file(&standby_signal, b"").map_err(cannot_prepare)?;
-            remove_file(&signal).map_err(cannot_prepare)?;
+            add_epochs(instance).with_context(cannot_prepare)?;
+            completeness::set_restored(&instance.data).with_context(cannot_prepare)?;
+            replace_file(&standby_signal, b"").with_context(cannot_prepare)?;
+            remove_file(&signal).with_context(cannot_prepare)?;
         }
-        Purpose::NewCluster if !ended_itself => {
-            let finished = finish_new_database(instance, &arguments).await;
-            for warning in finished.map_err(|why| why.to_string())? {
+        Purpose::NewCluster if !exited_early => {
+            for warning in finish_new_database(instance, &arguments).await? {
                 report(&format!("WARNING: {warning}"));
             }
         }
         Purpose::NewCluster | Purpose::Standby => {
-            return Err(failure(instance, &text, last_commit));
+            bail!(failure(instance, &text, last_commit));
         }
     }
-    sync_file_system(instance.data.clone()).await.map_err(cannot_prepare)?;
+    sync_file_system(instance.data.clone()).await.with_context(cannot_prepare)?;
     Ok(last_commit)
 }
 
 fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) -> String {
     if OTHER_TIMELINE.iter().any(|sign| log.contains(sign)) {
-        return "this backup is not in the history of the target timeline; restore an earlier backup".into();
+        return "the target timeline does not include this backup; restore an earlier one".into();
     }
     if !log.contains(TARGET_NOT_REACHED) {
-        let (why, file) = (error_lines(log), instance.server_log());
+        let why = error_lines(log);
+        let file = instance.server_log();
         return format!("recovery failed: {why}; see the log in {}", file.display());
     }
     let end = last_commit.map_or("no commits were archived after the backup".into(), |last| {
@@ -183,7 +184,7 @@ async fn finish_new_database(
     single_user.args(["--single", "-D"]).arg(&instance.data).args(arguments);
     single_user.args(["--default_transaction_read_only=off", "--search_path=pg_catalog"]);
     let sql = [DISABLE_SUBSCRIPTIONS, WARN_OF_INVALID_DATABASES].concat();
-    Ok(run_alone(single_user, &sql, "prepare the recovered database").await?)
+    Ok(run_single_user(single_user, &sql, "prepare the recovered database").await?)
 }
 
 fn add_epochs(instance: &PostgresInstance) -> io::Result<()> {
@@ -198,7 +199,7 @@ fn arguments(
     instance: &PostgresInstance,
     purpose: Purpose,
     wanted: &[(&'static str, String)],
-) -> Result<Vec<String>, String> {
+) -> anyhow::Result<Vec<String>> {
     let file = instance.data.join(SETTINGS_FILE);
     let text = fs::read_to_string(&file).unwrap_or_default();
     let has_target = wanted.iter().any(|(name, _)| is_target(name)) || purpose == Purpose::Standby;
@@ -212,11 +213,11 @@ fn arguments(
         (name, value)
     });
     if settings[0].1.is_empty() {
-        return Err(format!(
+        bail!(
             "restore_command is not set, so PostgreSQL cannot read the archive; specify \
              --restore-command, or have the backup tool write the setting to {}",
             file.display()
-        ));
+        );
     }
     if settings[1].1.is_empty() {
         "latest".clone_into(&mut settings[1].1);
@@ -261,23 +262,23 @@ async fn recover(
     mut server: Child,
     log_from: u64,
     report: &mut impl FnMut(&str),
-) -> Result<bool, String> {
+) -> anyhow::Result<bool> {
     let mut reported = Instant::now();
     loop {
-        if server.try_wait().map_err(|why| why.to_string())?.is_some() {
+        if server.try_wait()?.is_some() {
             return Ok(true);
         }
         // PostgreSQL removes recovery.signal shortly before recovery finishes. Until then, the
         // control file may still show the state of the backed-up primary. Note that `crashed` is
         // also true for a running primary.
         let is_promoted = !instance.data.join("recovery.signal").exists()
-            && ControlFile::read(instance).await.map_err(|why| why.to_string())?.crashed;
+            && ControlFile::read(instance).await?.crashed;
         if is_promoted {
             let process = server.id().and_then(|id| Pid::from_raw(id.cast_signed()));
             if let Some(process) = process {
-                kill_process(process, Signal::INT).map_err(|why| why.to_string())?;
+                kill_process(process, Signal::INT)?;
             }
-            let status = server.wait().await.map_err(|why| why.to_string())?;
+            let status = server.wait().await?;
             return Ok(!status.success());
         }
         if reported.elapsed() > REPORT_INTERVAL {

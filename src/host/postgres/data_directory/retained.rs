@@ -28,19 +28,19 @@ const WAL: &str = "wal-retained";
 /// possible, because in plugin mode the service cannot start without a data directory.
 pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<(), PostgresError> {
     // Stay in the same parent directory, because a rename cannot cross file systems.
-    let aside = unused_path(instance, data_parent(instance), DATA);
+    let retained = unused_path(instance, data_parent(instance), DATA);
     let data = &instance.data;
     let replace = || {
-        fs::rename(new, &aside)?;
-        if renameat_with(CWD, &aside, CWD, data, RenameFlags::EXCHANGE).is_ok() {
+        fs::rename(new, &retained)?;
+        if renameat_with(CWD, &retained, CWD, data, RenameFlags::EXCHANGE).is_ok() {
             return Ok(());
         }
         // Some file systems cannot exchange two directories.
-        fs::rename(&aside, new)?;
-        fs::rename(data, &aside)?;
+        fs::rename(&retained, new)?;
+        fs::rename(data, &retained)?;
         fs::rename(new, data)
     };
-    let to = aside.display();
+    let to = retained.display();
     replace().map_err(|error: io::Error| {
         let data = data.display();
         PostgresError::Transient(diagnostic!("could not rename {} to {}: {}", data, to, error))
@@ -88,7 +88,7 @@ fn unused_path(instance: &PostgresInstance, directory: &Path, what: &str) -> Pat
 pub(crate) fn delete(instance: &PostgresInstance, older_than: Duration) -> io::Result<()> {
     let mut result = Ok(());
     for directory in list(instance)? {
-        let age = SystemTime::now().duration_since(moved_at(&directory)).unwrap_or_default();
+        let age = SystemTime::now().duration_since(retained_at(&directory)).unwrap_or_default();
         if age < older_than {
             continue;
         }
@@ -104,10 +104,10 @@ pub(crate) fn delete(instance: &PostgresInstance, older_than: Duration) -> io::R
 /// Deletes the data directory. It is renamed first, so that a crash cannot leave a half-deleted
 /// data directory in place.
 pub(super) fn delete_data(instance: &PostgresInstance) -> io::Result<()> {
-    let aside = unused_path(instance, data_parent(instance), DATA);
-    fs::rename(&instance.data, &aside)?;
+    let retained = unused_path(instance, data_parent(instance), DATA);
+    fs::rename(&instance.data, &retained)?;
     sync_directory(data_parent(instance))?;
-    delete_one(instance, &aside)
+    delete_one(instance, &retained)
 }
 
 fn delete_one(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
@@ -146,8 +146,8 @@ impl Retained {
 
 pub(super) fn list(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    let beside = data_parent(instance);
-    let places = [(beside, DATA), (beside, WAL), (&instance.retained_directory(), WAL)];
+    let parent = data_parent(instance);
+    let places = [(parent, DATA), (parent, WAL), (&instance.retained_directory(), WAL)];
     for (directory, what) in places {
         let name = name_of(instance, what);
         for entry in fs::read_dir(directory)? {
@@ -162,7 +162,7 @@ pub(super) fn list(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
 }
 
 /// When a directory was retained, according to its name.
-fn moved_at(directory: &Path) -> SystemTime {
+fn retained_at(directory: &Path) -> SystemTime {
     let name = directory.to_string_lossy();
     let seconds = name.rsplit_once("-retained-").and_then(|(_, rest)| rest.split('-').next());
     let seconds = seconds.and_then(|seconds| seconds.parse().ok()).unwrap_or_default();

@@ -26,7 +26,7 @@ use crate::postgres::wal::{archive, completeness, parse_lsn};
 use super::attempts::Attempts;
 use super::copy_progress::CopyProgress;
 use super::{
-    QUERY_TIMEOUT, check_startable, end_leftover_programs, retained, unfinished_rewind, volumes,
+    QUERY_TIMEOUT, check_startable, kill_orphaned_tools, retained, unfinished_rewind, volumes,
 };
 
 /// A rewind copies at least the WAL files since the last common checkpoint.
@@ -42,7 +42,7 @@ pub(crate) async fn rewind(
     progress: &CopyProgress,
     attempts: &Attempts,
 ) -> Result<RewindReport, PostgresError> {
-    let ended = end_leftover_programs(vec![instance.home.clone()], || Ok(())).await;
+    let ended = kill_orphaned_tools(vec![instance.home.clone()], || Ok(())).await;
     ended.map_err(transient)?;
     if is_running(&instance.data) {
         let why = "cannot rewind the data directory while PostgreSQL is running";
@@ -70,12 +70,12 @@ pub(crate) async fn rewind(
     check_free_space(&instance.data)?;
     let rewound = async {
         let client = connect_for_copy(instance, &source.address).await?;
-        make_room(&client, source).await?;
+        free_connection_slots(&client, source).await?;
         let database = client.database();
         drop(client);
         // Repeated attempts must not fill the disk with copies of the same WAL.
         if !attempts.has_saved_wal(fork, end) {
-            save_own_wal(instance, &control, fork, end).await?;
+            save_diverged_wal(instance, &control, fork, end).await?;
             attempts.note_saved_wal(fork, end);
         }
         recover(instance, &control).await?;
@@ -170,8 +170,8 @@ async fn run_pg_rewind(
 
 /// `pg_rewind` needs ordinary connections to the source. If clients are using all connection slots,
 /// this terminates the sessions that have been idle the longest.
-async fn make_room(client: &Session, source: &Upstream) -> Result<(), PostgresError> {
-    const MAKE_ROOM: &str = "select pg_terminate_backend(pid, 1000) from (\
+async fn free_connection_slots(client: &Session, source: &Upstream) -> Result<(), PostgresError> {
+    const TERMINATE_IDLE: &str = "select pg_terminate_backend(pid, 1000) from (\
          select pid from pg_stat_activity join pg_roles on pg_roles.oid = usesysid \
          where backend_type = 'client backend' and not rolsuper and (\
              select count(*) from pg_stat_activity where backend_type = 'client backend' \
@@ -179,7 +179,7 @@ async fn make_room(client: &Session, source: &Upstream) -> Result<(), PostgresEr
          + coalesce(current_setting('reserved_connections', true), '0')::int \
          > current_setting('max_connections')::int \
          order by state <> 'idle', state_change limit 3) as longest_idle";
-    let ended = client.rows(MAKE_ROOM, QUERY_TIMEOUT).await?.len();
+    let ended = client.rows(TERMINATE_IDLE, QUERY_TIMEOUT).await?.len();
     if ended > 0 {
         tracing::warn!(
             "terminated {ended} client connections on {} to free connection slots for pg_rewind",
@@ -214,13 +214,15 @@ async fn find_fork(
 }
 
 /// I7: saves the WAL that exists only in this data directory, before the rewind removes it.
-async fn save_own_wal(
+async fn save_diverged_wal(
     instance: &PostgresInstance,
     control: &ControlFile,
     fork: Lsn,
     end: Lsn,
 ) -> Result<(), PostgresError> {
-    let (node, instance, segment_bytes) = (instance.node, instance.clone(), control.segment_bytes);
+    let node = instance.node;
+    let instance = instance.clone();
+    let segment_bytes = control.segment_bytes;
     let save = move || save_wal(&instance, segment_bytes, fork, end);
     let saved = blocking(save).await.map_err(|error| {
         PostgresError::Transient(diagnostic!(

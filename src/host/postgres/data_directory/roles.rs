@@ -32,7 +32,7 @@ const FUNCTIONS: [&str; 4] = [
 /// exists.
 const NO_LIBRARIES: (&str, &str) = ("session_preload_libraries", "plpgsql");
 
-const NOT_OURS: &str = "pg_replica reserves this name; update clients that use this role";
+const RESERVED_NAME: &str = "pg_replica reserves this name; update clients that use this role";
 
 /// The required definitions of the roles.
 pub(crate) struct Roles {
@@ -59,9 +59,9 @@ impl Roles {
         let mut settings = vec![NO_LIBRARIES];
         // A login trigger could also lock the role out.
         settings.extend((instance.installation.major() >= 17).then_some(("event_triggers", "off")));
-        let of_members =
+        let replication =
             OwnRole { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
-        Self { all: [superuser(NODE_ROLE), superuser(SPARE_ROLE), of_members] }
+        Self { all: [superuser(NODE_ROLE), superuser(SPARE_ROLE), replication] }
     }
 
     /// Restores any roles that have been dropped or altered. This works only on a primary, and
@@ -83,9 +83,9 @@ impl OwnRole {
         let create = match client.rows(&self.check(), LOCAL_TIMEOUT).await?.first() {
             Some(found) if found.is_true(0) => return Ok(()),
             Some(found) if found.is_true(1) => {
-                let aside = format!("{name}_{}", found.number::<u32>(2).unwrap_or_default());
-                tracing::warn!("renaming role {name} to {aside}: {NOT_OURS}");
-                format!("alter role {name} rename to {aside};\ncreate role {name};\n")
+                let new_name = format!("{name}_{}", found.number::<u32>(2).unwrap_or_default());
+                tracing::warn!("renaming role {name} to {new_name}: {RESERVED_NAME}");
+                format!("alter role {name} rename to {new_name};\ncreate role {name};\n")
             }
             Some(_) => String::new(),
             None => format!("create role {name};\n"),
@@ -200,15 +200,15 @@ pub(super) async fn create_roles(
     single_user: Command,
 ) -> Result<(), PostgresError> {
     let what = format!("create the roles {NODE_ROLE}, {SPARE_ROLE} and {REPLICATION_ROLE}");
-    let warnings = run_alone(single_user, &statements_for_roles(instance), &what).await?;
-    for warning in warnings.iter().filter(|warning| warning.starts_with("renaming")) {
+    let warnings = run_single_user(single_user, &statements_for_roles(instance), &what).await?;
+    for warning in warnings.iter().filter(|warning| warning.contains(RESERVED_NAME)) {
         tracing::warn!("{warning}");
     }
     Ok(())
 }
 
 /// Runs `sql` in `postgres --single`, and returns the server's warnings.
-pub(super) async fn run_alone(
+pub(super) async fn run_single_user(
     mut single_user: Command,
     sql: &str,
     what: &str,
@@ -242,10 +242,10 @@ pub fn statements_for_roles(instance: &PostgresInstance) -> String {
     let Roles { all } = Roles::of(instance);
     let create = |role: &OwnRole| {
         format!(
-            "do $$declare aside text := (select '{name}_' || oid::text from pg_authid \
-             where rolname = '{name}' and {}); begin if aside is not null then \
-             raise warning 'renaming the role {name} to %: {NOT_OURS}', aside; \
-             execute 'alter role {name} rename to ' || aside; end if; \
+            "do $$declare new_name text := (select '{name}_' || oid::text from pg_authid \
+             where rolname = '{name}' and {}); begin if new_name is not null then \
+             raise warning 'renaming role {name} to %: {RESERVED_NAME}', new_name; \
+             execute 'alter role {name} rename to ' || new_name; end if; \
              if to_regrole('{name}') is null then create role {name}; end if; end$$;\n{}",
             role.is_foreign(),
             role.statements(),

@@ -66,14 +66,15 @@ fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError>
             Some(..0) => (&*directory, data),
             // Only the counter file is missing. Tolerate that, because a cleanup job may have
             // deleted it on every host.
-            None if has_started && has_files_of_postgres(&directory) => continue,
+            None if has_started && has_postgres_files(&directory) => continue,
             None => {
                 let disks = Disks { directories: vec![directory.clone()], ..Disks::default() };
                 disks.check().map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
                 (&*directory, data)
             }
         };
-        let [older, newer] = [older, newer].map(Path::display);
+        let older = older.display();
+        let newer = newer.display();
         return Err(PostgresError::Permanent(diagnostic!(
             "{} is older than {} according to their {} files; a volume may have been replaced or \
              restored from a snapshot",
@@ -89,11 +90,11 @@ fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError>
 fn volumes_of(data: &Path) -> Vec<String> {
     let links = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
     let links = links.map(|link| format!("pg_tblspc/{}", link.file_name().display()));
-    let leads_away = |it: &String| data.join(it).is_symlink() || is_mount_point(&data.join(it));
-    links.chain(["pg_wal".into()]).filter(leads_away).collect()
+    let is_external = |it: &String| data.join(it).is_symlink() || is_mount_point(&data.join(it));
+    links.chain(["pg_wal".into()]).filter(is_external).collect()
 }
 
-fn has_files_of_postgres(directory: &Path) -> bool {
+fn has_postgres_files(directory: &Path) -> bool {
     directory.join("archive_status").exists()
         || super::tablespaces::contents(directory).is_ok_and(|found| !found.is_empty())
 }
@@ -125,11 +126,12 @@ mod tests {
     #[test]
     fn a_volume_that_went_back_is_damage_and_an_interrupted_count_is_not() {
         let root = tempfile::tempdir().unwrap();
-        let [data, wal] = ["data", "wal"].map(|name| root.path().join(name));
+        let data = root.path().join("data");
+        let wal = root.path().join("wal");
         fs::create_dir(&data).unwrap();
         fs::create_dir_all(wal.join("archive_status")).unwrap();
         std::os::unix::fs::symlink(&wal, data.join("pg_wal")).unwrap();
-        let goes_back = |directory: &Path, counts| {
+        let roll_back = |directory: &Path, counts| {
             forget(&data).unwrap();
             advance(&data, false).unwrap();
             let snapshot = read(directory).unwrap();
@@ -137,9 +139,9 @@ mod tests {
             write(directory, &snapshot).unwrap();
             advance(&data, false).map_err(|why| why.to_string())
         };
-        assert!(goes_back(&wal, 1).unwrap_err().contains("/wal is older"));
-        assert!(goes_back(&data, 2).unwrap_err().contains("/data is older"));
-        assert_eq!(goes_back(&data, 1), Ok(()));
+        assert!(roll_back(&wal, 1).unwrap_err().contains("/wal is older"));
+        assert!(roll_back(&data, 2).unwrap_err().contains("/data is older"));
+        assert_eq!(roll_back(&data, 1), Ok(()));
         // A missing counter is tolerated only while the server is running and its files still
         // exist.
         forget(&wal).unwrap();

@@ -26,17 +26,18 @@ pub(crate) fn new_wal_directory(parent: &Path) -> PathBuf {
 
 /// Fails if `parent` already contains WAL. In that case the data volume is probably not mounted,
 /// and clients would mistake a newly created database for the old one.
-pub fn check_no_old_wal(parent: &Path) -> Result<(), String> {
+pub fn check_no_old_wal(parent: &Path) -> anyhow::Result<()> {
     let inside = fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path());
     let old = inside.chain([parent.into()]).find(|it| it.join("archive_status").exists());
-    old.map_or(Ok(()), |old| {
-        Err(format!(
+    if let Some(old) = old {
+        anyhow::bail!(
             "the data directory is empty, but {} contains WAL from an existing database. Mount \
              the data volume of that database. To create a new database instead, choose another \
              WAL directory or delete the old WAL",
             old.display()
-        ))
-    })
+        );
+    }
+    Ok(())
 }
 
 /// The WAL directory of `data` under `postgres.wal_dir`. Returns `None` if the current data
@@ -49,6 +50,8 @@ pub(super) fn own_directory_of(instance: &PostgresInstance, data: &Path) -> Opti
 
 /// Deletes an unused data directory together with its WAL.
 pub(crate) fn remove_with_wal(instance: &PostgresInstance, data: &Path) -> io::Result<()> {
-    own_directory_of(instance, data).map_or(Ok(()), |directory| remove_directory(&directory))?;
+    if let Some(directory) = own_directory_of(instance, data) {
+        remove_directory(&directory)?;
+    }
     remove_directory(data)
 }

@@ -39,8 +39,8 @@ pub(crate) type NeededWal = BTreeMap<NodeId, Option<Lsn>>;
 
 /// Derives each member's WAL requirement from its slot on the upstream. The upstream has no slot
 /// for itself, but is included because it may have to be rewound later.
-pub(crate) fn needed_wal(of_upstream: &Slots, upstream: Option<NodeId>) -> NeededWal {
-    let needed = of_upstream.iter().map(|(node, slot)| (*node, slot.restart_lsn));
+pub(crate) fn needed_wal(upstream_slots: &Slots, upstream: Option<NodeId>) -> NeededWal {
+    let needed = upstream_slots.iter().map(|(node, slot)| (*node, slot.restart_lsn));
     needed.chain(upstream.map(|node| (node, None))).collect()
 }
 
@@ -62,7 +62,8 @@ pub(crate) async fn read(client: &Session) -> Result<Slots, SessionError> {
     let slot = |row: &Row| {
         let member = parse_slot_name(row.text(0)?)?;
         let restart_lsn = row.text(2).and_then(parse_lsn);
-        let (active, holds_back_vacuum) = (row.is_true(1), row.is_true(3));
+        let active = row.is_true(1);
+        let holds_back_vacuum = row.is_true(3);
         Some((member, Slot { active, restart_lsn, holds_back_vacuum }))
     };
     Ok(rows.iter().filter_map(slot).collect())
@@ -85,10 +86,11 @@ pub(crate) fn kept_for_absent(slots: &Slots, end: Lsn) -> Vec<(NodeId, u64)> {
 pub(crate) fn kept_for_commits(slots: &Slots, sync: &SyncStandbys, end: Lsn) -> u64 {
     let Some(last) = (sync.confirmations as usize).checked_sub(1) else { return 0 };
     let kept = |slot: &Slot| Some(end.ahead_of(slot.restart_lsn?));
-    let of_sync = sync.standbys.iter().filter_map(|node| slots.get(node));
-    let mut streaming: Vec<_> = of_sync.clone().filter(|it| it.active).filter_map(kept).collect();
+    let sync_slots = sync.standbys.iter().filter_map(|node| slots.get(node));
+    let mut streaming: Vec<_> =
+        sync_slots.clone().filter(|it| it.active).filter_map(kept).collect();
     streaming.sort_unstable();
-    streaming.get(last).copied().or_else(|| of_sync.filter_map(kept).max()).unwrap_or_default()
+    streaming.get(last).copied().or_else(|| sync_slots.filter_map(kept).max()).unwrap_or_default()
 }
 
 /// The redo position of the local standby's last restartpoint.

@@ -67,21 +67,21 @@ pub(crate) struct UpstreamInfo {
 }
 
 /// A background task that queries an upstream, and may outlive the operation that started it.
-struct Conversation<T>(Mutex<Option<(Upstream, Answer<T>)>>);
+struct BackgroundQuery<T>(Mutex<Option<(Upstream, QueryTask<T>)>>);
 
-type Answer<T> = AbortOnDropHandle<Result<T, PostgresError>>;
+type QueryTask<T> = AbortOnDropHandle<Result<T, PostgresError>>;
 
-impl<T> Default for Conversation<T> {
+impl<T> Default for BackgroundQuery<T> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<T: Send + 'static> Conversation<T> {
+impl<T: Send + 'static> BackgroundQuery<T> {
     /// Waits for the result, and returns `None` if the deadline `until` passes first. The next call
     /// for the same upstream resumes waiting. If no task exists for this upstream, `begin` starts
     /// one.
-    async fn answer<F>(
+    async fn wait<F>(
         &self,
         upstream: &Upstream,
         until: Instant,
@@ -106,8 +106,8 @@ impl<T: Send + 'static> Conversation<T> {
 /// The background queries in progress on the upstream.
 #[derive(Default)]
 pub(crate) struct UpstreamQueries {
-    info: Conversation<UpstreamInfo>,
-    checkpoint: Conversation<()>,
+    info: BackgroundQuery<UpstreamInfo>,
+    checkpoint: BackgroundQuery<()>,
 }
 
 impl UpstreamQueries {
@@ -121,7 +121,7 @@ impl UpstreamQueries {
         let until = Instant::now() + OBSERVE_TIMEOUT;
         loop {
             let begin = || query(instance.clone(), upstream.clone());
-            let Some(info) = self.info.answer(upstream, until, begin).await else {
+            let Some(info) = self.info.wait(upstream, until, begin).await else {
                 return Err(PostgresError::Transient(diagnostic!(
                     "still waiting for {} at {} to respond to the initial queries",
                     upstream.node,
@@ -145,7 +145,7 @@ impl UpstreamQueries {
     ) -> Result<(), PostgresError> {
         let until = Instant::now() + OBSERVE_TIMEOUT;
         let begin = || checkpoint(instance.clone(), source.clone());
-        let answer = self.checkpoint.answer(source, until, begin).await;
+        let answer = self.checkpoint.wait(source, until, begin).await;
         answer.unwrap_or_else(|| {
             Err(PostgresError::Transient(diagnostic!(
                 "waiting for {} to finish its first checkpoint after promotion",

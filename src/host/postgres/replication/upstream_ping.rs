@@ -17,7 +17,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::session::{REMOTE_TIMEOUT, check_streaming};
 
 /// If a response takes longer than this, the node reconnects.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The ping interval, which leaves a third of [`KEEPALIVE`] for the response.
 const INTERVAL: Duration = KEEPALIVE.saturating_sub(Duration::from_millis(100));
 /// A replication protocol command, so it does not read any catalog that a client could lock.
@@ -67,7 +67,7 @@ async fn ping(instance: PostgresInstance, address: String, results: Arc<Mutex<Pi
     loop {
         if let Ok(Ok(session)) = timeout(REMOTE_TIMEOUT, check_streaming(&instance, &address)).await
         {
-            while let Ok(row) = session.row(IN_RECOVERY, ANSWER_TIMEOUT).await {
+            while let Ok(row) = session.row(IN_RECOVERY, RESPONSE_TIMEOUT).await {
                 let is_primary = row.text(0) == Some("off");
                 results.lock().is_standby = !is_primary;
                 if is_primary {

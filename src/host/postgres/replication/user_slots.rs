@@ -265,18 +265,19 @@ pub(crate) fn unusable(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> 
 pub(crate) fn check_parameters(
     own: &[UserSlot],
     changes: &BTreeMap<String, Option<String>>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let Some(level) = changes.get("wal_level") else { return Ok(()) };
     let level = level.as_deref().unwrap_or("replica");
-    let logical = own.iter().find(|slot| slot.logical);
-    match logical.filter(|_| !level.eq_ignore_ascii_case("logical")) {
-        None => Ok(()),
-        Some(slot) => Err(format!(
+    if !level.eq_ignore_ascii_case("logical")
+        && let Some(slot) = own.iter().find(|slot| slot.logical)
+    {
+        anyhow::bail!(
             "PostgreSQL would not start with wal_level = \"{level}\" because logical replication \
              slot \"{}\" exists; drop the slot first, or keep wal_level = logical",
             slot.name
-        )),
+        );
     }
+    Ok(())
 }
 
 /// The slots last seen on the upstream on this timeline, plus any copies that could not be dropped
@@ -284,8 +285,10 @@ pub(crate) fn check_parameters(
 pub(crate) fn known(instance: &PostgresInstance, timeline: &str) -> BTreeSet<String> {
     let text = fs::read_to_string(instance.home.join(KNOWN)).unwrap_or_default();
     let mut lines = text.lines();
-    let is_current = lines.next() == Some(timeline);
-    lines.filter(|_| is_current).map(ToOwned::to_owned).collect()
+    if lines.next() != Some(timeline) {
+        return BTreeSet::new();
+    }
+    lines.map(ToOwned::to_owned).collect()
 }
 
 pub(crate) fn remember(
@@ -375,11 +378,11 @@ mod tests {
             BTreeMap::from([("wal_level".to_owned(), level.map(ToOwned::to_owned))])
         };
         for too_low in [Some("replica"), None] {
-            let refused = check_parameters(&slots, &level(too_low)).unwrap_err();
+            let refused = check_parameters(&slots, &level(too_low)).unwrap_err().to_string();
             assert!(refused.contains("\"subscriber\" exists; drop the slot first"), "{refused}");
-            assert_eq!(check_parameters(&slots[..1], &level(too_low)), Ok(()));
+            check_parameters(&slots[..1], &level(too_low)).unwrap();
         }
-        assert_eq!(check_parameters(&slots, &level(Some("LOGICAL"))), Ok(()));
-        assert_eq!(check_parameters(&slots, &BTreeMap::new()), Ok(()));
+        check_parameters(&slots, &level(Some("LOGICAL"))).unwrap();
+        check_parameters(&slots, &BTreeMap::new()).unwrap();
     }
 }

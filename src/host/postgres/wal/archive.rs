@@ -25,7 +25,7 @@ pub(crate) const SLOT: &str = "pg_replica_archive";
 
 /// How long archiving may keep failing for a file that no restore needs, before the file is
 /// skipped.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+const SKIP_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) fn status_directory(data: &Path) -> PathBuf {
     data.join("pg_wal/archive_status")
@@ -83,10 +83,10 @@ pub(crate) fn state(
         let Ok(since) = entry.metadata().and_then(|metadata| metadata.modified()) else { continue };
         let age = SystemTime::now().duration_since(since).unwrap_or_default();
         if failed_file == Some(name) {
-            if age > GIVE_UP_AFTER && give_up(data, name)? {
+            if age > SKIP_AFTER && try_skip(data, name)? {
                 continue;
             }
-            if !may_be_given_up(data, name)? {
+            if !is_skippable(data, name)? {
                 mark_placeholders(data)?;
             }
             state.failed_file = Some(name.to_owned());
@@ -104,7 +104,7 @@ pub(crate) fn unarchived_file(data: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(status_directory(data))? {
         if let Some(name) = name_of(&entry?.path()).strip_suffix(".ready")
             && data.join("pg_wal").join(name).try_exists()?
-            && !may_be_given_up(data, name)?
+            && !is_skippable(data, name)?
         {
             return Ok(Some(name.to_owned()));
         }
@@ -122,8 +122,8 @@ pub(crate) fn unarchived_file(data: &Path) -> io::Result<Option<String>> {
 /// - A placeholder history file is not needed if a failed primary has already archived a real
 ///   history file for that timeline. If the archive is merely unavailable, the placeholder must be
 ///   archived later (see [`mark_placeholders`]).
-fn give_up(data: &Path, name: &str) -> io::Result<bool> {
-    if !may_be_given_up(data, name)? {
+fn try_skip(data: &Path, name: &str) -> io::Result<bool> {
+    if !is_skippable(data, name)? {
         return Ok(false);
     }
     let status = |suffix: &str| status_directory(data).join(format!("{name}.{suffix}"));
@@ -132,7 +132,7 @@ fn give_up(data: &Path, name: &str) -> io::Result<bool> {
     Ok(true)
 }
 
-fn may_be_given_up(data: &Path, name: &str) -> io::Result<bool> {
+fn is_skippable(data: &Path, name: &str) -> io::Result<bool> {
     let timeline = name.strip_suffix(".history").and_then(|it| u32::from_str_radix(it, 16).ok());
     let is_placeholder = match timeline {
         Some(timeline) => TimelineHistory::read(data, Timeline(timeline))?.is_placeholder(),
@@ -262,7 +262,7 @@ mod tests {
         let partial = "000000010000000000000004.partial";
         fs::write(status.join(format!("{partial}.ready")), "").unwrap();
         let seen = state(&data, Some(partial), at(13), SEGMENT);
-        let gave_up = [partial, "000000010000000000000003"].map(|it| give_up(&data, it).unwrap());
+        let skipped = [partial, "000000010000000000000003"].map(|it| try_skip(&data, it).unwrap());
         fs::remove_dir_all(&data).unwrap();
         // Newly marked are segment 3 of timeline 1, segment 4 of timeline 2, and the history file
         // of timeline 2. Segment 5 of timeline 2 was already marked.
@@ -270,6 +270,6 @@ mod tests {
         let (state, archived_to) = seen.unwrap();
         assert_eq!((state.waiting_files, archived_to), (5, at(6)));
         assert_eq!(state.failed_file.as_deref(), Some(partial));
-        assert_eq!(gave_up, [true, false]);
+        assert_eq!(skipped, [true, false]);
     }
 }

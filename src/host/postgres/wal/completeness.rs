@@ -68,11 +68,11 @@ pub(crate) fn note_consistent(
     flush_lsn: Option<Lsn>,
     end_at_primary: Option<Lsn>,
 ) -> io::Result<Missing> {
-    let lacks = missing(data);
-    if lacks == Missing::Nothing {
-        return Ok(lacks);
+    let state = missing(data);
+    if state == Missing::Nothing {
+        return Ok(state);
     }
-    if lacks == Missing::RecentCommits {
+    if state == Missing::RecentCommits {
         let file = sibling(data, FILE);
         let known = parse_lsn(&fs::read_to_string(&file)?);
         if known.is_none()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 
+use anyhow::Context;
 use parking_lot::Mutex;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
@@ -94,18 +95,18 @@ impl ControlFile {
             briefly_blocking(move || Ok((major, fs::read(file)?)))
         };
 
-        let Ok(input) = read_input().await else { return Self::print(instance).await };
+        let Ok(input) = read_input().await else { return Self::read_uncached(instance).await };
         if let Some((_, control)) = LAST.lock().as_ref().filter(|(known, _)| *known == input) {
             return Ok(control.clone());
         }
-        let control = Self::print(instance).await?;
+        let control = Self::read_uncached(instance).await?;
         if read_input().await.is_ok_and(|afterwards| afterwards == input) {
             *LAST.lock() = Some((input, control.clone()));
         }
         Ok(control)
     }
 
-    async fn print(instance: &PostgresInstance) -> Result<Self, PostgresError> {
+    async fn read_uncached(instance: &PostgresInstance) -> Result<Self, PostgresError> {
         let mut command = instance.command("pg_controldata");
         command.arg("-D").arg(&instance.data);
         let printed = run(command).await;
@@ -123,31 +124,37 @@ impl ControlFile {
         if (is_distrusted || (printed.is_err() && is_lost())) && is_own_version() {
             return Err(PostgresError::Permanent(diagnostic!("{} is damaged", file.display())));
         }
-        Self::parse(&printed?.stdout).map_err(Diagnostic::private).map_err(PostgresError::Transient)
+        Self::parse(&printed?.stdout)
+            .map_err(|why| PostgresError::Transient(Diagnostic::private(format!("{why:#}"))))
     }
 
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let fields: BTreeMap<&str, &str> = text
             .lines()
             .filter_map(|line| line.split_once(':'))
             .map(|(key, value)| (key.trim(), value.trim()))
             .collect();
         let field = |key: &str| {
-            fields.get(key).copied().ok_or_else(|| format!("pg_controldata did not print `{key}`"))
+            fields
+                .get(key)
+                .copied()
+                .with_context(|| format!("pg_controldata did not print `{key}`"))
         };
         let invalid = |key: &str, value: &str| {
             format!("pg_controldata printed an invalid value for `{key}`: `{value}`")
         };
         let number = |key: &str| {
             let value = field(key)?;
-            value.parse::<u64>().map_err(|_| invalid(key, value))
+            value.parse::<u64>().with_context(|| invalid(key, value))
         };
         let timeline = |key: &str| {
-            u32::try_from(number(key)?).map(Timeline).map_err(|error| error.to_string())
+            u32::try_from(number(key)?)
+                .map(Timeline)
+                .with_context(|| format!("`{key}` is out of range"))
         };
         let lsn = |key: &str| {
             let value = field(key)?;
-            parse_lsn(value).ok_or_else(|| invalid(key, value))
+            parse_lsn(value).with_context(|| invalid(key, value))
         };
         let state = field("Database cluster state")?;
         let min_recovery_timeline = timeline("Min recovery ending loc's timeline")?;
@@ -161,8 +168,9 @@ impl ControlFile {
             timeline: checkpoint_timeline.max(min_recovery_timeline),
             min_recovery_point: (min_recovery_timeline, lsn("Minimum recovery ending location")?),
             checkpoint: lsn("Latest checkpoint location")?,
-            is_logical: field("wal_level setting") == Ok("logical"),
-            has_used_fake_lsns: lsn("Fake LSN counter for unlogged rels") != Ok(FIRST_FAKE_LSN),
+            is_logical: field("wal_level setting").is_ok_and(|level| level == "logical"),
+            has_used_fake_lsns: lsn("Fake LSN counter for unlogged rels").ok()
+                != Some(FIRST_FAKE_LSN),
             segment_bytes: number("Bytes per WAL segment")?,
             page_format: PAGE_FORMAT
                 .into_iter()
@@ -201,7 +209,7 @@ Bytes per WAL segment:                16777216
         let crashed = SHUT_DOWN.replace("shut down", "in production");
         let crashed = ControlFile::parse(&crashed).unwrap();
         assert!(!crashed.clean && crashed.crashed);
-        let error = ControlFile::parse("Database system identifier: 7").unwrap_err();
+        let error = ControlFile::parse("Database system identifier: 7").unwrap_err().to_string();
         assert!(error.contains("Database cluster state"), "{error}");
     }
 

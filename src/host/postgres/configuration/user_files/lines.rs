@@ -42,12 +42,12 @@ pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Li
 pub(super) fn configured_rules(instance: &PostgresInstance) -> Result<Vec<Line>, BrokenFile> {
     let reader = LineReader { instance, file: UserFile::Hba, depth: 0 };
     let mut lines = reader.expand(&instance.hba.join("\n"), "postgres.hba", &instance.data)?;
-    let of_cluster = instance.cluster_hba_file();
+    let cluster_file = instance.cluster_hba_file();
     // Under `restrict_commands`, ignore the cluster's rules. An admin could otherwise add a rule to
     // log in as a superuser and run commands.
-    if of_cluster.exists() && !instance.locks_programs {
-        let rules = instance.read_text(&of_cluster);
-        let rules = rules.map_err(|why| reader.cannot_read(&of_cluster, "hba", &why))?;
+    if cluster_file.exists() && !instance.locks_programs {
+        let rules = instance.read_text(&cluster_file);
+        let rules = rules.map_err(|why| reader.cannot_read(&cluster_file, "hba", &why))?;
         lines.extend(reader.expand(&rules, "cluster setting hba", &instance.home)?);
     }
     Ok(lines)
@@ -84,7 +84,8 @@ impl LineReader<'_> {
     }
 
     fn expand(self, text: &str, name: &str, directory: &Path) -> Result<Vec<Line>, BrokenFile> {
-        let (mut lines, mut numbered) = (Vec::new(), text.lines().zip(1..));
+        let mut lines = Vec::new();
+        let mut numbered = text.lines().zip(1..);
         while let Some((first, number)) = numbered.next() {
             // This shortcut handles nearly all of a typical `postgresql.conf`.
             if first.is_empty()
@@ -92,7 +93,8 @@ impl LineReader<'_> {
             {
                 continue;
             }
-            let (mut text, place) = (first.to_owned(), format!("{name} line {number}"));
+            let mut text = first.to_owned();
+            let place = format!("{name} line {number}");
             while !self.file.has_parameters() && text.ends_with('\\') {
                 text.pop();
                 text += numbered.next().map(|it| it.0).filter(|it| !it.is_empty()).unwrap_or(" ");
@@ -161,7 +163,10 @@ impl LineReader<'_> {
     /// empty.
     fn pieces(self, line: &str) -> Vec<(&str, &str)> {
         let (quote, separator) = if self.file.has_parameters() { ('\'', '=') } else { ('"', ',') };
-        let (mut pieces, mut start, mut end, mut is_quoted) = (Vec::new(), 0, line.len(), false);
+        let mut pieces = Vec::new();
+        let mut start = 0;
+        let mut end = line.len();
+        let mut is_quoted = false;
         for (at, character) in line.char_indices() {
             is_quoted ^= character == quote;
             if !is_quoted && character == '#' {

@@ -145,7 +145,7 @@ async fn update_configured_rules(instance: &PostgresInstance) -> io::Result<()> 
         (UserFile::Hba.last_good(&own).as_ref() != Some(&text)).then_some(text)
     };
     let Some(text) = blocking(move || Ok(read())).await? else { return Ok(()) };
-    if trial::complaint_about(instance, UserFile::Hba, &text).await?.is_none() {
+    if trial::find_error(instance, UserFile::Hba, &text).await?.is_none() {
         replace_file(&UserFile::Hba.copy(instance), text.as_bytes())?;
     }
     Ok(())
@@ -162,7 +162,7 @@ pub(crate) async fn check_rules(
     rules: &[String],
 ) -> Result<(), Diagnostic> {
     let text = rules.join("\n") + "\nlocal all all reject\n";
-    let complaint = trial::complaint_about(instance, UserFile::Hba, &text).await;
+    let complaint = trial::find_error(instance, UserFile::Hba, &text).await;
     let complaint = complaint
         .map_err(|why| diagnostic!("could not validate the hba rules on this member: {}", why))?;
     complaint.map_or(Ok(()), |it| {
@@ -177,10 +177,10 @@ pub(crate) fn write_config_file(
 ) -> io::Result<bool> {
     let is_broken = broken.iter().any(|it| it.file == UserFile::Parameters);
     let uses_copy = is_broken && UserFile::Parameters.copy(instance).exists();
-    let of_user = if uses_copy { "postgresql.conf.good" } else { "../postgresql.conf" };
+    let user_file = if uses_copy { "postgresql.conf.good" } else { "../postgresql.conf" };
     let text = format!(
         "# Written by pg_replica, which overwrites changes. Edit ../postgresql.conf instead.\n\
-         include '{of_user}'\ninclude '../{}'\n",
+         include '{user_file}'\ninclude '../{}'\n",
         settings::FILE
     );
     instance.write_if_changed(&instance.config_file(), &text)
@@ -221,7 +221,7 @@ async fn try_and_keep(
     good: Option<String>,
 ) -> io::Result<Option<BrokenFile>> {
     let text = lines::text(present);
-    let Some(complaint) = trial::complaint_about(instance, file, &text).await? else {
+    let Some(complaint) = trial::find_error(instance, file, &text).await? else {
         if file == UserFile::Hba
             && let Some(own) = file.own_rules(instance).filter(|own| text.ends_with(own))
         {

@@ -57,12 +57,13 @@ pub(super) struct Complaint {
 }
 
 /// Runs a trial with `text` as the contents of `file`. Returns `None` if PostgreSQL accepts it.
-pub(super) async fn complaint_about(
+pub(super) async fn find_error(
     instance: &PostgresInstance,
     file: UserFile,
     text: &str,
 ) -> io::Result<Option<Complaint>> {
-    let (own, text) = (instance.clone(), text.to_owned());
+    let own = instance.clone();
+    let text = text.to_owned();
     let directory = blocking(move || prepare(&own, file, &text)).await?;
     let data = directory.path().join("data");
     let mut command = instance.command("postgres");
@@ -93,7 +94,7 @@ pub(super) async fn complaint_about(
     let ended = timeout(TIME_LIMIT, run_with(command, keep)).await?;
     match ended {
         Err(why) if log.is_empty() => Err(io::Error::other(why)),
-        Ok(_) | Err(_) => Ok(judge(file, &log)),
+        Ok(_) | Err(_) => Ok(error_in_log(file, &log)),
     }
 }
 
@@ -107,7 +108,7 @@ fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Resul
         fs::copy(instance.data.join(name), data.join(name))?;
     }
     for other in UserFile::ALL {
-        let good = other.last_good(instance).filter(|_| file.has_parameters());
+        let good = if file.has_parameters() { other.last_good(instance) } else { None };
         let mut text = match other {
             _ if other == file => text.to_owned(),
             UserFile::Parameters | UserFile::AlterSystem => good.unwrap_or_default(),
@@ -123,7 +124,7 @@ fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Resul
     Ok(directory)
 }
 
-fn judge(file: UserFile, log: &[String]) -> Option<Complaint> {
+fn error_in_log(file: UserFile, log: &[String]) -> Option<Complaint> {
     let recovery = log.iter().position(|line| line.contains("FATAL:  required WAL directory"));
     // A server starts in spite of errors in `pg_ident.conf`, but then ignores that whole file.
     if recovery.is_some() && file != UserFile::Ident {
@@ -131,7 +132,11 @@ fn judge(file: UserFile, log: &[String]) -> Option<Complaint> {
     }
     let start = &log[..recovery.unwrap_or(log.len())];
     let mut errors = start.iter().filter(|line| !line.starts_with("00000 "));
-    let first = errors.next().or(log.last().filter(|_| recovery.is_none()))?;
+    let first = match errors.next() {
+        Some(error) => error,
+        None if recovery.is_none() => log.last()?,
+        None => return None,
+    };
     let number =
         |line: &String| line.rsplit_once("line ")?.1.split([' ', ',']).next()?.parse().ok();
     let context = errors.find(|line| !line.contains("HINT:") && !line.contains("DETAIL:"));
