@@ -61,7 +61,7 @@ fn an_adopted_database_keeps_its_rows() {
     cluster.psql(1, "create table kept as select generate_series(1, 1000) as number");
     let roles = "create role replica_keeper replication; create role app in role replica_keeper";
     cluster.psql(1, roles);
-    assert_refused(&cluster, "PostgreSQL is running on");
+    assert_refused(&cluster, "PostgreSQL is running in");
     let without_node = cluster.try_psql(1, "create extension pg_replica; select replica.status()");
     assert_contains(&without_node.unwrap_err(), "not a member of a pg_replica cluster");
     stop_by_hand(&cluster, 1, "immediate");
@@ -227,7 +227,7 @@ fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
     let options = ["--yes", "--restore-command", &restore_command, "--target-time", &wanted];
     let restore = || outcome(cluster.node("restore", 1, &[]).args(options));
     assert_contains(&restore().unwrap(), &system_id);
-    assert_contains(&restore().unwrap_err(), "contains no backup that was just restored");
+    assert_contains(&restore().unwrap_err(), "does not contain a freshly restored backup");
     start_node(&mut cluster, &system_id);
     cluster.await_psql(1, "insert into kept values (3)", "");
     assert_eq!(cluster.psql(1, "select string_agg(number::text, ',') from kept"), "1,3");

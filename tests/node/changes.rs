@@ -42,7 +42,7 @@ fn a_file_is_applied_whole_or_not_at_all(cluster: &Cluster) {
         (format!("{RULE}parameters.jit = 'perhaps'"), "jit"),
         (format!("{RULE}backup.keep_days = 0"), "keep_days"),
         (format!("{RULE}jit"), "line 3"),
-        (RULE.replace("trust", "trsut"), "rule 1 of hba"),
+        (RULE.replace("trust", "trsut"), "invalid hba rule 1"),
         (RULE.replace("mode", "#"), "mode is missing"),
     ] {
         assert_contains(&apply(cluster, &text, "").expect_err(why), why);

@@ -72,7 +72,7 @@ fn a_logging_collector_neither_delays_a_switchover_nor_loses_its_files_in_a_rewi
     cluster.wait_for(Condition::PrimaryOtherThan(second));
     cluster.start(&[second]);
     cluster.wait_for(Condition::Streaming);
-    assert_contains(&cluster.log(second), "saved the WAL that only this member has");
+    assert_contains(&cluster.log(second), "saved the diverged WAL");
     assert_contains(&read(&cluster, second, "log/server.csv"), "last_words");
     assert!(!Path::new(&cluster.path(second, "data/log")).exists());
 }

@@ -48,11 +48,11 @@ fn a_broken_file_is_named_with_its_line_and_prevents_no_start() {
         ("postgresql.conf", "work_mem = 'secret", "syntax error"),
         ("postgresql.conf", "wrok_mem = 1", "unrecognized configuration parameter"),
         ("postgresql.conf", "shared_preload_libraries = 'secret'", "could not access file"),
-        ("conf.d/own.conf", "include 'own.conf'", "cannot read"),
+        ("conf.d/own.conf", "include 'own.conf'", "could not read"),
         ("conf.d/own.conf", "work_mem = secret", "invalid value"),
         ("postgresql.auto.conf", "work_mem = 'secret", "syntax error"),
         ("pg_hba.conf", "local all all secret", "invalid authentication method"),
-        ("pg_hba.conf", "local all @missing trust", "cannot read"),
+        ("pg_hba.conf", "local all @missing trust", "could not read"),
         ("pg_ident.conf", "half secret", "missing entry"),
         ("pg_ident.conf", "map /(secret role", "invalid regular expression"),
     ];

@@ -412,7 +412,7 @@ mod tests {
             }
             Err(bad) => {
                 let bad = bad.to_string();
-                let is_missing = ["were not found", "does not exist", "is not installed"]
+                let is_missing = ["could not find", "does not exist", "is not installed"]
                     .iter()
                     .any(|text| bad.contains(text));
                 assert!(bad.contains("node.toml:") && is_missing, "{bad}");

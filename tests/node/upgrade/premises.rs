@@ -138,7 +138,7 @@ fn a_missing_pg_hba_conf_is_not_replaced_by_that_of_initdb() {
     let file = cluster.path(primary, "data/pg_hba.conf");
     let elsewhere = cluster.path(primary, "pg_hba.conf");
     fs::rename(&file, &elsewhere).unwrap();
-    cluster.assert_refused(&["--check"], &format!("cannot read {file}"));
+    cluster.assert_refused(&["--check"], &format!("could not read {file}"));
 
     fs::hard_link(&elsewhere, &file).unwrap();
     cluster.before_conversion(&format!("rm {file}"));

@@ -77,7 +77,7 @@ fn only_admins_see_the_values_of_settings_and_the_output_of_programs() {
     for (settings, culprit) in [
         (format!("parameters.work_mem = '{MARKER}'"), "work_mem: (hidden)\nHINT: Add --show"),
         (format!("parameters.session_preload_libraries = '{MARKER}'"), "not installed"),
-        (format!("hba = ['host all nobody all md5 {MARKER}']"), "rule 1 of hba"),
+        (format!("hba = ['host all nobody all md5 {MARKER}']"), "invalid hba rule 1"),
     ] {
         assert_contains(&apply(&cluster, &settings).unwrap_err(), culprit);
     }
