@@ -1,11 +1,12 @@
 //! The record of what has been verified in a stanza.
 //!
-//! Reading a terabyte again and again would be too expensive, so each result is stored with a
-//! *fingerprint* of the files that it is about: their names, sizes and modification times. A check
-//! lists the repository, and reads only what is new or has a different fingerprint. The primary
-//! stores the catalog in the repository, for its successors and for restores. If the catalog is
-//! lost, everything is verified again, but the loss of the newest WAL files can no longer be
-//! detected.
+//! Rereading a terabyte of backups on every check would be too expensive, so each result is stored
+//! with a *fingerprint* of the names, sizes and modification times of the files that it covers. A
+//! check lists the repository, and reads only files that are new or have changed.
+//!
+//! The primary stores the catalog in the repository, where later primaries and restores can use it.
+//! If the catalog is lost, everything is verified again, but the loss of the newest WAL files can
+//! no longer be detected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -29,24 +30,26 @@ const SEGMENT_NAME_LENGTH: usize = 24;
 /// pgBackRest names a segment's directory after the first characters of the segment's name.
 const DIRECTORY_NAME_LENGTH: usize = 16;
 const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
-/// Commit times may go back by this much without being taken for a wrong clock. A session reads
-/// the clock before it writes its commit, and the clocks of two members differ slightly.
+/// How far commit timestamps may go backwards before we assume a clock error. Small inversions are
+/// normal, because a session reads the clock before it writes its commit record, and because the
+/// members' clocks differ slightly.
 pub(super) const CLOCK_TOLERANCE: i64 = 10 * Timestamp::SECOND;
-/// A stanza up to this size is verified as a whole after every backup.
+/// A stanza up to this size is verified in full after every backup.
 const SMALL_STANZA_BYTES: u64 = 10 << 30;
 
-/// What has been verified.
+/// The verification results for one stanza.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Catalog {
     segment_bytes: Option<u64>,
-    /// By pgBackRest's directories, each of which holds up to 4 GB of one timeline's WAL.
+    /// Keyed by pgBackRest's archive directories, each of which holds up to 4 GB of one timeline's
+    /// WAL.
     pub(super) directories: BTreeMap<String, VerifiedDirectory>,
     /// The history files of the timelines that have WAL.
     pub(super) histories: BTreeMap<Timeline, VerifiedHistory>,
     backups: BTreeMap<String, VerifiedBackup>,
-    /// The primary's last statement about the WAL that it had not archived yet.
+    /// The latest time up to which the primary has confirmed that all commits are archived.
     pub(super) complete_until: Option<CompleteUntil>,
-    /// The newest commit that the archive has ever held. It shows that the last files were lost.
+    /// The newest commit ever seen in the archive, used to detect the loss of the last segments.
     pub(super) newest_commit: Option<(Timeline, TimedLsn)>,
 }
 
@@ -63,21 +66,21 @@ pub(super) struct VerifiedDirectory {
     pub(super) restore_points: Vec<(String, TimedLsn)>,
 }
 
-/// A record of the WAL, and the time that the primary's clock showed when it was written.
+/// The position of a WAL record, and its timestamp according to the primary's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TimedLsn {
     pub(super) lsn: Lsn,
     pub(super) time: Timestamp,
 }
 
-/// Consecutive commits in intact WAL. A new run begins at a promotion, at the end of a backup,
-/// after a gap, and where the time goes back.
+/// Consecutive commits in intact WAL. A new run starts at a promotion, at the end of a backup,
+/// after a gap, and wherever the clock goes backwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CommitRun {
     pub(super) first: TimedLsn,
     pub(super) last: TimedLsn,
-    /// The two neighbouring commits that are furthest apart in time. If the clock has jumped
-    /// ahead during this run, it did so here.
+    /// The two consecutive commits that are furthest apart in time. If the clock jumped ahead
+    /// during this run, we assume that it did so here.
     pub(super) longest_pause: Option<(TimedLsn, TimedLsn)>,
 }
 
@@ -103,32 +106,32 @@ pub(super) struct CompleteUntil {
     pub(super) time: Timestamp,
 }
 
-/// What is known about the files of a backup, including those of the backups that it depends on.
+/// The verification status of a backup's files, including those of the backups that it depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum Integrity {
-    /// `pgbackrest verify` has accepted them, and they have not changed since.
+    /// The files passed `pgbackrest verify` and have not changed since.
     Verified,
-    /// They have not been verified yet.
+    /// The files have not been verified yet.
     Unverified,
-    /// They have changed since they were verified.
+    /// The files have changed since they were verified.
     Changed,
     /// A file is missing or fails its checksum.
     Damaged,
 }
 
-/// A backup, and what is known about its files.
+/// A backup and its verification status.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ListedBackup {
-    /// What pgBackRest says about it.
+    /// The metadata reported by `pgbackrest info`.
     #[serde(flatten)]
     pub backup: Backup,
-    /// The result of its verification.
+    /// The result of the last verification.
     pub integrity: Integrity,
     #[serde(skip)]
     fingerprint: String,
-    /// Whether `backup.bundle` has combined its small files.
+    /// Whether small files are stored in bundles (`backup.bundle`).
     #[serde(skip)]
     has_bundles: bool,
 }
@@ -136,18 +139,18 @@ pub struct ListedBackup {
 /// The backups of the cluster's stanza, for `pg_replica backup list`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BackupList {
-    /// The stanza's name.
+    /// The name of the stanza that the cluster currently writes to.
     pub stanza: String,
-    /// Oldest first.
+    /// The backups, oldest first.
     pub backups: Vec<ListedBackup>,
 }
 
-/// What the stanza holds at the moment.
+/// The current contents of the stanza.
 pub(super) struct Inventory {
     pub(super) is_encrypted: bool,
     /// Oldest first.
     pub(super) backups: Vec<ListedBackup>,
-    /// One file for each WAL segment, by the segment's name.
+    /// One file per WAL segment, keyed by segment name.
     pub(super) segments: BTreeMap<String, SegmentFile>,
     /// How many files were listed, and their total size.
     pub(super) files: usize,
@@ -166,7 +169,7 @@ impl SegmentFile {
 }
 
 impl Inventory {
-    /// Whether it is cheap to read all of it.
+    /// Whether the stanza is small enough to verify in full.
     pub(super) fn is_small(&self) -> bool {
         self.bytes <= SMALL_STANZA_BYTES
     }
@@ -186,7 +189,8 @@ impl Catalog {
         let path = format!("{directory}/{FILE}");
         let mut text = repository.get(&path).await;
         if text.is_err() {
-            // An outage must not be mistaken for damage: all WAL would be read again.
+            // Do not mistake a repository outage for a damaged catalog, or all WAL would be read
+            // again.
             repository.info().await?;
             text = repository.get(&path).await;
         }
@@ -243,7 +247,7 @@ impl Catalog {
         info: &StanzaInfo,
         inventory: &mut Inventory,
     ) -> Result<()> {
-        // `info` also lists backups that somebody has deleted. They get no fingerprint.
+        // `info` still lists backups whose files were deleted manually. These get no fingerprint.
         let mut fingerprints = BTreeMap::new();
         let mut unbundled = BTreeSet::new();
         for Backup { label, .. } in &info.backups {
@@ -253,7 +257,8 @@ impl Catalog {
             if listing.contains_key("backup.manifest") {
                 fingerprints.insert(label, fingerprint(listing.iter()));
             }
-            // The bundles themselves may be lost, so look for a small file outside them.
+            // The bundles themselves may be missing, so check whether a small file is stored
+            // separately.
             if listing.keys().any(|path| path.starts_with("pg_data/global/pg_control")) {
                 unbundled.insert(label);
             }
@@ -278,8 +283,9 @@ impl Catalog {
         Ok(())
     }
 
-    /// `pgbackrest verify` calls an incremental backup valid even if it needs a damaged bundle of
-    /// an earlier backup. So such damage counts against all backups that depend on that one.
+    /// `pgbackrest verify` reports an incremental backup as valid even if it needs a damaged bundle
+    /// from an earlier backup. We therefore treat all backups that depend on a damaged, bundled
+    /// backup as damaged.
     fn last_result(&self, backup: &Backup) -> Integrity {
         let mut references = backup.references.iter().filter_map(|label| self.backups.get(label));
         if references.any(|it| it.has_bundles && !it.is_intact) {
@@ -304,7 +310,7 @@ impl Catalog {
         let directory = self.directories.entry(name.to_owned()).or_default();
         let mut has_changed = directory.fingerprint != fingerprint_of(directory.files);
         if !has_changed && let Some(damaged) = directory.damaged.first() {
-            // The cause may have been temporary, such as wrong permissions.
+            // Retry the file, because the cause may have been temporary, such as wrong permissions.
             has_changed = repository.read_wal(damaged, &mut RecordReader::default()).await?;
         }
         if has_changed {
@@ -390,8 +396,8 @@ impl VerifiedDirectory {
                 if time.since(run.last.time) > longest {
                     run.longest_pause = Some((run.last, commit));
                 }
-                // A recovery stops before the first commit that is too late, so a commit is
-                // reached only at the latest time before it.
+                // Recovery stops at the first commit that is later than the target, so the
+                // effective time of a commit is the highest timestamp seen so far.
                 run.last = TimedLsn { lsn: commit.lsn, time: time.max(run.last.time) };
             }
             _ => self.runs.push(CommitRun { first: commit, last: commit, longest_pause: None }),
@@ -400,7 +406,8 @@ impl VerifiedDirectory {
     }
 }
 
-/// Returns whether the file is intact. It fails instead if the whole repository is unavailable.
+/// Reads a segment and returns whether it is intact. Returns an error if the whole repository is
+/// unavailable, so that an outage is not recorded as damage.
 pub(super) async fn read_segment(
     repository: &Repository,
     path: &str,
@@ -410,18 +417,18 @@ pub(super) async fn read_segment(
         return Ok(true);
     }
     *reader = RecordReader::default();
-    ensure!(repository.info().await?.is_some(), "the repository has disappeared");
+    ensure!(repository.info().await?.is_some(), "the stanza is no longer in the repository");
     Ok(false)
 }
 
-/// What `pgbackrest verify` has found.
+/// The results of `pgbackrest verify`.
 pub(super) struct Verification {
     backups: BTreeMap<String, VerifiedBackup>,
-    /// The names of the WAL segments about which it has complained.
+    /// The names of the WAL segments for which pgBackRest reported errors.
     suspect_segments: Vec<String>,
 }
 
-/// A run of `pgbackrest verify` that has not begun yet.
+/// A pending run of `pgbackrest verify`.
 pub(super) struct VerifyRequest {
     backups: Vec<ListedBackup>,
     only: Option<String>,
@@ -429,8 +436,8 @@ pub(super) struct VerifyRequest {
 }
 
 impl VerifyRequest {
-    /// The run reads only the backup `only`, if one is given and this version of pgBackRest has
-    /// the option for that. Otherwise it reads the whole stanza.
+    /// Verifies just the backup named by `only` if the installed pgBackRest supports that, and
+    /// otherwise the whole stanza.
     pub(super) fn new(catalog: &Catalog, inventory: &Inventory, only: Option<String>) -> Self {
         let mut damaged = catalog.directories.values().flat_map(|directory| &directory.damaged);
         Self {
@@ -448,7 +455,8 @@ impl VerifyRequest {
             result.is_some_and(|it| !it.is_intact) && listed.integrity != Integrity::Damaged
         };
         if self.backups.iter().any(is_newly_damaged) {
-            // pgBackRest also calls a file invalid if a network error kept it from being read.
+            // Verify again, because pgBackRest also reports a file as invalid after a network
+            // error.
             return verify().await;
         }
         Ok(first)
@@ -500,16 +508,16 @@ async fn verify_once(
         }
     }
     let summary = || output.stdout.lines().map(str::trim).join("; ");
-    ensure!(!verified.is_empty(), "pgBackRest has verified no backup: {}", summary());
+    ensure!(!verified.is_empty(), "pgBackRest did not verify any backups: {}", summary());
     let words = output.log.split(['/', '\'']);
     let suspects = words.filter_map(|word| segment_held_by(word).map(str::to_owned));
     Ok(Verification { backups: verified, suspect_segments: suspects.collect() })
 }
 
 impl Repository {
-    /// The backups, with the results of their last verification. It does not list their files.
+    /// Lists the backups with their last verification results, without examining their files.
     pub async fn backup_list(&self) -> Result<BackupList> {
-        let missing = || format!("the repository has no stanza {}", self.stanza);
+        let missing = || format!("stanza \"{}\" does not exist in the repository", self.stanza);
         let info = self.info().await?.with_context(missing)?;
         let catalog = Catalog::load(self).await?;
         let present = self.names_in(&format!("backup/{}", self.stanza)).await?;
@@ -523,7 +531,7 @@ impl Repository {
     }
 }
 
-/// The complete file of each segment, or else its tail.
+/// Picks one file per segment, preferring the complete segment to a `.tail` file.
 fn segments_in(archive: &str, listing: &Listing) -> BTreeMap<String, SegmentFile> {
     let mut segments = BTreeMap::new();
     for (path, listed) in listing {
@@ -537,7 +545,7 @@ fn segments_in(archive: &str, listing: &Listing) -> BTreeMap<String, SegmentFile
     segments
 }
 
-/// The segment that a file of the archive holds; `None` for any other file.
+/// Extracts the segment name from an archive file name. Returns `None` for other kinds of file.
 fn segment_held_by(file: &str) -> Option<&str> {
     let (name, rest) = file.split_at_checked(SEGMENT_NAME_LENGTH)?;
     let is_complete = rest.starts_with('-') && !rest.ends_with(".tmp");
@@ -563,7 +571,7 @@ pub(super) fn hash(text: &str) -> String {
     hex(digest::digest(&digest::SHA256, text.as_bytes()))
 }
 
-/// The present time, read through the C library as PostgreSQL and pgBackRest do.
+/// The current time, read through the C library so that it matches PostgreSQL and pgBackRest.
 pub(super) fn now() -> UnixTime {
     UnixTime(millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()))
 }

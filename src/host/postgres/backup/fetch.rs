@@ -1,5 +1,5 @@
-//! Carries out a [`RestorePlan`]. All work is done in a directory beside the data directory, so a
-//! restore that fails or is interrupted leaves no database behind.
+//! Executes a [`RestorePlan`]. The restore is staged next to the data directory, so that a failed
+//! or interrupted restore does not leave a partial database in its place.
 
 use std::process::Stdio;
 use std::{fs, io};
@@ -22,11 +22,11 @@ use super::repository::{Backup, Repository};
 use super::saved_cluster::ACCESS_FILES;
 
 impl RestorePlan {
-    /// Fills the data directory. The caller has checked [`Self::occupied_directories`].
+    /// Restores the data directory. The caller must have checked [`Self::occupied_directories`].
     pub async fn run(&self, instance: &PostgresInstance, report: impl Fn(&str)) -> Result<()> {
         let installation = instance.installation.of_version(self.major);
         instance.installation.change_to(&installation?);
-        instance.prepare().context("cannot prepare this host")?;
+        instance.prepare().context("could not prepare this host for the restore")?;
         let work = PostgresInstance { data: Self::work_directory(instance), ..instance.clone() };
         let repository = Repository::new(&work, &self.settings, self.stanza())?;
         let restored = async {
@@ -37,7 +37,7 @@ impl RestorePlan {
         completeness::set_restored(&instance.data)
             .and_then(|()| completeness::set_complete(&work.data))
             .and_then(|()| move_into_place(&work.data, &instance.data))
-            .with_context(|| format!("cannot create {}", instance.data.display()))
+            .with_context(|| format!("could not create {}", instance.data.display()))
     }
 
     async fn copy_first_intact_backup(
@@ -51,11 +51,14 @@ impl RestorePlan {
             let Err(why) = copy(repository, backup, work, &report).await else { return Ok(()) };
             report(&format!("WARNING: could not restore backup {}: {why:#}", backup.label));
             // An older backup does not help if the whole repository is unavailable.
-            ensure!(repository.info().await?.is_some(), "the repository has disappeared");
+            ensure!(
+                repository.info().await?.is_some(),
+                "the stanza is no longer in the repository"
+            );
         }
         bail!(
-            "none of the backups that lead to the target could be restored\n\
-             HINT: The warnings above say why. `pg_replica restore --check` looks for damage."
+            "none of the backups for this target could be restored\nHINT: See the warnings above, \
+             and run `pg_replica restore --check` to look for damage."
         )
     }
 
@@ -65,20 +68,20 @@ impl RestorePlan {
         work: &PostgresInstance,
         report: impl Fn(&str),
     ) -> Result<()> {
-        let cannot_prepare = || format!("cannot prepare {}", work.data.display());
+        let cannot_prepare = || format!("could not prepare {}", work.data.display());
         self.write_configuration(work).with_context(cannot_prepare)?;
         revert_broken_parameters(work, &report).await.with_context(cannot_prepare)?;
         // The replay of `CREATE TABLESPACE` fails if its directory does not exist.
         for directory in &self.cluster.tablespaces {
             make_directory(directory)
-                .with_context(|| format!("cannot create {}", directory.display()))?;
+                .with_context(|| format!("could not create {}", directory.display()))?;
         }
 
         let mut wanted = vec![
             ("restore_command", self.restore_command(repository)),
             ("recovery_target_timeline", self.end.timeline.0.to_string()),
         ];
-        // A standby replays all of the archive, and gets the rest from the primary.
+        // A standby needs no target, because it replays the whole archive and streams the rest.
         if self.purpose == Purpose::NewCluster {
             wanted.push(("recovery_target_lsn", self.end.lsn.to_string()));
             wanted.push(("recovery_target_inclusive", self.end.is_inclusive.to_string()));
@@ -90,7 +93,8 @@ impl RestorePlan {
     }
 
     fn restore_command(&self, repository: &Repository) -> String {
-        // PostgreSQL takes each exit code up to 125 for a missing file, and only 1 means that.
+        // PostgreSQL treats any exit code up to 125 as "file not found", but pgBackRest uses only 1
+        // for that. Map other failures to 255, so that they abort recovery.
         let get = format!(
             "pgbackrest --config={} --stanza={} archive-get %f %p || exit $(($? == 1 ? 1 : 255))",
             shell_word(repository.config.path()),
@@ -99,13 +103,14 @@ impl RestorePlan {
         if self.purpose == Purpose::Standby {
             return get;
         }
-        // PostgreSQL reads ahead, and a damaged file beyond the target must not end the recovery.
+        // PostgreSQL reads ahead, and a damaged segment beyond the target must not abort recovery.
         let (_timeline, number) = self.first_unusable_segment.split_at(8);
         format!("case %f in *{number}) exit 1;; esac; {get}")
     }
 
     fn write_configuration(&self, work: &PostgresInstance) -> io::Result<()> {
-        // This host may have less memory than the one that made the backup.
+        // Apply the local parameters, because this host may have less memory than the original
+        // host.
         let file = work.data.join(settings::FILE);
         let mut text = fs::read_to_string(&file).unwrap_or_default();
         for (name, value) in &work.parameters {
@@ -118,7 +123,7 @@ impl RestorePlan {
             if file.own_rules(work).as_deref() != Some(rules) {
                 replace_file(&work.data.join(file.name()), rules.as_bytes())?;
             }
-            // The last good version is also from the time of the backup.
+            // Remove the last good version, which holds the outdated rules from the backup.
             remove_file(&file.copy(work))?;
         }
         Ok(())
@@ -132,8 +137,8 @@ async fn copy(
     report: impl Fn(&str),
 ) -> Result<()> {
     let prepared = remove_leftovers(work).and_then(|()| make_directory(&work.data));
-    prepared.with_context(|| format!("cannot prepare {}", work.data.display()))?;
-    // By default, pgBackRest refuses a backup that the newest timeline has abandoned.
+    prepared.with_context(|| format!("could not prepare {}", work.data.display()))?;
+    // By default, pgBackRest rejects a backup that is not in the history of the newest timeline.
     let mut command = repository.command(&["restore", "--target-timeline=current"]);
     command.arg(format!("--set={}", backup.label));
     let wal = work.wal_parent.as_deref().map(new_wal_directory);
@@ -144,8 +149,9 @@ async fn copy(
     Ok(())
 }
 
-/// The backup's `postgresql.conf` may have a typo, which the running cluster has tolerated, or may
-/// include a file that this host does not have. The last good version has its includes expanded.
+/// The backup's `postgresql.conf` may contain a typo that the running cluster tolerated, or include
+/// a file that is missing on this host. Reverting fixes both problems, because the last good
+/// version has its includes expanded.
 async fn revert_broken_parameters(
     work: &PostgresInstance,
     report: impl Fn(&str),
@@ -161,13 +167,14 @@ async fn revert_broken_parameters(
     Ok(())
 }
 
-/// PostgreSQL looks in `pg_wal` for a segment that `restore_command` does not find.
+/// Downloads the incomplete last segment to `pg_wal`, where PostgreSQL looks for segments that
+/// `restore_command` cannot find.
 async fn fetch_tail(repository: &Repository, path: &str, work: &PostgresInstance) -> Result<()> {
     let name = path.rsplit('/').next().unwrap_or(path).trim_end_matches(TAIL_SUFFIX);
     let file = fs::File::create(work.data.join("pg_wal").join(name))?;
     let mut command = repository.command(&["repo-get", path]);
     let status = command.stdout(Stdio::from(file)).kill_on_drop(true).status().await?;
-    ensure!(status.success(), "cannot read {path} from the repository");
+    ensure!(status.success(), "could not read {path} from the repository");
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! Backups and restores. pgBackRest copies the files; this module decides when, checks the result,
-//! and plans each restore.
+//! Backup and restore. pgBackRest copies the files, while this module schedules backups, verifies
+//! them and plans restores.
 //!
 //! Reading the repository:
 //! - `repository`: pgBackRest's configuration, its commands, and their output
@@ -16,8 +16,8 @@
 //! - `plan`: chooses the backup, the timeline and the last record, and changes nothing
 //! - `fetch`: carries the plan out
 //!
-//! The protocol knows only the settings. It waits for nothing here, so a repository that fails or
-//! hangs cannot delay a failover.
+//! The protocol only stores the backup settings, and never waits for this module, so a failing or
+//! unresponsive repository cannot delay a failover.
 
 mod archive_map;
 pub(super) mod catalog;

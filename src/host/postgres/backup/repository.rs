@@ -31,26 +31,26 @@ use crate::postgres::wal::parse_lsn;
 use crate::postgres::wal::records::{PAGE_BYTES, RecordReader};
 use crate::priority::make_program_usual;
 
-/// How long the repository may take for a single small file.
+/// Timeout for a repository operation on a single small file.
 const ANSWER_LIMIT: Duration = Duration::from_secs(25);
-/// The same for a WAL segment, or for a listing of hundreds of thousands of files.
+/// Timeout for transferring a WAL segment, or for listing hundreds of thousands of files.
 const TRANSFER_LIMIT: Duration = Duration::from_mins(10);
 /// pgBackRest reads the passphrase from this variable, but ignores it without a cipher type.
 const PASSPHRASE_VARIABLE: &str = "PGBACKREST_REPO1_CIPHER_PASS";
-/// The file name extensions of compressed WAL, and the programs that decompress it.
+/// The file name extensions of compressed WAL, and the matching decompression commands.
 const DECOMPRESSORS: [(&str, &str); 4] =
     [("gz", "gzip"), ("zst", "zstd"), ("lz4", "lz4"), ("bz2", "bzip2")];
 
-/// A repository, with a configuration file that lasts as long as this value.
+/// Access to one stanza, through a temporary configuration file that is deleted on drop.
 pub struct Repository {
     pub(super) plan: BackupPlan,
     pub(super) stanza: String,
     pub(super) config: NamedTempFile,
-    /// The values that no error may show.
+    /// Values that must be redacted from error messages.
     secrets: Vec<String>,
 }
 
-/// An error that pgBackRest has reported.
+/// An error reported by pgBackRest.
 #[derive(Debug, thiserror::Error)]
 #[error("pgBackRest: {message}")]
 pub(super) struct PgBackRestError {
@@ -69,15 +69,15 @@ impl PgBackRestError {
     }
 }
 
-/// What a successful command has printed.
+/// The output of a successful pgBackRest command.
 pub(super) struct CommandOutput {
     pub(super) stdout: String,
-    /// Its log, at the level that the command has asked for.
+    /// The log output, at the level requested on the command line.
     pub(super) log: String,
     pub(super) warnings: Vec<String>,
 }
 
-/// What `pgbackrest info` says about a stanza.
+/// A stanza as reported by `pgbackrest info`.
 #[derive(Clone, Debug)]
 pub(super) struct StanzaInfo {
     pub(super) is_encrypted: bool,
@@ -87,36 +87,36 @@ pub(super) struct StanzaInfo {
     pub(super) backups: Vec<Backup>,
 }
 
-/// A complete backup.
+/// A completed backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Backup {
-    /// pgBackRest's name for it.
+    /// The pgBackRest backup label, such as `20261222-010000F`.
     pub label: String,
-    /// Whether it depends on no other backup.
+    /// Whether this is a full backup, which does not depend on any other.
     pub is_full: bool,
-    /// The labels of the backups on which it depends.
+    /// The labels of the backups that this one depends on.
     pub references: Vec<String>,
-    /// When it began.
+    /// When the backup started.
     pub began_at: UnixTime,
-    /// When it ended, rounded down to a second.
+    /// When the backup finished, truncated to whole seconds.
     pub ended_at: UnixTime,
-    /// The timeline of the primary that made it.
+    /// The timeline on which the backup was taken.
     pub timeline: Timeline,
-    /// Where the replay of WAL begins.
+    /// Where WAL replay starts.
     pub start_lsn: Lsn,
     /// Where the restored database becomes consistent.
     pub stop_lsn: Lsn,
     /// The size of the restored database.
     pub database_bytes: u64,
-    /// What it has added to the repository.
+    /// The space that this backup added to the repository.
     pub stored_bytes: u64,
-    /// Whether the database had pages with a wrong checksum.
+    /// Whether pgBackRest found page checksum failures in the database.
     pub has_corrupt_pages: bool,
-    /// The version of pgBackRest that has made it.
+    /// The pgBackRest version that took the backup.
     pub pgbackrest_version: String,
 }
 
-/// The files below a directory of the repository, by their relative paths.
+/// The files under a repository directory, keyed by relative path.
 pub(super) type Listing = BTreeMap<String, ListedFile>;
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -133,7 +133,7 @@ impl ListedFile {
 }
 
 impl Repository {
-    /// The stanza with this name, in the repository that these settings `backup.*` describe.
+    /// Opens a stanza in the repository described by the given `backup.*` settings.
     pub(super) fn new(
         instance: &PostgresInstance,
         settings: &BTreeMap<String, String>,
@@ -144,9 +144,10 @@ impl Repository {
         // `restore --check` may run before the host has a state directory.
         let own = instance.socket_directory();
         let directory = if own.exists() { own } else { std::env::temp_dir() };
-        let mut config = NamedTempFile::new_in(directory).context("cannot configure pgBackRest")?;
+        let mut config =
+            NamedTempFile::new_in(directory).context("could not configure pgBackRest")?;
         let text = config_text(instance, &plan, stanza);
-        config.write_all(text.as_bytes()).context("cannot configure pgBackRest")?;
+        config.write_all(text.as_bytes()).context("could not configure pgBackRest")?;
         let secrets = settings.iter().filter(|(name, _)| is_backup_secret(name));
         let secrets = secrets.map(|(_, value)| value.clone()).collect();
         Ok(Self { plan, stanza: stanza.to_owned(), config, secrets })
@@ -158,8 +159,8 @@ impl Repository {
         Self::new(instance, &control.settings.backup, stanza)
     }
 
-    /// Fails unless this host can create a stanza in the repository of these settings. A host that
-    /// has no database yet can only try to read.
+    /// Tests the settings by creating and removing a temporary stanza. A host without a database
+    /// can only test read access.
     pub async fn try_out(
         instance: &PostgresInstance,
         settings: &BTreeMap<String, String>,
@@ -178,7 +179,7 @@ impl Repository {
         probe.remove(&format!("archive/{stanza}")).await
     }
 
-    /// `None` if the repository has no such stanza.
+    /// Runs `pgbackrest info`. Returns `None` if the stanza does not exist.
     pub(super) async fn info(&self) -> Result<Option<StanzaInfo>> {
         const MISSING_PATH: u64 = 1;
         const MISSING_DATA: u64 = 3;
@@ -186,7 +187,7 @@ impl Repository {
         let text = self.ask(&["info", "--output=json"]).await?;
         // Without the passphrase, pgBackRest may quote the encrypted file in its JSON.
         let Ok(stanzas) = serde_json::from_str::<Value>(&text) else {
-            bail!("the stanza is damaged, or is encrypted with another passphrase");
+            bail!("the stanza is damaged or is encrypted with a different passphrase");
         };
         let stanza = &stanzas[0];
         let status = &stanza["repo"][0]["status"];
@@ -204,13 +205,13 @@ impl Repository {
         }))
     }
 
-    /// The names in one directory, which is relative to the root of the repository.
+    /// Lists the entries of a directory, given relative to the repository root.
     pub(super) async fn names_in(&self, directory: &str) -> Result<Vec<String>> {
         let text = self.ask(&["repo-ls", directory]).await?;
         Ok(text.lines().map(str::to_owned).collect())
     }
 
-    /// The files in one directory, and with `--recurse` among the `options` also those below it.
+    /// Lists the files in a directory. Pass `--recurse` in `options` to include subdirectories.
     pub(super) async fn list(&self, directory: &str, options: &[&str]) -> Result<Listing> {
         #[derive(Deserialize)]
         struct Entry {
@@ -220,8 +221,8 @@ impl Repository {
         let mut command = self.command(&["repo-ls", "--output=json", directory]);
         command.args(options);
         let text = within(TRANSFER_LIMIT, self.run(command)).await?.stdout;
-        let entries: BTreeMap<String, Entry> =
-            serde_json::from_str(&text).context("pgBackRest's listing is invalid")?;
+        let entries: BTreeMap<String, Entry> = serde_json::from_str(&text)
+            .context("could not parse the file listing from pgBackRest")?;
         let files = entries.into_iter().filter_map(|(path, entry)| {
             Some((path, ListedFile { size: entry.size?, time: entry.time? }))
         });
@@ -233,8 +234,9 @@ impl Repository {
         within(TRANSFER_LIMIT, self.run(command)).await.map(drop)
     }
 
-    /// The stanza's directory for WAL, such as `archive/main-1f2e3d4c/17-1`. A stanza belongs to
-    /// one database, so it has only one. `None` until something has been archived.
+    /// The stanza's WAL directory, such as `archive/main-1f2e3d4c/17-1`. There is only one, because
+    /// we never reuse a stanza for another database. Returns `None` until something has been
+    /// archived.
     pub(super) async fn archive_directory(&self) -> Result<Option<String>> {
         let parent = format!("archive/{}", self.stanza);
         let names = self.ask(&["repo-ls", "--filter=^[0-9]+-1$", &parent]).await?;
@@ -246,10 +248,11 @@ impl Repository {
         self.ask(&["repo-get", path]).await
     }
 
-    /// Stores a file among the WAL. `archive-push` is the only command with which every version of
-    /// pgBackRest stores a single file. It overwrites files other than WAL segments.
+    /// Stores a file in the WAL archive. We use `archive-push` because it is the only way to store
+    /// a single file that works in all pgBackRest versions. Existing files are overwritten, except
+    /// for WAL segments.
     pub(super) async fn put(&self, name: &str, bytes: &[u8], options: &[&str]) -> Result<()> {
-        let failed = || format!("cannot prepare {name} for the repository");
+        let failed = || format!("could not prepare {name} for upload to the repository");
         let parent = self.config.path().with_file_name("");
         let directory = tempfile::tempdir_in(parent).with_context(failed)?;
         let file = directory.path().join(name);
@@ -260,8 +263,8 @@ impl Repository {
         within(ANSWER_LIMIT, self.run(command)).await.map(drop)
     }
 
-    /// Passes an archived WAL file to `reader`. Returns whether it could be read, and matches the
-    /// checksum in its name. An error means that this host cannot tell.
+    /// Streams an archived segment to `reader`, and returns whether it is readable and matches the
+    /// checksum in its name. An error means that this host could not perform the check.
     pub(super) async fn read_wal(&self, path: &str, reader: &mut RecordReader) -> Result<bool> {
         let file = path.rsplit('/').next().unwrap_or(path);
         let (stem, extension) = file.split_once('.').unwrap_or((file, ""));
@@ -269,11 +272,11 @@ impl Repository {
 
         let mut download = self.command(&["repo-get", path]);
         let mut programs = vec![spawn(download.stdout(Stdio::piped()))?];
-        let mut stream = programs[0].stdout.take().context("pgBackRest has no output")?;
+        let mut stream = programs[0].stdout.take().context("could not read from pgBackRest")?;
         if let Some(mut command) = decompressor(extension) {
             let compressed: Stdio = stream.try_into()?;
             let mut program = spawn(command.stdin(compressed).stdout(Stdio::piped()))?;
-            stream = program.stdout.take().context("the decompression has no output")?;
+            stream = program.stdout.take().context("could not read the decompressed WAL")?;
             programs.push(program);
         }
 
@@ -296,10 +299,10 @@ impl Repository {
         command
     }
 
-    /// Runs a command that takes no time if the repository works, and returns its output.
+    /// Runs a command that should finish quickly, with a short timeout, and returns its output.
     pub(super) async fn ask(&self, arguments: &[&str]) -> Result<String> {
         let mut command = self.command(arguments);
-        // Otherwise pgBackRest retries for minutes before it tells the reason.
+        // Otherwise pgBackRest retries for minutes before it reports the error.
         command.arg("--io-timeout=5");
         Ok(within(ANSWER_LIMIT, self.run(command)).await?.stdout)
     }
@@ -318,11 +321,12 @@ impl Repository {
         match (run_with(command, note).await, error) {
             (Ok(it), _) => Ok(CommandOutput { stdout: it.stdout, log: it.stderr, warnings }),
             (Err(_), Some(error)) => Err(error.into()),
-            (Err(why), None) => Err(anyhow!("{why}; is the package pgbackrest installed?")),
+            (Err(why), None) => Err(anyhow!("{why}; is the pgbackrest package installed?")),
         }
     }
 
-    /// The error goes to the log, and the lines after the first may show a request's headers.
+    /// Makes an error safe to log by redacting secrets and keeping only the first line, since later
+    /// lines may contain HTTP request headers.
     fn error(&self, text: &str) -> PgBackRestError {
         let first = text.lines().next().unwrap_or_default().trim_end_matches(':');
         let hide = |text: String, secret: &String| text.replace(secret, HIDDEN);
@@ -330,8 +334,9 @@ impl Repository {
     }
 }
 
-/// pgBackRest with the configuration that the node has written on this host, for an operator. The
-/// options come from the environment, so that the operator's own arguments take precedence.
+/// Builds the command for `pg_replica pgbackrest`, using the configuration that the node has
+/// written. Our options are passed in the environment, so that the operator's arguments take
+/// precedence.
 pub fn pgbackrest_for_operator(
     instance: &PostgresInstance,
     arguments: &[OsString],
@@ -341,19 +346,19 @@ pub fn pgbackrest_for_operator(
     let mut sections = text.lines().filter_map(|line| line.strip_prefix('[')?.strip_suffix(']'));
     let Some(stanza) = sections.next_back() else {
         bail!(
-            "backups are not configured on this host: {} does not exist\n\
-             HINT: Set backup.repository, and start pg_replica here.",
+            "backups are not configured on this host: {} does not exist\nHINT: Set \
+             backup.repository, and start pg_replica on this host.",
             file.display()
         );
     };
     let mut command = pgbackrest();
     command.env("PGBACKREST_CONFIG", file).env("PGBACKREST_STANZA", stanza);
-    // Standard output is left to commands such as `info` and `repo-get`.
+    // Log to standard error, because commands such as `info` and `repo-get` use standard output.
     command.env("PGBACKREST_LOG_LEVEL_STDERR", "info").args(arguments);
     Ok(command.into_std())
 }
 
-/// The numbers in a text such as `pgBackRest 2.55.1`, which can be compared.
+/// Parses a string such as `pgBackRest 2.55.1` into comparable version numbers.
 pub(in crate::postgres) fn version_numbers(text: &str) -> Vec<u32> {
     text.split([' ', '.', '\n']).filter_map(|word| word.parse().ok()).collect()
 }
@@ -367,10 +372,9 @@ pub(in crate::postgres) async fn installed_version() -> Result<Vec<u32>, Postgre
 
 fn pgbackrest() -> Command {
     let mut command = command_for(Path::new("pgbackrest"));
-    // A backup's label is the local time, and has to be later than the previous label, which
-    // another host may have chosen.
+    // Backup labels use local time and must be increasing, so all hosts need the same time zone.
     command.env("TZ", "UTC");
-    // The session of a backup is idle for hours.
+    // A backup's database session can be idle for hours.
     command.env("PGOPTIONS", "-c idle_session_timeout=0 -c statement_timeout=0");
     command
 }
@@ -385,7 +389,7 @@ fn decompressor(extension: &str) -> Option<Command> {
 fn spawn(command: &mut Command) -> Result<Child> {
     let program = command.as_std().get_program().to_string_lossy().into_owned();
     let child = command.stderr(Stdio::null()).kill_on_drop(true).spawn();
-    let child = child.map_err(|why| anyhow!("cannot run {program}: {why}; install its package"))?;
+    let child = child.map_err(|why| anyhow!("could not run {program}: {why}; is it installed?"))?;
     make_program_usual(child.id());
     Ok(child)
 }
@@ -413,12 +417,12 @@ pub(super) fn hex(digest: digest::Digest) -> String {
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let silent = |_| anyhow!("the repository does not respond within {} s", limit.as_secs());
+    let silent = |_| anyhow!("the repository did not respond within {} s", limit.as_secs());
     timeout(limit, work).await.map_err(silent)?
 }
 
 impl Backup {
-    /// The labels of all backups whose files a restore of this one needs.
+    /// The labels of all backups needed to restore this one, including its own.
     pub(super) fn labels(&self) -> impl Iterator<Item = &String> {
         self.references.iter().chain([&self.label])
     }
@@ -444,7 +448,8 @@ impl Backup {
     }
 }
 
-/// pgBackRest's configuration file. Two of its defaults are unsafe in a cluster:
+/// Builds the pgBackRest configuration file. Two options that are enabled by default are unsafe in
+/// a cluster:
 ///
 /// - `resume` would let a new primary continue a backup under the same label, while the frozen
 ///   former primary can still wake up and overwrite its files.

@@ -1,4 +1,5 @@
-//! What a restore needs of the control state: settings, access rules and members.
+//! The parts of the control state that are saved with the backups: settings, access rules and
+//! members.
 //!
 //! These are not restored to the target time, because that would bring back access that has been
 //! revoked since. Each stanza holds only the newest version, and a restore from an earlier stanza
@@ -24,26 +25,27 @@ use super::repository::{ListedFile, Repository};
 const FILE: &str = "pg_replica.json";
 /// The files in the data directory that grant access.
 pub(super) const ACCESS_FILES: [UserFile; 2] = [UserFile::Hba, UserFile::Ident];
-/// PostgreSQL refuses a `pg_hba.conf` without any rule.
+/// Substitutes for an empty `pg_hba.conf`, which PostgreSQL would reject.
 const ONLY_LOCAL_LOGINS: &str = "local all all peer\n";
-/// A recovery fails if this parameter is lower than it was when the WAL was written, so a stanza
-/// keeps its highest value.
+/// Recovery fails if this parameter is lower than when the WAL was written, so we save the highest
+/// value that it has ever had.
 const MAX_PREPARED: &str = "max_prepared_transactions";
 
 /// The content of `pg_replica.json` in a stanza.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SavedCluster {
-    /// The cluster's name.
+    /// The name of the cluster that saved the file.
     pub cluster: String,
-    /// Tells the stanzas of one cluster from those of another cluster with the same name.
+    /// Distinguishes this cluster's stanzas from those of another cluster with the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     id: Option<ClusterId>,
-    /// When the content last changed. Copying a repository changes the time of the file.
+    /// When the contents last changed. The file's modification time is unreliable, because copying
+    /// a repository resets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     saved_at: Option<UnixTime>,
-    /// The epoch of the primary that has written the file.
+    /// The epoch of the primary that wrote the file.
     pub(super) epoch: Epoch,
-    /// That primary's timeline.
+    /// The timeline of the primary that wrote the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) timeline: Option<Timeline>,
     /// The timelines whose promotion may have lost acknowledged commits.
@@ -51,52 +53,54 @@ pub struct SavedCluster {
     pub(super) lossy_timelines: BTreeSet<Timeline>,
     /// PostgreSQL's system identifier.
     pub system_id: Option<SystemId>,
-    /// The settings, without the secrets of the repository.
+    /// The cluster settings, excluding repository secrets.
     pub settings: Settings,
-    /// The roles of certificates and tokens.
+    /// The access roles granted to certificates and tokens.
     pub grants: BTreeMap<String, Grant>,
     /// The rules in the primary's `pg_hba.conf` and `pg_ident.conf`, by file name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub access_files: BTreeMap<String, String>,
-    /// The members.
+    /// The current members, with their store IDs cleared.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<NodeId, Member>,
-    /// The numbers of former members, whose certificates may still be valid.
+    /// The IDs of removed members, whose certificates may still be valid.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed_members: BTreeSet<NodeId>,
     /// Hashes of the public keys of the CAs that the members trust.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     authorities: BTreeSet<String>,
-    /// The directories that tablespaces have ever had. Replay writes there, whatever they contain.
+    /// Every tablespace location that was ever used. WAL replay writes to these directories
+    /// regardless of their contents.
     pub tablespaces: BTreeSet<PathBuf>,
     /// Whether the cluster has stopped using this stanza, so that the file is no longer updated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_superseded: bool,
-    /// Whether a restore has found that the cluster later gave up this repository or passphrase.
+    /// Set during a restore if the cluster later stopped using this repository or passphrase.
     #[serde(skip)]
     pub has_outdated_backup_settings: bool,
 }
 
-/// How current the access rules of a restore are.
+/// Where the access rules for a restore come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessSource {
-    /// They are the newest ones in the repository, or those that the operator has chosen.
+    /// The rules are the newest in the repository, or were chosen by the operator.
     Stanza {
-        /// The stanza that holds them.
+        /// The stanza that the rules were read from.
         name: String,
-        /// When they were last saved.
+        /// When the rules were last saved.
         saved_at: UnixTime,
     },
-    /// They may have been revoked since, so none are restored.
+    /// The available rules may have been revoked since they were saved, so none are restored.
     Unknown {
-        /// The stanza with the newest rules that are known to be this cluster's.
+        /// The stanza with the newest rules that are known to belong to this cluster.
         known: String,
-        /// Why these may be outdated.
+        /// Why those rules may be outdated.
         reason: String,
     },
 }
 
-/// What the primary wants to save, before it is merged with what the stanza already holds.
+/// The state that the primary is about to save, before it is merged with the stanza's existing
+/// file.
 #[derive(Clone, PartialEq)]
 pub(super) struct CurrentCluster {
     cluster: SavedCluster,
@@ -104,12 +108,12 @@ pub(super) struct CurrentCluster {
 }
 
 impl CurrentCluster {
-    /// This reads files of the data directory.
+    /// Captures the current state. This may block, because it reads files in the data directory.
     pub(super) fn read(instance: &PostgresInstance, control: &ControlState) -> Result<Self> {
         let mut settings = control.configured_settings();
         settings.backup.retain(|name, _| !is_backup_secret(name));
         let rules_of = |file: &UserFile| Some((file.name().to_owned(), file.own_rules(instance)?));
-        // PostgreSQL has not loaded a broken file, and it would block a restore.
+        // Skip broken files, which are not in effect and would block a restore.
         let good_files = ACCESS_FILES.iter().filter(|file| file.is_good(instance));
         let mut members = control.members.clone();
         members.values_mut().for_each(|member| member.store_id = StoreId::default());
@@ -135,7 +139,7 @@ impl CurrentCluster {
         Ok(Self { cluster, last_lossy_epoch: control.last_lossy_epoch })
     }
 
-    /// Adds what only the stanza remembers.
+    /// Merges in the history that is recorded only in the stanza.
     pub(super) fn merged_with(&self, saved: Option<&SavedCluster>) -> SavedCluster {
         let mut merged = self.cluster.clone();
         if let Some(saved) = saved {
@@ -150,8 +154,8 @@ impl CurrentCluster {
                 merged.access_files.entry(name.clone()).or_insert_with(|| rules.clone());
             }
         }
-        // The control state remembers only the last lossy failover. There may have been others
-        // since the file was written.
+        // The control state records only the most recent lossy failover, so treat every timeline
+        // since the last save as lossy.
         if self.last_lossy_epoch > saved.map_or(Epoch::default(), |saved| saved.epoch) {
             let known = saved.and_then(|saved| saved.timeline).unwrap_or_default();
             let since = known.0 + 1..=merged.timeline.unwrap_or_default().0;
@@ -162,14 +166,15 @@ impl CurrentCluster {
 }
 
 impl SavedCluster {
-    /// Whether this host trusts a CA that the saved cluster trusted, too. The certificates of that
-    /// cluster's members, including the removed ones, are then valid for this host's cluster.
+    /// Whether this host has the saved cluster's name and trusts one of its CAs. If so, the
+    /// certificates of the saved cluster's members, including removed ones, are valid in this
+    /// host's cluster.
     #[must_use]
     pub fn shares_identity_with(&self, instance: &PostgresInstance) -> bool {
         self.cluster == instance.cluster && !self.authorities.is_disjoint(&authorities_of(instance))
     }
 
-    /// Rewrites the names of certificates for a cluster with another name.
+    /// Rewrites the certificate names in the grants to match a new cluster name.
     pub fn rename_grants(&mut self, cluster: &str) {
         let old = format!(".{}{DOMAIN}", self.cluster);
         let new = format!(".{cluster}{DOMAIN}");
@@ -187,7 +192,7 @@ impl SavedCluster {
         self.access_files.extend(other.access_files.clone());
     }
 
-    /// Whether these rules may let somebody in whom `other` refuses.
+    /// Whether these rules might admit a client that `other` rejects.
     fn may_grant_more_than(&self, other: &Self) -> bool {
         self.grants.iter().any(|(name, grant)| other.grants.get(name) != Some(grant))
             || self.settings.hba != other.settings.hba
@@ -208,7 +213,8 @@ impl SavedCluster {
         self.access_files = ACCESS_FILES.map(|file| (file.name().into(), String::new())).into();
     }
 
-    /// The content that a restore gives to one of the [`ACCESS_FILES`]; `None` keeps the backup's.
+    /// The contents to restore for one of the [`ACCESS_FILES`], or `None` to keep the backup's
+    /// version.
     pub(super) fn access_file(&self, file: UserFile) -> Option<&str> {
         let rules = self.access_files.get(file.name())?;
         Some(if file == UserFile::Hba && rules.trim().is_empty() {
@@ -224,16 +230,16 @@ fn authorities_of(instance: &PostgresInstance) -> BTreeSet<String> {
     authorities.keys_of_authorities().lines().map(hash).collect()
 }
 
-/// The file of one stanza.
+/// The result of reading `pg_replica.json` from one stanza.
 struct SavedFile {
     stanza: String,
     saved_at: UnixTime,
-    /// An error if the file is missing or damaged, or is encrypted with another passphrase.
+    /// An error if the file is missing, damaged or encrypted with a different passphrase.
     content: Result<SavedCluster>,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("stanza {0} has no {FILE}")]
+#[error("{FILE} is missing from stanza \"{0}\"")]
 struct MissingFile(String);
 
 impl Repository {
@@ -250,7 +256,8 @@ impl Repository {
         Ok(Some(SavedFile { stanza: self.stanza.clone(), saved_at, content }))
     }
 
-    /// The same, but a stanza that has lost the file still shows when it was last used.
+    /// Like [`Self::saved_file`], but if the file is missing, estimates when the stanza was last
+    /// used from its other files.
     async fn saved_file_or_trace(&self) -> Result<Option<SavedFile>> {
         if let Some(file) = self.saved_file().await? {
             return Ok(Some(file));
@@ -271,14 +278,14 @@ impl Repository {
     pub(super) async fn save(&self, current: &CurrentCluster) -> Result<SavedCluster> {
         static ONE_WRITER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         let _alone = ONE_WRITER.lock().await;
-        // A file that is unreadable twice is replaced.
+        // Retry a failed read once, and replace the file if it is still unreadable.
         let saved = match self.saved_cluster().await {
             Ok(saved) => saved,
             Err(_) => self.saved_file().await?.and_then(|file| file.content.ok()),
         };
         let merged = current.merged_with(saved.as_ref());
         match saved {
-            // A frozen primary has woken up, and knows less than its successor.
+            // A former primary that resumes after a freeze must not overwrite its successor's file.
             Some(saved) if saved.epoch > merged.epoch || saved == merged => Ok(saved),
             _ => {
                 let merged = SavedCluster { saved_at: Some(now()), ..merged };
@@ -287,7 +294,7 @@ impl Repository {
         }
     }
 
-    /// Notes that the cluster has moved on to another stanza, or has disabled its backups.
+    /// Records that the cluster has switched to another stanza or has disabled backups.
     pub(super) async fn supersede(&self) -> Result<()> {
         let Some(saved) = self.saved_cluster().await? else { return Ok(()) };
         if saved.is_superseded {
@@ -298,20 +305,20 @@ impl Repository {
         self.put(FILE, &text, &["--reset-pg1-path"]).await
     }
 
-    /// This stanza's settings, with the newest members that `others` know of, and with the newest
-    /// access rules, or those of the stanza `access_from`.
+    /// Returns this stanza's settings, combined with the newest membership and access rules found
+    /// here or in `others`. `access_from` selects the access rules of a specific stanza instead.
     pub(super) async fn cluster_to_restore(
         &self,
         others: &[Repository],
         access_from: Option<&str>,
         host: &PostgresInstance,
     ) -> Result<(SavedCluster, AccessSource)> {
-        let file = self.saved_file_or_trace().await?.context("the stanza has disappeared")?;
+        let file = self.saved_file_or_trace().await?.context("the stanza no longer exists")?;
         let own = file.content.as_ref().cloned().map_err(|why| {
             anyhow!(
-                "the cluster's settings cannot be read: {why:#}\nHINT: A running primary writes \
-                 them again. Otherwise run `pgbackrest restore` yourself, and then `pg_replica \
-                 restore` without --from."
+                "could not read the saved cluster settings: {why:#}\nHINT: If the primary is \
+                 running, it will save them again. Otherwise, run `pgbackrest restore` manually, \
+                 followed by `pg_replica restore` without --from."
             )
         })?;
         let mut files = vec![file];
@@ -324,7 +331,7 @@ impl Repository {
     }
 }
 
-/// `files` are those of all stanzas whose cluster has the same name as `own`, including its own.
+/// `files` must cover every stanza with the same cluster name as `own`, including that of `own`.
 fn with_newest_access(
     own: SavedCluster,
     mut files: Vec<SavedFile>,
@@ -336,26 +343,29 @@ fn with_newest_access(
     let (newest_file, newest) = readable()
         .filter(|(_, cluster)| cluster.id == own.id)
         .max_by_key(|(_, cluster)| cluster.settings.version)
-        .context("the cluster's settings cannot be read")?;
+        .context("could not read the saved cluster settings")?;
     let mut restored = own;
     restored.update_members(newest);
     restored.has_outdated_backup_settings = newest.is_superseded;
 
     let mut doubt =
-        newest.is_superseded.then(|| "the cluster has moved on to another stanza".into());
+        newest.is_superseded.then(|| "the cluster has switched to another stanza".into());
     for file in files.iter().filter(|file| file.saved_at >= newest_file.saved_at) {
         let stanza = &file.stanza;
         match &file.content {
             Err(why) => {
-                doubt = Some(format!("the later stanza {stanza} cannot be read"));
+                doubt = Some(format!("the later stanza \"{stanza}\" could not be read"));
                 restored.has_outdated_backup_settings |= !why.is::<MissingFile>();
             }
             Ok(other) if other.id == newest.id => {}
-            // It may have replaced this cluster after an earlier restore, or be a test copy.
+            // The other cluster may have replaced this one after an earlier restore, or may be a
+            // test copy.
             Ok(other) => {
                 if newest.may_grant_more_than(other) {
-                    doubt =
-                        Some(format!("a later cluster of this name has other rules in {stanza}"));
+                    doubt = Some(format!(
+                        "a later cluster with the same name has different rules in stanza \
+                             \"{stanza}\""
+                    ));
                 }
                 if !other.authorities.is_disjoint(trusted_by_host) {
                     restored.update_members(other);
@@ -367,7 +377,9 @@ fn with_newest_access(
     let (file, source) = match (access_from, doubt) {
         (Some(name), _) => readable().find(|(file, _)| file.stanza == name).with_context(|| {
             let names = readable().map(|(file, _)| &file.stanza).join(", ");
-            format!("no access rules can be read from {name}\nHINT: Choose one of {names}.")
+            format!(
+                "could not read access rules from stanza \"{name}\"\nHINT: Choose one of {names}."
+            )
         })?,
         (None, None) => (newest_file, newest),
         (None, Some(reason)) => {

@@ -1,7 +1,9 @@
-//! The *bundle*: what a standby needs to make the new data directory from its own table files.
+//! The upgrade *bundle*, which lets a standby build the new data directory from its own table
+//! files.
 //!
-//! After `pg_upgrade --link`, a file that both directories share belongs to a table, and its inode
-//! tells its old path. The bundle has these pairs of paths, and the content of all other files.
+//! After `pg_upgrade --link`, table and index files are hard-linked between the old and new
+//! directories, so matching their inodes yields the old path for each new path. The bundle contains
+//! this mapping, plus the contents of all other files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -27,17 +29,18 @@ use crate::postgres::wal::timeline_epochs;
 use super::relation_files::{RelationFiles, is_catalog, relation_of};
 use super::{directory_of_version, entries, name_of, require};
 
-/// Its two files in the data directory. Backups and rewinds leave out names that begin like this.
+/// The bundle consists of these two files in the data directory. Backups and rewinds skip names
+/// that start with `pgsql_tmp`.
 const LIST: &str = "pgsql_tmp.upgrade.json";
 const BYTES: &str = "pgsql_tmp.upgrade";
-/// How long it is kept for members that are late.
+/// How long the bundle is kept for members that upgrade late.
 const KEPT_FOR: Duration = Duration::from_hours(24);
-/// One query fetches so many bytes, within this time.
+/// The size and timeout of each query that downloads part of the bundle.
 const PIECE_BYTES: usize = 2 << 20;
 const PIECE_LIMIT: Duration = Duration::from_secs(10);
 
-/// The parts of a data directory that are the same on all members. The version comes first, because
-/// it tells which directories of the tablespaces an interrupted attempt has filled.
+/// The parts of a data directory that are the same on all members. `PG_VERSION` comes first,
+/// because it is needed to clean up the tablespace directories after an interrupted attempt.
 #[rustfmt::skip]
 pub(super) const CONTENT: [&str; 19] = [
     "PG_VERSION", "base", "global", "pg_commit_ts", "pg_dynshmem", "pg_logical", "pg_multixact",
@@ -51,20 +54,20 @@ struct BundleList {
     old: (SystemId, Timeline, Lsn),
     page_format: BTreeMap<String, String>,
     new: SystemId,
-    /// Paths in the new directory, each directory before its content.
+    /// Paths in the new data directory, with each directory listed before its contents.
     parts: Vec<(PathBuf, Part)>,
 }
 
 #[derive(Serialize, Deserialize)]
 enum Part {
     Directory,
-    /// It is in [`BYTES`], without the zeros at its end.
+    /// A file whose contents are stored in [`BYTES`], without trailing zeros.
     File {
         stored: u64,
         length: u64,
     },
-    /// A table or an index, with all its forks and segments. Which of those exist differs between
-    /// members: empty pages and free space maps are not replicated.
+    /// A table or index, including all its forks and segments. The exact set of files differs
+    /// between members, because empty pages and free space maps are not replicated.
     Table {
         old: PathBuf,
     },
@@ -77,7 +80,7 @@ fn checkpoint_of(control: &ControlFile) -> (SystemId, Timeline, Lsn) {
 /// The result of [`pack`].
 pub(super) enum Packed {
     Done,
-    /// There is no bundle, because the standbys' copies of this relation are out of date.
+    /// No bundle was written, because the standbys' copies of this relation are out of date.
     RelationChanged(PathBuf),
 }
 
@@ -152,7 +155,8 @@ fn is_tablespace(path: &Path) -> bool {
     path.parent() == Some(Path::new("pg_tblspc"))
 }
 
-/// Copies the source's bundle into the empty `new` directory, if it fits the stopped standby.
+/// Downloads the source's bundle into the empty `new` directory, provided that it matches the
+/// stopped standby.
 pub(super) async fn fetch(
     old: &PostgresInstance,
     source: &Upstream,
@@ -163,7 +167,7 @@ pub(super) async fn fetch(
     download(&session, LIST, new).await?;
     let (list, own) = (read_list(new).map_err(transient)?, ControlFile::read(old).await?);
     if !own.clean || (list.old, list.new) != (checkpoint_of(&own), system_id) {
-        let why = "this standby has not stopped at the old primary's last checkpoint";
+        let why = "this standby did not stop at the old primary's shutdown checkpoint";
         return Err(PostgresError::Permanent(why.into()));
     }
     for (field, value) in &list.page_format {
@@ -184,7 +188,9 @@ async fn download(session: &Session, name: &str, to: &Path) -> Result<(), Postgr
             "select encode(pg_read_binary_file('{name}', {offset}, {length}, true), 'hex')"
         );
         let row = session.row(&query, PIECE_LIMIT).await?;
-        let gone = || PostgresError::Permanent("that member does not have them".into());
+        let gone = || {
+            PostgresError::Permanent("the source member does not have the upgraded catalogs".into())
+        };
         let digits = row.text(0).ok_or_else(gone)?.as_bytes();
         let value = |digit: u8| (digit & 15) + 9 * (digit >> 6 & 1);
         let piece = digits.chunks_exact(2).map(|pair| value(pair[0]) << 4 | value(pair[1]));
@@ -196,7 +202,7 @@ async fn download(session: &Session, name: &str, to: &Path) -> Result<(), Postgr
     Ok(())
 }
 
-/// Fills the `new` directory, which has only the bundle so far.
+/// Builds the `new` data directory from the bundle that has been downloaded into it.
 pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
     let mut bytes = File::open(new.join(BYTES))?;
     for (path, part) in read_list(new)?.parts {
@@ -206,19 +212,20 @@ pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
                 symlink(new_wal_directory(parent), &to)?;
                 make_directory(&fs::read_link(&to)?)?;
             }
-            // Each member has its own path.
+            // Tablespace locations can differ between members, so use the local one.
             (Part::Directory, _) if is_tablespace(&path) => {
                 symlink(fs::read_link(old.data.join(&path))?, to)?
             }
             (Part::Directory, _) => make_directory(&to)?,
             (Part::Table { old: from }, _) => link_table(&inside(&old.data, &from)?, &to)?,
             (Part::File { stored, length }, _) => {
-                // Real zeros: a hole in a WAL file would need space at a commit.
+                // Write the zeros out, because a sparse WAL file could run out of disk space during
+                // a commit.
                 let zeros = io::repeat(0).take(length.saturating_sub(stored));
                 if io::copy(&mut (&mut bytes).take(stored).chain(zeros), &mut create(&to)?)?
                     != length
                 {
-                    return Err(damaged("the catalogs are incomplete".into()));
+                    return Err(damaged("the downloaded catalogs are incomplete".into()));
                 }
             }
         }
@@ -229,7 +236,7 @@ pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
 fn link_table(from: &Path, to: &Path) -> io::Result<()> {
     let with =
         |path: &Path, ending: &str| path.with_file_name(format!("{}{ending}", name_of(path)));
-    // A standby has no rows of an unlogged table.
+    // Unlogged tables have no data on a standby.
     if with(from, "_init").try_exists()? {
         return Ok(());
     }
@@ -248,7 +255,7 @@ fn link_table(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes the bundle of this directory if it is old.
+/// Deletes the bundle once it is older than [`KEPT_FOR`].
 pub(super) fn expire(data: &Path) -> io::Result<()> {
     let age = fs::metadata(data.join(LIST)).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
     [BYTES, LIST]
@@ -261,16 +268,16 @@ fn read_list(data: &Path) -> io::Result<BundleList> {
     Ok(serde_json::from_slice(&fs::read(data.join(LIST))?)?)
 }
 
-/// The path comes from another host.
+/// Joins `path` to `data`. The path comes from another host, so it must not be allowed to escape.
 fn inside(data: &Path, path: &Path) -> io::Result<PathBuf> {
     let is_inside = path.components().all(|it| matches!(it, Component::Normal(_)))
         && CONTENT.iter().any(|part| path.starts_with(part));
-    is_inside
-        .then(|| data.join(path))
-        .ok_or_else(|| damaged(format!("{} is no path of a database", path.display())))
+    is_inside.then(|| data.join(path)).ok_or_else(|| {
+        damaged(format!("{} is not a valid path in a data directory", path.display()))
+    })
 }
 
-/// It never overwrites a file, which may be a link to a table.
+/// Creates a new file. An existing file is never overwritten, because it may be a link to a table.
 fn create(file: &Path) -> io::Result<File> {
     File::options().write(true).create_new(true).mode(0o600).open(file)
 }

@@ -1,4 +1,4 @@
-//! What the databases need of the new version on this host, and `pg_upgrade --check` overlooks.
+//! Checks database dependencies on the new installation that `pg_upgrade --check` overlooks.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,8 @@ use super::{require, untrusted_functions};
 
 const DATABASES: &str = "select datname from pg_database where datallowconn and datconnlimit > -2";
 
-/// Those of `ALTER ROLE` and `ALTER DATABASE`: each list of libraries, and one value of the others.
+/// The settings made with `ALTER ROLE` and `ALTER DATABASE`. Returns every distinct library list,
+/// and one sample value for each other parameter.
 const SETTINGS: &str = "select name, min(substr(it, length(name) + 2)) \
      from pg_db_role_setting, unnest(setconfig) it, split_part(it, '=', 1) name \
      group by name, case when name ~ '_libraries$' then it end";
@@ -40,7 +41,7 @@ pub(super) async fn check(
     for row in session.rows(SETTINGS, REMOTE_TIMEOUT).await? {
         let [name, value] = [0, 1].map(|it| row.text(it).unwrap_or_default().to_owned());
         let why = diagnostic!(
-            "{} refuses the {} of a role or database; see \\drds in psql",
+            "{} rejects the \"{}\" setting of a role or database; use \\drds in psql to find it",
             version,
             name
         );
@@ -56,7 +57,7 @@ pub(super) async fn check(
         }
         let needs = |what: String| {
             diagnostic!(
-                "the database {} needs {}; install it first, or drop what uses it",
+                "database {} needs {}; install it first, or drop the objects that use it",
                 format!("{database:?}"),
                 what
             )
@@ -83,7 +84,7 @@ pub(super) async fn names(session: &Session) -> Result<Vec<String>, PostgresErro
     let is_supported = |name: &&str| !name.contains(['\n', '\r']);
     let names: Option<_> =
         rows.iter().map(|row| row.text(0).filter(is_supported).map(String::from)).collect();
-    let why = "the name of a database has a line break or is not valid UTF-8; rename it";
+    let why = "a database name contains a line break or is not valid UTF-8; rename the database";
     names.ok_or_else(|| PostgresError::Permanent(why.into()))
 }
 

@@ -1,4 +1,5 @@
-//! Running `pg_upgrade`. Its servers have the user's configuration, and only a private socket.
+//! Runs `pg_upgrade`. The servers that it starts use the user's configuration, but listen only on a
+//! private socket.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,15 +20,14 @@ use crate::priority::make_program_usual;
 
 use super::{entries, name_of};
 
-/// Files in [`directory`]: the rules for logins, and the name of the role that `initdb` has
-/// created.
+/// Files in [`directory`] that hold the authentication rules and the bootstrap superuser's name.
 const HBA: &str = "hba.conf";
 const SUPERUSER: &str = "superuser";
-/// An error goes into the control state, so it has to be short.
+/// Errors are stored in the control state, so they must be short.
 const ERROR_CHARS_MAX: usize = 600;
 
-/// Settings of both servers. An empty `archive_command` keeps WAL for later. Background workers are
-/// disabled, because no standby would receive what they write (see `relation_files`).
+/// Settings for both servers. An empty `archive_command` keeps WAL for later archiving. Background
+/// workers are disabled, because no standby would receive their writes (see `relation_files`).
 const OVERRIDES: [&str; 9] = [
     "max_worker_processes=0",
     "logging_collector=off",
@@ -39,16 +39,17 @@ const OVERRIDES: [&str; 9] = [
     "shared_buffers=64MB",
     "pg_replica.commit_fence=off",
 ];
-/// Settings of the sessions, which override those of a database or role. Without `array_nulls`,
-/// the nulls in the default of a column that was added later would become strings in existing rows.
+/// Session settings, which override per-database and per-role settings. With `array_nulls` off,
+/// nulls in the array default of an added column would turn into strings in existing rows.
 const OF_SESSIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
      -c idle_in_transaction_session_timeout=0 -c role=none -c array_nulls=on";
-/// The same for parameters that PostgreSQL 17 has added. A login trigger could write to tables.
+/// Session settings that were added in PostgreSQL 17. A login trigger could write to tables.
 const OF_SESSIONS_FROM_17: &str = " -c transaction_timeout=0 -c event_triggers=off";
-/// Only a part of the socket's name, because the server does not listen on the network.
+/// The port is only used in the socket name, because the server does not listen on TCP.
 const OLD_PORT: &str = "2";
 
-/// Its working directory, with its sockets. If the node is killed, the next one finds it there.
+/// The working and socket directory of `pg_upgrade`. If the node is killed, it finds the orphaned
+/// processes by this directory after a restart.
 pub(super) fn directory(instance: &PostgresInstance) -> PathBuf {
     instance.home.join("upgrade")
 }
@@ -60,18 +61,20 @@ pub(super) fn prepare_directory(
     let directory = directory(instance);
     remove_directory(&directory)?;
     make_directory(&directory)?;
-    // Only the node's own account can enter the directory.
+    // Trust authentication is safe, because only the node's account can access the socket
+    // directory.
     fs::write(directory.join(HBA), "local all all trust\n")?;
     fs::write(directory.join(SUPERUSER), superuser)
 }
 
-/// `pg_upgrade --check`, beside the running server.
+/// Runs `pg_upgrade --check` against the running server.
 pub(super) async fn check(
     old: &PostgresInstance,
     new: &PostgresInstance,
 ) -> Result<(), PostgresError> {
     let mut command = command(old, new).await?;
-    // I1: if that server has just stopped, `pg_upgrade` would start it. This option prevents that.
+    // I1: if the old server has just stopped, `pg_upgrade` would start it. The deliberately invalid
+    // option `--never` makes such a start fail.
     command.args(["--check", "--old-port", &old.port.to_string(), "--old-options=--never=start"]);
     run(command, new).await
 }
@@ -146,7 +149,8 @@ async fn settings(
     Ok(all)
 }
 
-/// The command line of a server. It passes through two shells, the first with double quotes.
+/// Quotes settings for a server's command line, which passes through two shells and is enclosed in
+/// double quotes for the first.
 fn options(settings: &[String]) -> String {
     let line = settings.iter().map(|it| format!("-c '{}'", it.replace('\'', r"'\''"))).join(" ");
     ['\\', '"', '$', '`'].iter().fold(line, |line, it| line.replace(*it, &format!("\\{it}")))
@@ -162,7 +166,7 @@ async fn run(mut command: Command, new: &PostgresInstance) -> Result<(), Postgre
     }
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     let last_step = printed.rsplit(" ok\n").next().unwrap_or_default();
-    // These files are about to be deleted with the directory.
+    // Log the details now, because these files are about to be deleted with the directory.
     let details = details_in(&new.data.join("pg_upgrade_output.d"));
     tracing::warn!("pg_upgrade failed: {last_step:?} {details:?}");
     let last_step =
@@ -171,12 +175,13 @@ async fn run(mut command: Command, new: &PostgresInstance) -> Result<(), Postgre
     let why = lines.map(|line| line.split_whitespace().join(" ")).join("; ");
     let why: String = why.chars().filter(|it| !it.is_control()).take(ERROR_CHARS_MAX).collect();
     Err(PostgresError::Transient(diagnostic!(
-        "pg_upgrade says: {} (this node's log has more)",
+        "pg_upgrade failed: {} (see this member's log for details)",
         why
     )))
 }
 
-/// Its lists of objects that are in the way, and the errors in its logs.
+/// Collects the lists of incompatible objects and the logged errors from `pg_upgrade`'s output
+/// files.
 fn details_in(path: &Path) -> Vec<String> {
     if let Ok(inside) = entries(path) {
         return inside.iter().sorted().flat_map(|it| details_in(it)).collect();
@@ -186,8 +191,8 @@ fn details_in(path: &Path) -> Vec<String> {
     let is_log = extension == "log" && name_of(path) != "pg_upgrade_internal.log";
     let text = if is_list || is_log { fs::read(path).unwrap_or_default() } else { Vec::new() };
     let text = String::from_utf8_lossy(&text);
-    // When one of the parallel restores fails, pg_upgrade stops the server under the others. Their
-    // errors would hide the cause.
+    // When one of the parallel restores fails, pg_upgrade stops the server while the others are
+    // still running. Skip their errors, which would hide the real cause.
     if name_of(path).starts_with("pg_upgrade_dump") && text.contains("due to administrator command")
     {
         return Vec::new();

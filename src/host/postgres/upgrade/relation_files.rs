@@ -1,4 +1,4 @@
-//! Verifies that `pg_upgrade` has not written to the files of tables and indexes.
+//! Verifies that no table or index file was modified while `pg_upgrade` was running.
 //!
 //! A standby reuses its own copy of those files, so they must be the same on the primary after
 //! `pg_upgrade` as they were at its shutdown checkpoint. `pg_upgrade` itself only links them, but
@@ -23,7 +23,8 @@ use super::{bundle, name_of, pg_upgrade};
 #[derive(Serialize, Deserialize)]
 pub(super) struct RelationFiles(BTreeMap<PathBuf, FileVersion>);
 
-/// Comparing contents would take hours for a large database, and clients are waiting.
+/// Identifies a file's version by size and modification time. Comparing contents would take hours
+/// for a large database, while clients are waiting.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 struct FileVersion {
     bytes: u64,
@@ -58,17 +59,18 @@ impl RelationFiles {
     }
 }
 
-/// A relation that the new version has written to through a link, which ruins the old directory.
+/// Finds a relation that the new version has modified through a hard link, which makes the old data
+/// directory unusable.
 ///
-/// Writes by the old version do no harm there, because they are in its WAL. They all precede the
-/// last update of its `control_file`, at the final shutdown.
+/// Writes by the old version are harmless, because they are in the old WAL. They can be told apart
+/// because they all precede the last update of `control_file` at the old server's final shutdown.
 pub(super) fn written_by_new_version(
     old: &PostgresInstance,
     control_file: &Path,
 ) -> io::Result<Option<PathBuf>> {
     let before = match fs::read(saved_state(old)) {
         Ok(json) => serde_json::from_slice(&json)?,
-        // The state directory has been replaced, so only the times of the files can tell.
+        // The state directory has been replaced, so rely on modification times alone.
         Err(why) if why.kind() == io::ErrorKind::NotFound => RelationFiles(BTreeMap::new()),
         Err(why) => return Err(why),
     };

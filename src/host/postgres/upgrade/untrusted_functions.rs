@@ -1,12 +1,12 @@
-//! Finds code of ordinary roles that `pg_upgrade` could run with a superuser's privileges.
+//! Finds code controlled by non-superusers that `pg_upgrade` could run with superuser privileges.
 //!
 //! `pg_upgrade` recreates the schema as a superuser, and PostgreSQL evaluates the constant parts of
-//! some expressions when they are defined. So the owner of a table can add a column that is
-//! `generated always as (f())`, have `f` grant superuser to its owner, and wait for an upgrade.
+//! some expressions when they are defined. A table owner could therefore add a column that is
+//! `generated always as (f())`, have `f` make its owner a superuser, and wait for an upgrade.
 //!
-//! The search runs twice. The check reports such functions before any client is interrupted. But
-//! the owner could also create one after the check, so the primary searches again once it has shut
-//! down and no client can change the schema any more.
+//! The search runs twice. The pre-upgrade check reports such functions before any client is
+//! interrupted. Since a function could be created after that check, the primary searches again once
+//! it has shut down and clients can no longer change the schema.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -69,12 +69,13 @@ const SEARCH: &str = "
 
 /// The search reads all constraints and indexes, of which there can be millions.
 const SEARCH_TIMEOUT: Duration = Duration::from_mins(1);
-/// The refusal is stored in the control state, so it has to be short. The log has all functions.
+/// The error is stored in the control state, so it names only a few functions. All of them are
+/// logged.
 const NAMED_MAX: usize = 5;
 /// Well below the lowest `max_connections` that a cluster can have.
 const CONCURRENT_SEARCHES: usize = 4;
 
-/// Describes each such function in the session's database.
+/// Lists the untrusted functions in the session's database.
 pub(super) async fn search(session: &Session, database: &str) -> Result<Vec<String>, SessionError> {
     let rows = session.rows(SEARCH, SEARCH_TIMEOUT).await?;
     let names = rows.iter().map(|row| row.text(0).unwrap_or_default().escape_debug());
@@ -86,9 +87,9 @@ pub(super) fn require_none(functions: &[String]) -> Result<(), PostgresError> {
         tracing::warn!("pg_upgrade could run this function as a superuser: {function}");
     }
     let why = diagnostic!(
-        "pg_upgrade could run code of ordinary roles as a superuser, through functions such as {} \
-         ({} in total, listed in this member's log); drop what uses them, or add \
-         --trust-functions if you trust those roles",
+        "pg_upgrade could run code controlled by ordinary roles as a superuser, through functions \
+         such as {} ({} in total, listed in this member's log); drop the objects that use them, \
+         or add --trust-functions if you trust those roles",
         functions[..functions.len().min(NAMED_MAX)].join(", "),
         functions.len()
     );
@@ -133,7 +134,8 @@ async fn first_session(
         }
         if server.try_wait().map_err(transient)?.is_some() {
             let log = fs::read_to_string(log_file(old)).map_err(transient)?;
-            let why = diagnostic!("the old version does not start: {}", error_lines(&log));
+            let why =
+                diagnostic!("could not start the old PostgreSQL version: {}", error_lines(&log));
             return Err(PostgresError::Permanent(why));
         }
         sleep(POLL_INTERVAL).await;

@@ -1,10 +1,14 @@
-//! Relates times to positions in the WAL.
+//! Maps points in time to WAL positions.
 //!
-//! PostgreSQL's `recovery_target_time` follows the newest timeline, and stops at the first commit
-//! that is later than the target. That is wrong after a failover that abandoned commits, and after
-//! the primary's clock was wrong for a while. So we line up the commits of all timelines in the
-//! order in which the primaries wrote them, and divide that line into intervals of time. A time can
-//! be restored if it lies in exactly one interval, and that interval has no [`Uncertainty`].
+//! PostgreSQL's `recovery_target_time` follows the newest timeline and stops at the first commit
+//! that is later than the target. This gives the wrong result if a failover abandoned some commits,
+//! or if the primary's clock was wrong for a while. Suppose the clock briefly jumps ahead by an
+//! hour, so that consecutive commits are stamped 12:00, 13:01 and 12:02. A restore to 12:30 would
+//! then stop after the first commit, and silently lose half an hour.
+//!
+//! We therefore arrange the commits of all timelines in the order in which they were written, and
+//! divide that sequence into time intervals. A time is restorable if it falls in exactly one
+//! interval, and that interval has no [`Uncertainty`].
 
 use itertools::Itertools;
 use pg_replica_protocol::backup::RecoveryWindow;
@@ -17,44 +21,46 @@ use crate::postgres::wal::records::Timestamp;
 
 use super::ArchiveMap;
 
-/// Every report of the primary carries the window. If it has more gaps, it begins later.
+/// Maximum number of gaps in the recovery window, which is included in every report from the
+/// primary. If there are more gaps, the oldest part of the window is omitted.
 const GAPS_MAX: usize = 16;
 
-/// A place at which a recovery can stop.
+/// A position at which recovery can stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::postgres::backup) struct Point {
     pub(in crate::postgres::backup) lsn: Lsn,
     pub(in crate::postgres::backup) time: Timestamp,
-    /// The timeline that a recovery has to follow to find it.
+    /// The timeline that recovery must follow to reach this point.
     pub(in crate::postgres::backup) timeline: Timeline,
-    /// The timeline of the primary that wrote it. That is an earlier one if the record was found
-    /// in the first file of `timeline`, before the fork.
+    /// The timeline on which the record was originally written. This is an ancestor of `timeline`
+    /// if the record was found in the first segment of `timeline`, before the switch point.
     pub(in crate::postgres::backup) written_on: Timeline,
-    /// The end of a backup lies just before `lsn`. Any other point is the record at `lsn`.
+    /// If set, the point is the end of a backup, just before `lsn`. Otherwise it is the record at
+    /// `lsn`.
     pub(in crate::postgres::backup) is_backup_end: bool,
 }
 
-/// Why the archive may not show the database as it was during an interval.
+/// Why the archive may not reflect the state of the database during an interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::postgres::backup) enum Uncertainty {
     MissingWal,
     /// The former primary may have acknowledged commits that reached neither its successor nor
     /// the archive.
     LossyFailover,
-    /// The interval is probably not a pause between two commits, but the jump of a wrong clock.
+    /// The interval is probably a forward clock jump rather than a real pause between two commits.
     ClockJump,
-    /// The interval lies between such a jump and the step that has undone it.
+    /// The interval lies between a clock error and its correction.
     WrongClock,
 }
 
-/// A period of time, and the place in the WAL at which it begins.
+/// A period of time, and the WAL position at which it starts.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::postgres::backup) struct Interval {
-    /// Its `timeline` leads through the whole interval.
+    /// The start of the interval. Its `timeline` covers the whole interval.
     pub(in crate::postgres::backup) from: Point,
     pub(in crate::postgres::backup) until: Timestamp,
     pub(in crate::postgres::backup) uncertainty: Option<Uncertainty>,
-    /// How often the clock had been set back before this interval.
+    /// The number of times that the clock was set back before this interval.
     era: usize,
 }
 
@@ -67,7 +73,7 @@ impl Interval {
     }
 }
 
-/// Commits without anything suspicious between them.
+/// A sequence of commits with no gap or suspected clock jump between them.
 #[derive(Clone, Copy)]
 struct Span {
     first: Point,
@@ -75,7 +81,7 @@ struct Span {
 }
 
 impl ArchiveMap<'_> {
-    /// `None` if the timeline's history is unknown.
+    /// Locates a record on `timeline`. Returns `None` if the timeline's history is unknown.
     pub(in crate::postgres::backup) fn point(
         &self,
         timeline: Timeline,
@@ -87,14 +93,14 @@ impl ArchiveMap<'_> {
         Some(Point { lsn, time, timeline, written_on, is_backup_end: false })
     }
 
-    /// All commits and ends of backups, in the order in which they were written.
+    /// All commits and backup end points, in the order in which they were written.
     fn spans(&self) -> Vec<Span> {
         let mut runs: Vec<(Point, CommitRun)> = Vec::new();
         for (name, directory) in &self.catalog.directories {
             let first = |run: &CommitRun| Some((self.point(timeline_of(name), run.first)?, *run));
             runs.extend(directory.runs.iter().filter_map(first));
         }
-        // The commits just before a fork can be in the files of both timelines.
+        // Commits just before a timeline switch can appear in the segments of both timelines.
         runs.sort_by_key(|(first, run)| (first.written_on, first.lsn, !run.last.lsn.0));
         runs.dedup_by(|(first, run), (earlier, kept)| {
             first.written_on == earlier.written_on && run.last.lsn <= kept.last.lsn
@@ -123,7 +129,8 @@ impl ArchiveMap<'_> {
             }
             let place = (backup.timeline, backup.stop_lsn);
             let index = spans.partition_point(|it| (it.first.written_on, it.first.lsn) < place);
-            // pgBackRest rounds the time down to a second. The neighbouring commits know better.
+            // pgBackRest truncates the time to whole seconds, so clamp it between the adjacent
+            // commits.
             let mut time = Timestamp::from(backup.ended_at);
             if let Some(previous) = spans[..index].last() {
                 time = time.max(previous.last.time);
@@ -173,14 +180,14 @@ impl ArchiveMap<'_> {
         intervals
     }
 
-    /// The times before and after each occasion on which the clock was set back.
+    /// The times just before and just after each backward step of the clock.
     fn backward_steps(&self, spans: &[Span]) -> Vec<(Timestamp, Timestamp)> {
         let next_times = spans.iter().skip(1).map(|span| span.first.time).chain([self.now]);
         let steps = spans.iter().map(|span| span.last.time).zip(next_times);
         steps.filter(|(before, after)| before.since(*after) > CLOCK_TOLERANCE).collect()
     }
 
-    /// The same point on the later `timeline`, unless that timeline has abandoned it.
+    /// Moves the point to the later `timeline`, unless that timeline branched off before the point.
     fn on_the_way_to(&self, point: Point, timeline: Timeline) -> Point {
         if self.leads_through(timeline, point) { Point { timeline, ..point } } else { point }
     }
@@ -190,7 +197,7 @@ impl ArchiveMap<'_> {
         self.history(timeline).is_some_and(|history| history.contains((point.written_on, end)))
     }
 
-    /// Why there may have been commits between two neighbouring points.
+    /// Why there may have been unknown commits between two adjacent points, if there is any reason.
     fn uncertainty(&self, last: Point, next: Point) -> Option<Uncertainty> {
         let Some(history) = self.history(next.timeline) else {
             return Some(Uncertainty::MissingWal);
@@ -208,7 +215,7 @@ impl ArchiveMap<'_> {
         }
     }
 
-    /// Until when the primary has vouched that `last` remained the newest commit.
+    /// The time up to which the primary has confirmed that nothing was committed after `last`.
     fn complete_until(&self, last: Point) -> Option<Timestamp> {
         let claim = self.catalog.complete_until?;
         let history = self.history(claim.timeline)?;
@@ -225,7 +232,8 @@ impl ArchiveMap<'_> {
     pub(in crate::postgres::backup) fn intervals_at(&self, time: Timestamp) -> Vec<Interval> {
         let mut found: Vec<_> =
             self.intervals.iter().rev().filter(|it| it.contains(time)).copied().collect();
-        // If a former primary and its successor overlap slightly, the successor counts.
+        // If the clocks of a former primary and its successor overlap slightly, prefer the
+        // successor.
         found.dedup_by_key(|interval| interval.era);
         if found.iter().any(|it| it.uncertainty != Some(Uncertainty::ClockJump)) {
             found.retain(|it| it.uncertainty != Some(Uncertainty::ClockJump));
@@ -236,7 +244,7 @@ impl ArchiveMap<'_> {
         found
     }
 
-    /// The points on the way to the end of `timeline`, in order.
+    /// All points in the history of `timeline`, in order.
     pub(in crate::postgres::backup) fn points_along(&self, timeline: Timeline) -> Vec<Point> {
         let points = self.spans().into_iter().flat_map(|span| [span.first, span.last]);
         let along = points.filter(|point| self.leads_through(timeline, *point));
@@ -249,7 +257,7 @@ impl ArchiveMap<'_> {
         needed.filter(|it| it.uncertainty == Some(Uncertainty::MissingWal)).map(|it| it.from).next()
     }
 
-    /// The first and the last time that the archive knows of.
+    /// The earliest and latest times that the archive covers.
     pub(in crate::postgres::backup) fn extent(&self) -> Option<(Timestamp, Timestamp)> {
         Some((self.intervals.first()?.from.time, self.intervals.last()?.until))
     }
@@ -265,7 +273,7 @@ impl ArchiveMap<'_> {
             let backups = self.backups_for(history, interval.from.lsn);
             interval.uncertainty.is_none() && backups.iter().any(|it| it.integrity <= needed)
         };
-        // The answer can change only at the edge of an interval.
+        // Restorability can change only at an interval boundary.
         let edges = self.intervals.iter().flat_map(|it| [it.from.time, it.until]);
         let edges = edges.map(|edge| edge.min(self.now)).sorted().dedup();
         let edges = edges.collect_vec();
@@ -281,7 +289,8 @@ impl ArchiveMap<'_> {
             .collect()
     }
 
-    /// The window in whole seconds; `None` if no verified backup can be restored to any of them.
+    /// The recovery window in whole seconds, or `None` if nothing is restorable from a verified
+    /// backup.
     pub(in crate::postgres::backup) fn recovery_window(
         &self,
         verified_at: UnixTime,
@@ -305,8 +314,9 @@ impl ArchiveMap<'_> {
     }
 }
 
-/// Marks the time for which the clock was wrong. Either it had jumped ahead before the `step` that
-/// ends this `era`, or the step itself was the mistake, and a jump has corrected it.
+/// Marks the intervals during which the clock was wrong. Either the clock jumped ahead and the
+/// backward `step` at the end of this `era` corrected it, or the step was the error and a later
+/// forward jump corrected it.
 fn mark_wrong_clock(intervals: &mut [Interval], era: usize, step: (Timestamp, Timestamp)) {
     let is_jump = |it: &Interval| {
         it.uncertainty == Some(Uncertainty::ClockJump) && undoes(step, (it.from.time, it.until))
@@ -324,8 +334,9 @@ fn mark_wrong_clock(intervals: &mut [Interval], era: usize, step: (Timestamp, Ti
     }
 }
 
-/// Whether a backward `step` of the clock may be the counterpart of this `pause` between two
-/// commits: the clock was wrong by that much, and has been corrected.
+/// Whether a backward `step` of the clock and an apparent `pause` between two commits could be a
+/// clock error and its correction. The two must overlap, and the pause must be about as long as the
+/// step or longer.
 fn undoes(step: (Timestamp, Timestamp), pause: (Timestamp, Timestamp)) -> bool {
     let (before_step, after_step) = step;
     let (from, to) = pause;

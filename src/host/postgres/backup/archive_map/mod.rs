@@ -1,7 +1,7 @@
-//! What the files of a stanza allow: which times can be restored, and from which backups.
+//! Works out which times can be restored from a stanza, and from which backups.
 //!
-//! `status` and `restore` both ask this map, so they cannot disagree. It does no input or output.
-//! This file knows which WAL is present, and `intervals` relates times to positions in the WAL.
+//! `status` and `restore` both use this map, so they cannot disagree. The map performs no I/O. This
+//! file tracks which WAL is present, and `intervals` maps times to WAL positions.
 
 mod intervals;
 #[cfg(test)]
@@ -20,11 +20,12 @@ use super::catalog::{Catalog, Integrity, Inventory, ListedBackup, timeline_of};
 use intervals::Interval;
 pub(super) use intervals::{Point, Uncertainty};
 
-/// An intact file of the archive.
+/// An intact WAL segment in the archive.
 struct ArchivedSegment<'a> {
     path: &'a str,
     is_tail: bool,
-    /// The number of the first segment from which this timeline has all files up to this one.
+    /// The first segment number of the gap-free sequence on this timeline that ends with this
+    /// segment.
     unbroken_since: u64,
 }
 
@@ -35,9 +36,9 @@ pub(super) struct ArchiveMap<'a> {
     lossy_timelines: &'a BTreeSet<Timeline>,
     now: Timestamp,
     histories: BTreeMap<Timeline, TimelineHistory>,
-    /// By timeline and segment number.
+    /// Keyed by timeline and segment number.
     segments: BTreeMap<(Timeline, u64), ArchivedSegment<'a>>,
-    /// In the order in which the primaries wrote them.
+    /// The intervals in the order in which their commits were written.
     intervals: Vec<Interval>,
 }
 
@@ -92,12 +93,12 @@ impl<'a> ArchiveMap<'a> {
         self.histories.get(&timeline)
     }
 
-    /// The newest timeline of which the archive has any WAL.
+    /// The newest timeline that has WAL in the archive.
     pub(super) fn newest_timeline(&self) -> Option<Timeline> {
         self.inventory.segments.keys().next_back().map(|name| timeline_of(name))
     }
 
-    /// Where the last file of this timeline begins, even if it is damaged.
+    /// The start of the timeline's last segment, whether or not that segment is damaged.
     pub(super) fn last_segment(&self, timeline: Timeline) -> Option<Lsn> {
         let name = self.inventory.segments.keys().rfind(|name| timeline_of(name) == timeline)?;
         start_of(name, self.catalog.segment_bytes())
@@ -111,8 +112,9 @@ impl<'a> ArchiveMap<'a> {
         self.number_at(start_of(name, self.catalog.segment_bytes()).unwrap_or_default())
     }
 
-    /// The timeline whose file a recovery reads for a segment, and that timeline's first segment.
-    /// The first file of a timeline begins with a copy of its parent's last WAL.
+    /// The timeline from which recovery reads segment `number`, and that timeline's first segment.
+    /// A segment that contains a timeline switch is read from the new timeline, whose file starts
+    /// with a copy of the parent's WAL.
     fn timeline_at(&self, history: &TimelineHistory, number: u64) -> (Timeline, u64) {
         let mut timeline = history.timeline;
         for switch in history.switches.iter().rev() {
@@ -124,7 +126,7 @@ impl<'a> ArchiveMap<'a> {
         (timeline, 0)
     }
 
-    /// Whether a recovery along `history` finds intact WAL from `from` to `to`.
+    /// Whether the archive has intact WAL along `history` between `from` and `to`.
     pub(super) fn has_wal(&self, history: &TimelineHistory, from: Lsn, to: Lsn) -> bool {
         let last = self.number_at(to);
         let mut number = last;
@@ -164,8 +166,8 @@ impl<'a> ArchiveMap<'a> {
         segment_name(history.timeline, Lsn(number * segment_bytes), segment_bytes)
     }
 
-    /// The backups from which a recovery along `history` reaches `lsn`, newest first. Those that
-    /// are known to be damaged are left out.
+    /// The backups from which recovery along `history` can reach `lsn`, newest first, excluding
+    /// those known to be damaged.
     pub(super) fn backups_for(&self, history: &TimelineHistory, lsn: Lsn) -> Vec<&'a ListedBackup> {
         let reaches = |listed: &&ListedBackup| {
             let backup = &listed.backup;
@@ -177,14 +179,14 @@ impl<'a> ArchiveMap<'a> {
         self.inventory.backups.iter().rev().filter(reaches).collect()
     }
 
-    /// The backups from which a recovery reaches all the WAL that the primary has archived.
+    /// The backups from which recovery can reach the end of the primary's archived WAL.
     pub(super) fn backups_for_present(
         &self,
         history: &TimelineHistory,
         archived_to: Lsn,
     ) -> Vec<&'a ListedBackup> {
-        // A backup may have ended since the primary was asked, and a new primary archives some
-        // segments a second time.
+        // A backup can end after `archived_to`, either because it finished after we queried the
+        // primary, or because a new primary is archiving some segments a second time.
         let own = self.inventory.backups.iter().map(|listed| &listed.backup);
         let own = own.filter(|backup| history.contains((backup.timeline, backup.stop_lsn)));
         let last_archived = Lsn(archived_to.0.saturating_sub(1));

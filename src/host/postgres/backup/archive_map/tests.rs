@@ -24,7 +24,7 @@ struct Archive {
 }
 
 impl Archive {
-    /// Begins with a backup that has ended at second 100, in segment 1.
+    /// Starts with a backup that finished at second 100, in segment 1.
     fn new() -> Self {
         let mut archive = Self::default();
         archive.backup(1, 1, 100);
@@ -66,7 +66,7 @@ impl Archive {
         });
     }
 
-    /// Timeline 2 leaves timeline 1 before the commits of this segment.
+    /// Makes timeline 2 branch off timeline 1 just before the commits in this segment.
     fn promote(&mut self, segment: u64, second: i64) {
         let fork = Lsn(segment * SEGMENT + 100);
         self.catalog.histories.insert(Timeline(2), fixtures::history(&format!("1\t{fork}\tno\n")));
@@ -78,7 +78,7 @@ impl Archive {
         ask(&ArchiveMap::new(&self.catalog, &inventory, &self.lossy, at(NOW)))
     }
 
-    /// The edges of the window's periods, in seconds.
+    /// The start and end of each restorable period, in seconds.
     fn window(&self) -> Vec<u64> {
         let window = self.with_map(|map| map.recovery_window(UnixTime(0))).unwrap();
         let gaps = window.gaps.iter().flat_map(|(from, to)| [*from, *to]);
@@ -86,7 +86,7 @@ impl Archive {
         edges.map(|edge| edge.0 / 1_000).collect()
     }
 
-    /// The timeline and the segment from which a restore to this time looks for its last commit.
+    /// The timeline and segment where a restore to this time starts searching for its last commit.
     fn locate(&self, second: i64) -> Vec<(u32, u64)> {
         let intervals = self.with_map(|map| map.intervals_at(at(second)));
         intervals.iter().map(|it| (it.from.timeline.0, it.from.lsn.0 / SEGMENT)).collect()

@@ -1,4 +1,4 @@
-//! What the host has to provide for a restore.
+//! Checks that this host meets the requirements of a restore.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,12 @@ use crate::postgres::files::{is_empty, sibling};
 use super::RestorePlan;
 
 impl RestorePlan {
-    /// Where the restore does its work. An interrupted one leaves no database at `instance.data`.
+    /// The staging directory, which keeps an interrupted restore out of `instance.data`.
     pub(in crate::postgres::backup) fn work_directory(instance: &PostgresInstance) -> PathBuf {
         sibling(&instance.data, "restoring")
     }
 
-    /// What this host lacks. Each entry says what to do.
+    /// The problems on this host that prevent the restore, each with its remedy.
     pub async fn blockers(&self, instance: &PostgresInstance) -> Vec<String> {
         let mut blockers = Vec::from_iter(instance.disks.check().err());
         match instance.installation.of_version(self.major) {
@@ -31,7 +31,9 @@ impl RestorePlan {
                     blockers.push(why.reveal().to_owned());
                 }
             }
-            Err(why) => blockers.push(format!("the backup is of PostgreSQL {}: {why}", self.major)),
+            Err(why) => {
+                blockers.push(format!("the backup requires PostgreSQL {}: {why}", self.major))
+            }
         }
         blockers.extend(self.check_pgbackrest().await);
         let parent = instance.data.parent().unwrap_or(&instance.data);
@@ -39,14 +41,14 @@ impl RestorePlan {
         for directory in tablespaces.chain([parent, &instance.home]) {
             if access(nearest_existing(directory), Access::WRITE_OK).is_err() {
                 blockers.push(format!(
-                    "the restore has to write to {}; create it, and give it to the user {}",
+                    "cannot write to {}; create this directory and make it writable by user \"{}\"",
                     directory.display(),
                     instance.user
                 ));
             }
         }
-        // With tablespaces, the size of the backup says nothing about a single disk. The files of
-        // an interrupted restore are deleted first.
+        // Skip the space check if tablespaces may spread the backup over several disks, or if an
+        // interrupted restore has left files that will be deleted first.
         let needed = self.backups[0].backup.database_bytes;
         let free = free_bytes(nearest_existing(parent));
         if needed > free
@@ -72,12 +74,14 @@ impl RestorePlan {
         let is_older = installed.iter().take(2).lt(version_numbers(made_by).iter().take(2));
         (has_blocks && is_older).then(|| {
             format!(
-                "the backup uses backup.block of pgBackRest {made_by}; install that version here"
+                "the backup was taken with backup.block and pgBackRest {made_by}; install that \
+                 version on this host"
             )
         })
     }
 
-    /// The directories that hold another database, and have to be moved away before the restore.
+    /// The directories that hold another database, and must be moved out of the way before the
+    /// restore.
     #[must_use]
     pub fn occupied_directories(&self, instance: &PostgresInstance) -> Vec<PathBuf> {
         let mut occupied = Vec::new();
@@ -93,8 +97,8 @@ impl RestorePlan {
     }
 }
 
-/// What an interrupted restore into `work` has written to its tablespaces. A directory that is
-/// older than `work` belongs to the original database, which somebody has moved back.
+/// The tablespace directories left by an interrupted restore into `work`. Directories older than
+/// `work` are excluded, because they belong to an original database that has been moved back.
 pub(in crate::postgres::backup) fn tablespace_leftovers(work: &Path) -> Vec<PathBuf> {
     let created = |path: &Path| fs::metadata(path).and_then(|it| it.created()).ok();
     let Some(began) = created(work) else { return Vec::new() };

@@ -1,7 +1,7 @@
-//! Plans a restore: the stanza, the backups to try, and the exact record at which the recovery
-//! stops. Planning only reads, so it can run while the original cluster is still up.
+//! Plans a restore by choosing the stanza, the backups to try, and the exact record at which
+//! recovery stops. Planning is read-only, so it can run while the original cluster is still up.
 //!
-//! An error here has a first line that says what is wrong, and a line `HINT:` with what to do.
+//! Errors from this module state the problem on the first line, and the remedy on a `HINT:` line.
 
 mod host;
 mod target;
@@ -29,37 +29,37 @@ pub use target::{RecoveryEnd, RestoreTarget};
 /// What the operator wants to restore.
 #[derive(Clone, Debug)]
 pub struct RestoreRequest {
-    /// The settings `backup.*` that lead to the repository.
+    /// The `backup.*` settings needed to access the repository.
     pub settings: BTreeMap<String, String>,
-    /// `None` if the repository has only one.
+    /// The stanza to restore. May be omitted if the repository contains only one.
     pub stanza: Option<String>,
-    /// The stanza whose access rules to install; `None` for the newest ones.
+    /// The stanza to take the access rules from. Defaults to the newest rules.
     pub access_from: Option<String>,
-    /// The label of the only backup to use.
+    /// The label of the backup to use. By default, a backup is chosen automatically.
     pub backup: Option<String>,
-    /// `None` for the timeline that was current at the target.
+    /// The timeline to follow. Defaults to the timeline that was current at the target.
     pub timeline: Option<Timeline>,
-    /// Where to stop.
+    /// The point to which the database is restored.
     pub target: RestoreTarget,
     /// What the restored directory is for.
     pub purpose: Purpose,
-    /// Whether to run `pgbackrest verify` first. A restore checks each file as it copies it.
+    /// Whether to run `pgbackrest verify` first. A real restore checks each file while copying it.
     pub verifies: bool,
 }
 
-/// A restore that has not changed anything yet.
+/// A restore that has been planned but not yet executed.
 pub struct RestorePlan {
     /// The settings, access rules and members to install.
     pub cluster: SavedCluster,
-    /// Where these access rules come from.
+    /// Where the access rules in `cluster` were taken from.
     pub access: AccessSource,
-    /// The backup to restore, followed by those to fall back to.
+    /// The backup to restore, followed by the fallbacks.
     pub backups: Vec<ListedBackup>,
-    /// Where the recovery stops.
+    /// The timeline and LSN that the target resolved to.
     pub end: RecoveryEnd,
-    /// What the operator should know, although it does not block the restore.
+    /// Problems to show to the operator that do not block the restore.
     pub warnings: Vec<String>,
-    /// The major version of PostgreSQL that has made the backups.
+    /// The PostgreSQL major version of the backups.
     pub major: u32,
     /// Whether the stanza is encrypted. The new cluster's backups get the same passphrase.
     pub is_encrypted: bool,
@@ -68,7 +68,7 @@ pub struct RestorePlan {
     pub(super) settings: BTreeMap<String, String>,
     /// The path of the incomplete last segment, if there is one.
     pub(super) tail: Option<String>,
-    /// The name of the segment at which the intact WAL after the target ends.
+    /// The name of the first missing or damaged segment after the target.
     pub(super) first_unusable_segment: String,
 }
 
@@ -79,7 +79,7 @@ impl RestorePlan {
         let info = repository.info().await.map_err(with_passphrase_hint)?;
         let info = info.filter(|info| !info.backups.is_empty()).with_context(|| {
             format!(
-                "stanza {} has no backup\nHINT: Choose another one with --stanza.",
+                "stanza \"{}\" contains no backups\nHINT: Choose another stanza with --stanza.",
                 repository.stanza
             )
         })?;
@@ -88,7 +88,8 @@ impl RestorePlan {
             repository.cluster_to_restore(&others, access_from, instance).await?;
         let mut catalog = Catalog::load(&repository).await?;
         let mut inventory = catalog.refresh(&repository, &info).await?;
-        // The primary of a later timeline could not save whether its failover has lost commits.
+        // For later timelines, there is no record of whether the failover lost commits, so assume
+        // that it did.
         let known = cluster.timeline.unwrap_or_default();
         cluster.lossy_timelines.extend(catalog.timelines().filter(|timeline| *timeline > known));
 
@@ -135,7 +136,8 @@ impl RestorePlan {
     }
 }
 
-/// The stanza to restore, and all others. A guess could restore the wrong database.
+/// Returns the stanza to restore and all the others. An ambiguous choice is an error, because a
+/// guess could restore the wrong database.
 async fn choose_stanza(
     instance: &PostgresInstance,
     request: &RestoreRequest,
@@ -146,7 +148,8 @@ async fn choose_stanza(
     let mut all: Vec<_> = names.iter().map(|name| open(name)).try_collect()?;
     ensure!(
         !all.is_empty(),
-        "the repository has no backups\nHINT: Check --from, and that its disk is mounted here."
+        "the repository contains no backups\nHINT: Check the --from option, and make sure that \
+         the repository is mounted on this host."
     );
     if let Some(index) = names.iter().position(|name| Some(name) == request.stanza.as_ref()) {
         return Ok((all.remove(index), all));
@@ -164,28 +167,28 @@ async fn choose_stanza(
                 )
             }
             Ok(None) => continue,
-            Err(why) => format!("cannot be read ({why:#})"),
+            Err(why) => format!("could not be read ({why:#})"),
         };
         lines.push(format!("  {}: {content}", repository.stanza));
         candidates.push(index);
     }
     let problem = match (&request.stanza, &candidates[..]) {
         (None, [index]) => return Ok((all.remove(*index), all)),
-        (_, []) => bail!("the repository has no complete backup\nHINT: Check --from."),
-        (None, _) => "the repository has several stanzas".into(),
-        (Some(name), _) => format!("the repository has no stanza {name}"),
+        (_, []) => bail!("the repository contains no complete backups\nHINT: Check --from."),
+        (None, _) => "the repository contains several stanzas".into(),
+        (Some(name), _) => format!("stanza \"{name}\" does not exist in the repository"),
     };
     bail!("{problem}\n{}\nHINT: Choose one of these with --stanza.", lines.join("\n"))
 }
 
 fn with_passphrase_hint(error: anyhow::Error) -> anyhow::Error {
     anyhow::anyhow!(
-        "{error:#}\nHINT: Give --from a file of settings with the backup.cipher_pass that this \
-         stanza was created with. If the stanza is not encrypted, leave that setting out."
+        "{error:#}\nHINT: Use --from with a settings file that contains the backup.cipher_pass \
+         that this stanza was created with. If the stanza is not encrypted, omit that setting."
     )
 }
 
-/// The backups that lead to `end`, best first.
+/// The backups from which `end` can be reached, best first.
 fn choose_backups(
     locator: &Locator<'_>,
     inventory: &Inventory,
@@ -198,7 +201,7 @@ fn choose_backups(
     let Some(label) = label else {
         ensure!(
             !backups.is_empty(),
-            "no intact backup and unbroken WAL lead to the target\n{}",
+            "there is no intact backup with continuous WAL up to the target\n{}",
             locator.hint()
         );
         return Ok(backups);
@@ -210,7 +213,7 @@ fn choose_backups(
 
     let Some(listed) = inventory.backups.iter().find(|listed| listed.backup.label == label) else {
         let labels = inventory.backups.iter().map(|listed| &listed.backup.label).join(", ");
-        bail!("there is no backup {label}\nHINT: Choose one of {labels}.");
+        bail!("backup \"{label}\" does not exist\nHINT: Choose one of {labels}.");
     };
     let backup = &listed.backup;
     let reason = if listed.integrity == Integrity::Damaged {
@@ -218,11 +221,11 @@ fn choose_backups(
     } else if !history.contains((backup.timeline, backup.stop_lsn)) {
         format!("belongs to timeline {}, which does not lead to the target", backup.timeline.0)
     } else if backup.stop_lsn > end.lsn {
-        format!("ended at {}, after the target", backup.ended_at)
+        format!("finished at {}, after the target", backup.ended_at)
     } else {
         "is followed by missing or damaged WAL".into()
     };
-    bail!("backup {label} {reason}\nHINT: Leave out --backup, or choose another target.")
+    bail!("backup {label} {reason}\nHINT: Omit --backup, or choose another target.")
 }
 
 fn warnings(
@@ -237,8 +240,10 @@ fn warnings(
     let later = inventory.backups.iter().filter(|listed| listed.backup.label > *label);
     for ListedBackup { backup, integrity, .. } in later.filter(|it| it.backup.stop_lsn <= end.lsn) {
         if matches!(integrity, Integrity::Damaged | Integrity::Changed) {
-            warnings
-                .push(format!("skipping backup {}, which has lost or changed files", backup.label));
+            warnings.push(format!(
+                "skipping backup {}, which has missing or modified files",
+                backup.label
+            ));
         } else if backup.has_corrupt_pages {
             warnings.push(format!("skipping backup {}, which has corrupt pages", backup.label));
         }
@@ -256,7 +261,8 @@ fn warnings(
         && let Some(newest) = cluster.timeline.filter(|newest| *newest > end.timeline)
     {
         warnings.push(format!(
-            "the cluster had moved on to timeline {}, but none of its commits were archived",
+            "the cluster had switched to timeline {}, but no commits on that timeline were \
+             archived",
             newest.0
         ));
     }

@@ -1,7 +1,7 @@
-//! Turns the target of a restore into a timeline and an LSN.
+//! Resolves a restore target to a timeline and an LSN.
 //!
-//! PostgreSQL is always given an LSN. It then fails if the WAL ends earlier, instead of taking the
-//! first missing file for the end of the archive.
+//! We always give PostgreSQL a target LSN, so that recovery fails if the WAL ends early, instead of
+//! mistaking the first missing segment for the end of the archive.
 
 use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
@@ -14,7 +14,7 @@ use crate::postgres::wal::parse_lsn;
 use crate::postgres::wal::records::{RecordReader, Timestamp};
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-/// How many of the restorable periods a hint lists.
+/// Maximum number of restorable periods listed in a hint.
 const HINTED_PERIODS_MAX: usize = 10;
 
 /// Where a restore should stop.
@@ -31,14 +31,14 @@ pub enum RestoreTarget {
 }
 
 impl RestoreTarget {
-    /// Reads an LSN such as `0/3000060`.
+    /// Parses an LSN such as `0/3000060`.
     pub fn lsn(text: &str) -> Result<Self> {
-        let invalid = || format!("{text:?} is not an LSN, such as 0/3000060");
+        let invalid = || format!("invalid LSN {text:?}; expected a value such as 0/3000060");
         parse_lsn(text).map(Self::Lsn).with_context(invalid)
     }
 }
 
-/// Where a recovery stops.
+/// The exact point at which recovery stops.
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveryEnd {
     /// PostgreSQL's `recovery_target_timeline`.
@@ -50,7 +50,7 @@ pub struct RecoveryEnd {
     /// The time of the last restored commit, or the end of the backup if no commit follows it.
     /// `None` for a target LSN.
     pub time: Option<Timestamp>,
-    /// The time of the first commit that is left out, if the search has met one.
+    /// The time of the first commit that is not restored, if the search found one.
     pub next_commit: Option<Timestamp>,
 }
 
@@ -67,7 +67,7 @@ impl From<Point> for RecoveryEnd {
 }
 
 impl RecoveryEnd {
-    /// The options of `pg_replica restore` that lead here.
+    /// The `pg_replica restore` options that select this point.
     fn as_options(&self) -> String {
         format!("--target-timeline {} --target-lsn {}", self.timeline.0, self.lsn)
     }
@@ -86,8 +86,8 @@ impl Locator<'_> {
         timeline: Option<Timeline>,
     ) -> Result<RecoveryEnd> {
         let newest = self.map.newest_timeline();
-        let newest =
-            newest.context("the stanza has no WAL\nHINT: Choose another one with --stanza.")?;
+        let newest = newest
+            .context("the stanza contains no WAL\nHINT: Choose another stanza with --stanza.")?;
         match (target, timeline) {
             (RestoreTarget::Latest, None) => self.find_latest(newest).await,
             (RestoreTarget::Latest, Some(timeline)) => self.find_end_of(timeline).await,
@@ -112,7 +112,8 @@ impl Locator<'_> {
         if let Some((timeline, commit)) = self.catalog.newest_commit {
             ensure!(
                 (timeline, commit.lsn) <= (end.timeline, end.lsn),
-                "the archive has lost its last WAL files, which held commits up to {}\n{}",
+                "the newest WAL files, which held commits up to {}, are missing from the \
+                 archive\n{}",
                 commit.time,
                 self.hint()
             );
@@ -128,7 +129,7 @@ impl Locator<'_> {
             last.filter(|it| self.map.has_wal(history, it.lsn, last_segment.max(it.lsn)))
         else {
             bail!(
-                "the last WAL of timeline {} has a gap or is damaged\n{}",
+                "WAL near the end of timeline {} is missing or damaged\n{}",
                 timeline.0,
                 self.hint()
             );
@@ -142,10 +143,11 @@ impl Locator<'_> {
             [interval] => interval,
             [] => match self.map.extent() {
                 Some((first, _)) if time >= first => bail!(
-                    "the archive ends before {time}\n{} Without a target, everything is restored.",
+                    "the archive ends before {time}\n{} Omit the target to restore to the end of \
+                     the archive.",
                     self.hint()
                 ),
-                _ => bail!("the oldest backup is later than {time}\n{}", self.hint()),
+                _ => bail!("{time} is before the oldest backup\n{}", self.hint()),
             },
             _ => {
                 let mut choices = Vec::new();
@@ -153,8 +155,9 @@ impl Locator<'_> {
                     choices.push(self.last_commit_until(interval.from, time).await?.as_options());
                 }
                 bail!(
-                    "the primary's clock was set back, and has shown {time} more than once\n\
-                     HINT: Choose one of these, which are listed in order:\n  {}",
+                    "{time} occurred more than once because the primary's clock was set \
+                     back\nHINT: Choose one of these targets, listed from earliest to latest:\n \
+                     {}",
                     choices.join("\n  ")
                 );
             }
@@ -171,27 +174,28 @@ impl Locator<'_> {
             }
         };
         bail!(
-            "the archive may not show the database as it was at {time}, because {reason}\n\
-             DETAIL: This affects the times between {} and {}.\n{}",
+            "the archive may not reflect the state of the database at {time}, because \
+             {reason}\nDETAIL: This affects all times between {} and {}.\n{}",
             interval.from.time,
             interval.until,
             self.hint()
         )
     }
 
-    /// Stops before the first commit on this timeline that is too late, as PostgreSQL would.
+    /// Stops before the first commit on this timeline that is later than `time`, as PostgreSQL
+    /// would.
     async fn find_time_on(&self, timeline: Timeline, time: Timestamp) -> Result<RecoveryEnd> {
         self.history(timeline)?;
         let points = self.map.points_along(timeline);
         let Some(start) = points.iter().take_while(|point| point.time <= time).last() else {
-            bail!("timeline {} has no backup before {time}\n{}", timeline.0, self.hint());
+            bail!("there is no backup before {time} on timeline {}\n{}", timeline.0, self.hint());
         };
         let end = self.last_commit_until(*start, time).await?;
         let reached = end.time.unwrap_or(start.time);
         ensure!(
             end.next_commit.is_some() || reached == time,
-            "the WAL of timeline {} ends or has a gap before {time}\n\
-             HINT: Its last commit before that is restored by --target-time '{reached}'.",
+            "the WAL of timeline {} ends or has a gap before {time}\nHINT: To restore up to the \
+             last reachable commit, use --target-time '{reached}'.",
             timeline.0
         );
         Ok(end)
@@ -208,17 +212,19 @@ impl Locator<'_> {
         match points[..] {
             [point] => Ok(point.into()),
             [] => bail!(
-                "the archive has no restore point {name:?}\n\
-                 HINT: If it is new, run `SELECT pg_switch_wal()` on the primary to archive it."
+                "restore point {name:?} was not found in the archive\nHINT: If it was created \
+                 recently, run `SELECT pg_switch_wal()` on the primary to archive it."
             ),
             _ => bail!(
-                "the archive has several restore points {name:?}\nHINT: Choose one of these:\n  {}",
+                "the archive contains several restore points named {name:?}\nHINT: Choose one of \
+                 these:\n  {}",
                 points.iter().map(describe).join("\n  ")
             ),
         }
     }
 
-    /// Reads the WAL from `start` on. The catalog has only the first and last commit of each run.
+    /// Scans the WAL from `start` for the last commit up to `time`. The catalog is not enough,
+    /// because it does not store the individual commits of a run.
     async fn last_commit_until(&self, start: Point, time: Timestamp) -> Result<RecoveryEnd> {
         let mut end = RecoveryEnd::from(start);
         let mut reader = RecordReader::default();
@@ -250,7 +256,7 @@ impl Locator<'_> {
     pub(super) fn history(&self, timeline: Timeline) -> Result<&TimelineHistory> {
         self.map.history(timeline).with_context(|| {
             format!(
-                "the archive has no WAL or no history file of timeline {}\n{}",
+                "the WAL or history file of timeline {} is missing from the archive\n{}",
                 timeline.0,
                 self.hint()
             )

@@ -1,4 +1,4 @@
-//! One check of the repository against the primary's timelines and WAL.
+//! Checks the repository against the primary's timeline history and WAL.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,8 +28,9 @@ use crate::postgres::wal::timeline_history::{TimelineHistory, history_file};
 use super::Scheduler;
 use super::jobs::{Job, expire};
 
-/// A commit can be this much older than what the primary finds in its WAL: it may not have been
-/// written yet, or a successor may have acknowledged it while this primary's lease still ran.
+/// Safety margin for commits that the primary cannot see in its WAL. A commit may have its
+/// timestamp but not be written yet, or a successor may have acknowledged it before this primary's
+/// lease expired.
 const UNSEEN_COMMITS: i64 = 3 * Timestamp::SECOND;
 
 pub(super) struct CheckResult {
@@ -51,7 +52,7 @@ impl CheckResult {
     }
 }
 
-/// How far the primary says that it has archived.
+/// The primary's own view of its archiving progress.
 struct PrimaryWal {
     history: TimelineHistory,
     archived_to: Lsn,
@@ -68,9 +69,13 @@ impl Scheduler<'_> {
         let primary = self.read_primary_wal(&seen).await?;
         let info = self.find_stanza(&repository, &seen).await?;
         let current = self.postgres.current_cluster(self.board.snapshot().control.clone()).await?;
-        // A failure is only reported below, because a full repository still has to be expired.
+        // Defer reporting a failure, because old backups must still be expired if the repository is
+        // full.
         let saved = repository.save(&current).await;
-        ensure!(!waits_for_restart(&seen), "archiving begins after `pg_replica restart --pending`");
+        ensure!(
+            !waits_for_restart(&seen),
+            "archiving requires a restart; run `pg_replica restart --pending`"
+        );
 
         let inventory = self.refresh_catalog(&repository, &info, &primary).await?;
         let mut failures = Vec::new();
@@ -110,7 +115,7 @@ impl Scheduler<'_> {
         Ok(primary)
     }
 
-    /// Creates the stanza if the cluster has never had it.
+    /// Looks up the stanza, and creates it on first use. A stanza that has disappeared is an error.
     async fn find_stanza(&self, repository: &Repository, seen: &Snapshot) -> Result<StanzaInfo> {
         let mut info = repository.info().await?;
         if !seen.control.backup_stanza_exists {
@@ -126,8 +131,9 @@ impl Scheduler<'_> {
         }
         let Some(info) = info else {
             bail!(
-                "the repository no longer has this cluster's stanza; mount its disk again, or, if \
-                 the backups are lost, run `pg_replica pgbackrest stanza-create` on the primary"
+                "this cluster's stanza is missing from the repository; remount the repository or, \
+                 if the backups are lost, run `pg_replica pgbackrest stanza-create` on the \
+                 primary"
             );
         };
         Ok(info)
@@ -198,8 +204,9 @@ fn waits_for_restart(seen: &Snapshot) -> bool {
     pending.any(|name| name == "archive_mode")
 }
 
-/// Archives the history files again that the repository has lost or damaged. No new backup would
-/// help: a recovery cannot follow a timeline without its history. Returns whether it wrote any.
+/// Re-archives any history files that are missing or damaged in the repository, and returns whether
+/// it wrote any. A new backup would not help, because recovery cannot follow a timeline without its
+/// history file.
 async fn repair_histories(
     repository: &Repository,
     catalog: &Catalog,
@@ -213,14 +220,14 @@ async fn repair_histories(
         let archived = catalog.histories.get(&timeline).map_or("", |it| &it.text);
         if TimelineHistory::parse(timeline, archived) != TimelineHistory::parse(timeline, &text) {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
-            tracing::warn!("the repository has no intact {name}; archiving it again");
+            tracing::warn!("{name} is missing or damaged in the repository; archiving it again");
             has_written |= repository.put(&name, text.as_bytes(), &[]).await.is_ok();
         }
     }
     has_written
 }
 
-/// Decides what the contents of the repository mean, and which job is due.
+/// Assesses the contents of the repository, and decides which job is due.
 fn judge(
     repository: Repository,
     catalog: &Catalog,
@@ -237,13 +244,14 @@ fn judge(
     let last_backup_at = inventory.backups.iter().rfind(|it| !is_damaged(it));
     let last_backup_at = last_backup_at.map(|it| it.backup.ended_at);
 
-    // An incremental backup would depend on the newest one.
+    // An incremental backup builds on the newest backup, which must therefore be intact.
     let last_full = inventory.backups.iter().rfind(|it| it.backup.is_full);
     let needs_full_backup = newest
         .is_none_or(|it| is_damaged(it) || it.integrity == Integrity::Changed)
         || last_full.is_none_or(|it| repository.plan.is_full_due(it.backup.began_at, began));
-    // Verifying an incremental backup reads the whole database. In a large stanza that is done
-    // only if the window depends on it; otherwise a restore can fall back to the full backup.
+    // Verifying an incremental backup reads the whole database. In a large stanza, we do that only
+    // if the recovery window depends on it, since a restore can otherwise fall back to the full
+    // backup.
     let needs_verification = |listed: &&ListedBackup| match listed.integrity {
         Integrity::Verified | Integrity::Damaged => false,
         Integrity::Changed => true,
@@ -283,14 +291,14 @@ fn problem(newest: &ListedBackup, is_unprotected: bool, primary: &PrimaryWal) ->
         Some(format!("backup {label} is damaged; a new full backup is due"))
     } else if is_unprotected && primary.has_abandoned(backup) {
         Some(format!(
-            "a failover has abandoned the timeline of backup {label}; a new backup is due"
+            "backup {label} is on a timeline that was abandoned in a failover; a new backup is due"
         ))
     } else if is_unprotected {
         Some(format!("WAL since backup {label} is missing or damaged; a new backup is due"))
     } else if backup.has_corrupt_pages {
         Some(format!(
-            "backup {label} has found corrupt pages in the primary's database, and the last clean \
-             backup is being kept; `pg_replica pgbackrest info --set={label}` lists the files"
+            "backup {label} found corrupt pages on the primary, so the last clean backup is being \
+             kept; run `pg_replica pgbackrest info --set={label}` to list the affected files"
         ))
     } else {
         None
@@ -303,8 +311,8 @@ fn warnings(map: &ArchiveMap<'_>, inventory: &Inventory) -> Vec<String> {
     let labels = damaged.map(|it| &it.backup.label).collect_vec();
     if let Some(first) = labels.first() {
         warnings.push(format!(
-            "backup {first} is damaged ({} in total); check the repository's storage, and delete \
-             it with `pg_replica pgbackrest expire --set={first}`",
+            "backup {first} is damaged ({} damaged in total); check the repository's storage, and \
+             delete the backup with `pg_replica pgbackrest expire --set={first}`",
             labels.len()
         ));
     }

@@ -1,4 +1,4 @@
-//! The work that changes the repository or takes long: backups, their verification and expiry.
+//! Jobs that are slow or modify the repository: taking, verifying and expiring backups.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use crate::postgres::backup::tasks::holds_lease;
 
 use super::Scheduler;
 
-/// Parts of the warnings that only say how pgBackRest has chosen the files to copy. They are
-/// expected after every failover.
+/// Substrings of pgBackRest warnings that merely describe how it selects the files to copy. These
+/// warnings are expected after every failover.
 const HARMLESS_WARNINGS: [&str; 3] =
     ["enabling delta", "no prior backup exists", "cannot be resumed"];
 
@@ -31,10 +31,11 @@ impl Job {
         match self {
             Self::Backup { is_full: true } => back_up(&repository, "full").await,
             Self::Backup { is_full: false } => match back_up(&repository, "incr").await {
-                // An incremental backup's label begins with that of its full backup.
+                // An incremental backup's label starts with that of its full backup, so only a new
+                // full backup can get a later label.
                 Err(why) if is_pgbackrest_error(&why, PgBackRestError::is_label_too_early) => {
                     tracing::warn!(
-                        "making a full backup, because an incremental one failed: {why}"
+                        "taking a full backup because the incremental backup failed: {why}"
                     );
                     back_up(&repository, "full").await
                 }
@@ -55,7 +56,7 @@ async fn back_up(repository: &Repository, kind: &str) -> Result<JobResult> {
         command.env("TZ", zone);
     }
     let output = repository.run(command).await?;
-    tracing::info!("made a backup of the type {kind}");
+    tracing::info!("backup finished (type {kind})");
     let is_harmless = |text: &String| HARMLESS_WARNINGS.iter().any(|part| text.contains(part));
     let (harmless, warnings): (Vec<_>, Vec<_>) = output.warnings.into_iter().partition(is_harmless);
     harmless.iter().take(1).for_each(|text| tracing::info!("{text}"));
@@ -63,9 +64,12 @@ async fn back_up(repository: &Repository, kind: &str) -> Result<JobResult> {
     Ok(JobResult::BackedUp { warnings })
 }
 
-/// A label holds the local time at which the backup began, and pgBackRest refuses one that is not
-/// later than all others. After a clock was ahead, no backup would succeed until that time has
-/// come. Returns a time zone in which it has; `None` if UTC will do.
+/// Returns a time zone in which the current time is later than all existing labels, or `None` if
+/// UTC will do.
+///
+/// A label contains the backup's local start time, and pgBackRest requires it to be later than all
+/// others. If a clock that was two hours fast produced the label 14:00, every backup would fail
+/// until 14:00. Running pgBackRest in a time zone just over two hours east of UTC avoids that.
 fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {
     let began_at = |label: &String| {
         // For example, 20261222-010000F_20261223-010000I.
@@ -73,14 +77,14 @@ fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {
         format!("{}Z", own.replace('-', "T")).parse::<UnixTime>().ok()
     };
     let ahead_ms = labels.iter().filter_map(began_at).max()?.0.checked_sub(now.0)?;
-    // POSIX counts westwards, and allows 24 hours.
+    // POSIX offsets are negative east of UTC, and are limited to 24 hours.
     let minutes = (ahead_ms / 60_000 + 1).min(24 * 60);
     Some(format!("UTC-{}:{:02}", minutes / 60, minutes % 60))
 }
 
-/// Deletes the backups and the WAL that `backup.keep_days` no longer needs, and returns whether
-/// there were any. Unlike pgBackRest's own retention, this counts only full backups that are
-/// verified and free of corrupt pages, so the last good one is never deleted.
+/// Deletes the backups and WAL that are no longer needed for `backup.keep_days`, and returns
+/// whether any backups were deleted. Unlike pgBackRest's own retention, this counts only verified
+/// full backups without corrupt pages, so the last good backup is never deleted.
 pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) -> Result<bool> {
     let keep_since = repository.plan.keep_since(now());
     let covers_retention = |listed: &ListedBackup| {
@@ -93,7 +97,7 @@ pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) ->
     };
     let (expired, kept) = backups.split_at(oldest_kept);
 
-    // pgBackRest also counts the backups that its list has lost.
+    // pgBackRest also counts backups that are on disk but missing from its backup list.
     let mut labels = backup_directories(repository).await?;
     labels.extend(kept.iter().map(|listed| listed.backup.label.clone()));
     let is_counted = |label: &&String| label.ends_with('F') && **label >= kept[0].backup.label;
@@ -101,22 +105,22 @@ pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) ->
     let command =
         || repository.command(&["expire", "--repo1-retention-full-type=count", &retention]);
     if repository.run(command()).await.is_err() {
-        // pgBackRest writes its list before it deletes anything, which fails on a full disk.
+        // pgBackRest rewrites its backup list before deleting anything, which fails on a full disk.
         for listed in expired.iter().rev() {
             remove_backup(repository, &listed.backup.label).await?;
         }
         repository.run(command()).await?;
     }
     let remaining = repository.info().await?.map_or(0, |info| info.backups.len());
-    tracing::info!("expired the backups before {}", kept[0].backup.label);
+    tracing::info!("expired all backups older than {}", kept[0].backup.label);
     Ok(remaining < backups.len())
 }
 
 impl Scheduler<'_> {
-    /// A failed backup cannot be resumed, and its files may be what has filled the repository.
+    /// Deletes failed backups, which cannot be resumed and may be what filled up the repository.
     pub(super) async fn remove_unfinished_backups(&self, failure: &anyhow::Error) {
         if is_pgbackrest_error(failure, PgBackRestError::is_locked) {
-            // An operator is running a backup by hand.
+            // An operator is running a manual backup.
             return;
         }
         let remove = async {

@@ -1,8 +1,8 @@
 //! The primary's loop: check the repository, publish the result, and start the job that is due.
 //!
-//! It keeps no schedule of its own. What is due follows from what the repository holds, so a new
-//! primary or a restarted node simply continues. The checks also continue during a job, because a
-//! backup can take hours.
+//! The scheduler has no persistent state of its own. It derives what is due from the contents of
+//! the repository, so a new primary or a restarted node picks up where the last one left off.
+//! Checks continue while a job is running, because a backup can take hours.
 
 mod check;
 mod jobs;
@@ -29,12 +29,12 @@ use super::tasks::{
 use check::CheckResult;
 use jobs::{Job, JobResult};
 
-/// The longest pause after a failed job, unless the job itself took long.
+/// Maximum backoff between jobs, unless twice the duration of the last job is longer.
 const RETRY_MAX: Duration = Duration::from_mins(30);
-/// Every report of the primary carries the warnings, and the log has all of them.
+/// Maximum number of warnings, which are included in every report from the primary.
 const WARNINGS_MAX: usize = 5;
-/// The shortest pause between two checks, and what each file of the stanza adds to it. S3 charges
-/// for listing: a stanza with 200,000 files is listed every 3 to 13 minutes.
+/// The minimum interval between checks. The interval grows with the number of files, because S3
+/// charges for listings. A stanza with 200,000 files is listed every 3 to 13 minutes.
 const PAUSE_MIN: Duration = Duration::from_secs(3);
 const PAUSE_PER_FILE: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR_WHEN_IDLE: u32 = 4;
@@ -56,7 +56,7 @@ struct RunningJob {
 enum LastJob {
     Backup,
     FailedBackup,
-    /// Whether it has succeeded or not.
+    /// A verification, whether or not it succeeded.
     Verification,
 }
 
@@ -64,22 +64,22 @@ pub(super) struct Scheduler<'a> {
     postgres: &'a OsPostgres,
     board: &'a StatusBoard,
     backend: &'a dyn Backend,
-    /// The part of [`Snapshot::requested_backups`] that has been dealt with.
+    /// The value of [`Snapshot::requested_backups`] when a request was last accepted.
     accepted_requests: &'a mut (u64, u64),
-    /// `None` until it has been read from the repository.
+    /// `None` until the catalog has been loaded from the repository.
     catalog: Option<Catalog>,
-    /// The version that the repository holds.
+    /// The catalog as currently stored in the repository.
     stored_catalog: Catalog,
     job: Option<RunningJob>,
-    /// How many jobs have run since a check last found nothing to do. Each one doubles the pause
-    /// before the next, so a repository that damages every backup is not flooded with new ones.
+    /// The number of jobs since a check last found nothing to do. Each job doubles the backoff, so
+    /// that a repository that corrupts every backup is not flooded with new ones.
     jobs_in_a_row: u32,
     next_job_at: Instant,
     last_job: Option<LastJob>,
-    /// Why the last job has failed, if that is worth reporting.
+    /// Why the last job failed, if the failure is worth reporting.
     job_failure: Option<Diagnostic>,
     failed_checks: u32,
-    /// What pgBackRest has warned of during the last backup.
+    /// The warnings that pgBackRest issued during the last backup.
     backup_warnings: Vec<Diagnostic>,
 }
 
@@ -120,7 +120,7 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Whether an operator has asked for a backup, and if so, whether for a full one.
+    /// Accepts a pending backup request, if any, and returns whether it is for a full backup.
     fn accept_request(&mut self, seen: &Snapshot) -> Option<bool> {
         if self.job.is_some() || seen.requested_backups == *self.accepted_requests {
             return None;
@@ -154,7 +154,8 @@ impl<'a> Scheduler<'a> {
                 self.jobs_in_a_row = 0;
                 self.job_failure = None;
                 if result.window.is_none() && problem.is_none() {
-                    // The window of the first backup opens a few seconds after its end.
+                    // Check again soon, because the recovery window opens a few seconds after the
+                    // first backup.
                     next.latest = next.earliest;
                 }
             }
@@ -185,7 +186,7 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// A new backup is verified at once. Every other job waits for the pause after the last one.
+    /// A new backup is verified immediately. All other jobs wait for the backoff to expire.
     fn may_start(&self, job: &Job) -> bool {
         let verifies_new_backup =
             self.last_job == Some(LastJob::Backup) && matches!(job, Job::Verify(_));
@@ -204,8 +205,8 @@ impl<'a> Scheduler<'a> {
         NextCheck { earliest: retry, latest: retry }
     }
 
-    /// `pg_replica backup now` waits until its request is accepted and no job is running, so these
-    /// two change together with the result.
+    /// `pg_replica backup now` waits until its request has been accepted and no job is running, so
+    /// both fields must be updated atomically with the result.
     fn publish(&self, change: impl FnOnce(&mut BackupState)) {
         let mut state = self.postgres.backup_state();
         let state = state.get_or_insert_default();
@@ -268,7 +269,7 @@ impl<'a> Scheduler<'a> {
                 if job.is_requested || self.jobs_in_a_row > 1 {
                     self.job_failure = Some(describe(&why));
                 } else {
-                    tracing::info!("a backup or its verification has failed: {why:#}; retrying");
+                    tracing::info!("backup or verification failed, and will be retried: {why:#}");
                 }
                 if !job.is_verification {
                     self.remove_unfinished_backups(&why).await;
