@@ -4,7 +4,7 @@
 use std::process::Stdio;
 use std::{fs, io};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pg_replica_protocol::diagnostic::ToDiagnostic;
 
 use crate::guard::kill_postgres;

@@ -4,17 +4,17 @@
 //! Reading the repository:
 //! - `repository`: pgBackRest's configuration, its commands, and their output
 //! - `catalog`: which backups and WAL segments have been verified, and the commit times in them
-//! - `archive_map`: what follows from that: the recovery window, and where a restore must stop
+//! - `archive_map`: the resulting recovery window, and where a restore must stop
 //!
 //! In a running cluster:
 //! - `tasks`: what each member does, depending on its role
-//! - `schedule`: the primary's loop, which checks the repository, makes backups and expires them
+//! - `schedule`: the primary's loop, which checks the repository, takes backups and expires them
 //! - `saved_cluster`: the settings, access rules and members, which are stored with the backups
 //! - `remaining_wal`: the WAL that a primary had not archived when it stopped
 //!
 //! For a restore:
-//! - `plan`: chooses the backup, the timeline and the last record, and changes nothing
-//! - `fetch`: carries the plan out
+//! - `plan`: chooses the backup, the timeline and the last record, without changing anything
+//! - `fetch`: executes the plan
 //!
 //! The protocol only stores the backup settings, and never waits for this module, so a failing or
 //! unresponsive repository cannot delay a failover.

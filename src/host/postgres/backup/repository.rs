@@ -32,9 +32,9 @@ use crate::postgres::wal::records::{PAGE_BYTES, RecordReader};
 use crate::priority::make_program_usual;
 
 /// Timeout for a repository operation on a single small file.
-const ANSWER_LIMIT: Duration = Duration::from_secs(25);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for transferring a WAL segment, or for listing hundreds of thousands of files.
-const TRANSFER_LIMIT: Duration = Duration::from_mins(10);
+const TRANSFER_TIMEOUT: Duration = Duration::from_mins(10);
 /// pgBackRest reads the passphrase from this variable, but ignores it without a cipher type.
 const PASSPHRASE_VARIABLE: &str = "PGBACKREST_REPO1_CIPHER_PASS";
 /// The file name extensions of compressed WAL, and the matching decompression commands.
@@ -172,9 +172,9 @@ impl Repository {
         let stanza = format!("probe_{}", OsClock.wall_ms());
         let probe = Self::new(instance, settings, &stanza)?;
         if !instance.data.join(CONTROL_FILE).exists() {
-            return probe.ask(&["repo-ls"]).await.map(drop);
+            return probe.run_short(&["repo-ls"]).await.map(drop);
         }
-        probe.ask(&["stanza-create", "--no-online"]).await?;
+        probe.run_short(&["stanza-create", "--no-online"]).await?;
         probe.remove(&format!("backup/{stanza}")).await?;
         probe.remove(&format!("archive/{stanza}")).await
     }
@@ -184,7 +184,7 @@ impl Repository {
         const MISSING_PATH: u64 = 1;
         const MISSING_DATA: u64 = 3;
         const UNREADABLE: u64 = 99;
-        let text = self.ask(&["info", "--output=json"]).await?;
+        let text = self.run_short(&["info", "--output=json"]).await?;
         // Without the passphrase, pgBackRest may quote the encrypted file in its JSON.
         let Ok(stanzas) = serde_json::from_str::<Value>(&text) else {
             bail!("the stanza is damaged or is encrypted with a different passphrase");
@@ -207,7 +207,7 @@ impl Repository {
 
     /// Lists the entries of a directory, given relative to the repository root.
     pub(super) async fn names_in(&self, directory: &str) -> Result<Vec<String>> {
-        let text = self.ask(&["repo-ls", directory]).await?;
+        let text = self.run_short(&["repo-ls", directory]).await?;
         Ok(text.lines().map(str::to_owned).collect())
     }
 
@@ -220,7 +220,7 @@ impl Repository {
         }
         let mut command = self.command(&["repo-ls", "--output=json", directory]);
         command.args(options);
-        let text = within(TRANSFER_LIMIT, self.run(command)).await?.stdout;
+        let text = within(TRANSFER_TIMEOUT, self.run(command)).await?.stdout;
         let entries: BTreeMap<String, Entry> = serde_json::from_str(&text)
             .context("could not parse the file listing from pgBackRest")?;
         let files = entries.into_iter().filter_map(|(path, entry)| {
@@ -231,7 +231,7 @@ impl Repository {
 
     pub(super) async fn remove(&self, directory: &str) -> Result<()> {
         let command = self.command(&["repo-rm", "--recurse", directory]);
-        within(TRANSFER_LIMIT, self.run(command)).await.map(drop)
+        within(TRANSFER_TIMEOUT, self.run(command)).await.map(drop)
     }
 
     /// The stanza's WAL directory, such as `archive/main-1f2e3d4c/17-1`. There is only one, because
@@ -239,13 +239,13 @@ impl Repository {
     /// archived.
     pub(super) async fn archive_directory(&self) -> Result<Option<String>> {
         let parent = format!("archive/{}", self.stanza);
-        let names = self.ask(&["repo-ls", "--filter=^[0-9]+-1$", &parent]).await?;
+        let names = self.run_short(&["repo-ls", "--filter=^[0-9]+-1$", &parent]).await?;
         Ok(names.lines().next().map(|name| format!("{parent}/{name}")))
     }
 
     /// Reads a text file.
     pub(super) async fn get(&self, path: &str) -> Result<String> {
-        self.ask(&["repo-get", path]).await
+        self.run_short(&["repo-get", path]).await
     }
 
     /// Stores a file in the WAL archive. We use `archive-push` because it is the only way to store
@@ -260,7 +260,7 @@ impl Repository {
         // With a full queue, pgBackRest would drop the file and report success.
         let mut command = self.command(&["archive-push", "--reset-archive-push-queue-max"]);
         command.args(["--no-archive-async", "--io-timeout=5"]).args(options).arg(file);
-        within(ANSWER_LIMIT, self.run(command)).await.map(drop)
+        within(RESPONSE_TIMEOUT, self.run(command)).await.map(drop)
     }
 
     /// Streams an archived segment to `reader`, and returns whether it is readable and matches the
@@ -281,7 +281,7 @@ impl Repository {
         }
 
         reader.begin_segment(segment);
-        within(TRANSFER_LIMIT, async {
+        within(TRANSFER_TIMEOUT, async {
             let checksum = read_pages(stream, reader).await?;
             let mut is_intact = expected.is_empty() || checksum == expected;
             for mut program in programs {
@@ -300,11 +300,11 @@ impl Repository {
     }
 
     /// Runs a command that should finish quickly, with a short timeout, and returns its output.
-    pub(super) async fn ask(&self, arguments: &[&str]) -> Result<String> {
+    pub(super) async fn run_short(&self, arguments: &[&str]) -> Result<String> {
         let mut command = self.command(arguments);
         // Otherwise pgBackRest retries for minutes before it reports the error.
         command.arg("--io-timeout=5");
-        Ok(within(ANSWER_LIMIT, self.run(command)).await?.stdout)
+        Ok(within(RESPONSE_TIMEOUT, self.run(command)).await?.stdout)
     }
 
     pub(super) async fn run(&self, command: Command) -> Result<CommandOutput> {
@@ -417,8 +417,8 @@ pub(super) fn hex(digest: digest::Digest) -> String {
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let silent = |_| anyhow!("the repository did not respond within {} s", limit.as_secs());
-    timeout(limit, work).await.map_err(silent)?
+    let timed_out = |_| anyhow!("the repository did not respond within {} s", limit.as_secs());
+    timeout(limit, work).await.map_err(timed_out)?
 }
 
 impl Backup {

@@ -276,8 +276,8 @@ impl Repository {
 
     /// Brings the file up to date, and returns its content.
     pub(super) async fn save(&self, current: &CurrentCluster) -> Result<SavedCluster> {
-        static ONE_WRITER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-        let _alone = ONE_WRITER.lock().await;
+        static WRITE_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        let _guard = WRITE_LOCK.lock().await;
         // Retry a failed read once, and replace the file if it is still unreadable.
         let saved = match self.saved_cluster().await {
             Ok(saved) => saved,

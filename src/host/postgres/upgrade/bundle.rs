@@ -36,16 +36,31 @@ const BYTES: &str = "pgsql_tmp.upgrade";
 /// How long the bundle is kept for members that upgrade late.
 const KEPT_FOR: Duration = Duration::from_hours(24);
 /// The size and timeout of each query that downloads part of the bundle.
-const PIECE_BYTES: usize = 2 << 20;
-const PIECE_LIMIT: Duration = Duration::from_secs(10);
+const CHUNK_BYTES: usize = 2 << 20;
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The parts of a data directory that are the same on all members. `PG_VERSION` comes first,
 /// because it is needed to clean up the tablespace directories after an interrupted attempt.
-#[rustfmt::skip]
 pub(super) const CONTENT: [&str; 19] = [
-    "PG_VERSION", "base", "global", "pg_commit_ts", "pg_dynshmem", "pg_logical", "pg_multixact",
-    "pg_notify", "pg_replslot", "pg_serial", "pg_snapshots", "pg_stat", "pg_stat_tmp",
-    "pg_subtrans", "pg_tblspc", "pg_twophase", "pg_wal", "pg_xact", timeline_epochs::FILE,
+    "PG_VERSION",
+    "base",
+    "global",
+    "pg_commit_ts",
+    "pg_dynshmem",
+    "pg_logical",
+    "pg_multixact",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    "pg_tblspc",
+    "pg_twophase",
+    "pg_wal",
+    "pg_xact",
+    timeline_epochs::FILE,
 ];
 
 #[derive(Serialize, Deserialize)]
@@ -94,9 +109,9 @@ pub(super) fn pack(
 ) -> io::Result<Packed> {
     let inode = |of: &fs::Metadata| (of.dev(), of.ino());
     let new_files = walk(new)?;
-    let new_inodes: BTreeSet<_> = new_files.iter().map(|(_, about)| inode(about)).collect();
+    let new_inodes: BTreeSet<_> = new_files.iter().map(|(_, metadata)| inode(metadata)).collect();
     let mut linked = walk(old)?;
-    linked.retain(|(_, about)| new_inodes.contains(&inode(about)));
+    linked.retain(|(_, metadata)| new_inodes.contains(&inode(metadata)));
 
     let changed = files_before.changed(linked.iter());
     if let Some(relation) = changed.iter().find(|relation| !is_catalog(relation)) {
@@ -109,16 +124,16 @@ pub(super) fn pack(
     let old_paths: BTreeMap<_, _> = linked.into_iter().map(|it| (inode(&it.1), it.0)).collect();
     let mut bytes = create(&new.join(BYTES))?;
     let mut parts = Vec::new();
-    for (path, about) in new_files {
-        let part = match old_paths.get(&inode(&about)) {
-            _ if about.is_dir() => Part::Directory,
+    for (path, metadata) in new_files {
+        let part = match old_paths.get(&inode(&metadata)) {
+            _ if metadata.is_dir() => Part::Directory,
             Some(_) if name_of(&path).contains(['.', '_']) => continue,
             Some(old) => Part::Table { old: old.clone() },
             None => {
                 let content = fs::read(new.join(&path))?;
                 let stored = content.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
                 bytes.write_all(&content[..stored])?;
-                Part::File { stored: stored as u64, length: about.len() }
+                Part::File { stored: stored as u64, length: metadata.len() }
             }
         };
         parts.push((path, part));
@@ -131,14 +146,15 @@ pub(super) fn pack(
 
 /// Everything in [`CONTENT`], with paths that are relative to `data`.
 pub(super) fn walk(data: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
-    let (major, mut found) = (major_version_of(data)?, Vec::new());
+    let major = major_version_of(data)?;
+    let mut found = Vec::new();
     let mut open: Vec<PathBuf> = CONTENT.iter().rev().map(PathBuf::from).collect();
     while let Some(path) = open.pop() {
-        let about = match fs::metadata(data.join(&path)) {
+        let metadata = match fs::metadata(data.join(&path)) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => continue,
-            about => about?,
+            metadata => metadata?,
         };
-        let inside = match about.is_dir() {
+        let inside = match metadata.is_dir() {
             _ if is_tablespace(&path) => {
                 Vec::from_iter(directory_of_version(&data.join(&path), major)?)
             }
@@ -146,7 +162,7 @@ pub(super) fn walk(data: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
             false => Vec::new(),
         };
         open.extend(inside.iter().filter_map(|it| Some(path.join(it.file_name()?))));
-        found.push((path, about));
+        found.push((path, metadata));
     }
     Ok(found)
 }
@@ -165,7 +181,8 @@ pub(super) async fn fetch(
 ) -> Result<(), PostgresError> {
     let session = connect_for_copy(old, &source.address).await?;
     download(&session, LIST, new).await?;
-    let (list, own) = (read_list(new).map_err(transient)?, ControlFile::read(old).await?);
+    let list = read_list(new).map_err(transient)?;
+    let own = ControlFile::read(old).await?;
     if !own.clean || (list.old, list.new) != (checkpoint_of(&own), system_id) {
         let why = "this standby did not stop at the old primary's shutdown checkpoint";
         return Err(PostgresError::Permanent(why.into()));
@@ -182,20 +199,19 @@ pub(super) async fn fetch(
 
 async fn download(session: &Session, name: &str, to: &Path) -> Result<(), PostgresError> {
     let mut file = create(&to.join(name)).map_err(transient)?;
-    for offset in (0..).step_by(PIECE_BYTES) {
-        let (offset, length): (u64, _) = (offset, PIECE_BYTES);
+    for offset in (0_u64..).step_by(CHUNK_BYTES) {
         let query = format!(
-            "select encode(pg_read_binary_file('{name}', {offset}, {length}, true), 'hex')"
+            "select encode(pg_read_binary_file('{name}', {offset}, {CHUNK_BYTES}, true), 'hex')"
         );
-        let row = session.row(&query, PIECE_LIMIT).await?;
+        let row = session.row(&query, CHUNK_TIMEOUT).await?;
         let gone = || {
             PostgresError::Permanent("the source member does not have the upgraded catalogs".into())
         };
         let digits = row.text(0).ok_or_else(gone)?.as_bytes();
         let value = |digit: u8| (digit & 15) + 9 * (digit >> 6 & 1);
-        let piece = digits.chunks_exact(2).map(|pair| value(pair[0]) << 4 | value(pair[1]));
-        beside_other_tasks(|| file.write_all(&piece.collect::<Vec<_>>())).map_err(transient)?;
-        if digits.len() < 2 * length {
+        let chunk = digits.chunks_exact(2).map(|pair| value(pair[0]) << 4 | value(pair[1]));
+        beside_other_tasks(|| file.write_all(&chunk.collect::<Vec<_>>())).map_err(transient)?;
+        if digits.len() < 2 * CHUNK_BYTES {
             break;
         }
     }
@@ -207,8 +223,8 @@ pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
     let mut bytes = File::open(new.join(BYTES))?;
     for (path, part) in read_list(new)?.parts {
         let to = inside(new, &path)?;
-        match (part, old.wal_parent.as_deref().filter(|_| path == Path::new("pg_wal"))) {
-            (Part::Directory, Some(parent)) => {
+        match (part, old.wal_parent.as_deref()) {
+            (Part::Directory, Some(parent)) if path == Path::new("pg_wal") => {
                 symlink(new_wal_directory(parent), &to)?;
                 make_directory(&fs::read_link(&to)?)?;
             }
@@ -235,7 +251,7 @@ pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
 
 fn link_table(from: &Path, to: &Path) -> io::Result<()> {
     let with =
-        |path: &Path, ending: &str| path.with_file_name(format!("{}{ending}", name_of(path)));
+        |path: &Path, suffix: &str| path.with_file_name(format!("{}{suffix}", name_of(path)));
     // Unlogged tables have no data on a standby.
     if with(from, "_init").try_exists()? {
         return Ok(());
@@ -245,11 +261,11 @@ fn link_table(from: &Path, to: &Path) -> io::Result<()> {
     }
     for fork in ["", "_fsm", "_vm"] {
         let later = (1..u32::MAX).map(|segment| format!("{fork}.{segment}"));
-        for ending in [fork.to_owned()].into_iter().chain(later) {
-            if !with(from, &ending).try_exists()? {
+        for suffix in [fork.to_owned()].into_iter().chain(later) {
+            if !with(from, &suffix).try_exists()? {
                 break;
             }
-            fs::hard_link(with(from, &ending), with(to, &ending))?;
+            fs::hard_link(with(from, &suffix), with(to, &suffix))?;
         }
     }
     Ok(())
@@ -258,10 +274,11 @@ fn link_table(from: &Path, to: &Path) -> io::Result<()> {
 /// Deletes the bundle once it is older than [`KEPT_FOR`].
 pub(super) fn expire(data: &Path) -> io::Result<()> {
     let age = fs::metadata(data.join(LIST)).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
-    [BYTES, LIST]
-        .iter()
-        .filter(|_| age > Some(KEPT_FOR))
-        .try_for_each(|it| remove_file(&data.join(it)))
+    if age > Some(KEPT_FOR) {
+        remove_file(&data.join(BYTES))?;
+        remove_file(&data.join(LIST))?;
+    }
+    Ok(())
 }
 
 fn read_list(data: &Path) -> io::Result<BundleList> {

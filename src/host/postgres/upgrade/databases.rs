@@ -37,9 +37,11 @@ pub(super) async fn check(
     new: &PostgresInstance,
     trust_functions: bool,
 ) -> Result<(), PostgresError> {
-    let (session, version) = (connect(old).await?, &new.installation);
+    let session = connect(old).await?;
+    let version = &new.installation;
     for row in session.rows(SETTINGS, REMOTE_TIMEOUT).await? {
-        let [name, value] = [0, 1].map(|it| row.text(it).unwrap_or_default().to_owned());
+        let name = row.text(0).unwrap_or_default().to_owned();
+        let value = row.text(1).unwrap_or_default().to_owned();
         let why = diagnostic!(
             "{} rejects the \"{}\" setting of a role or database; use \\drds in psql to find it",
             version,
@@ -64,7 +66,8 @@ pub(super) async fn check(
         };
         if let Some((old, new)) = &shares {
             for file in column(&session, FILES).await? {
-                let (old, new) = (old.join(&file), new.join(&file));
+                let old = old.join(&file);
+                let new = new.join(&file);
                 require(new.is_file() || !old.is_file(), needs(new.display().to_string()))?;
             }
         }

@@ -41,10 +41,10 @@ const OVERRIDES: [&str; 9] = [
 ];
 /// Session settings, which override per-database and per-role settings. With `array_nulls` off,
 /// nulls in the array default of an added column would turn into strings in existing rows.
-const OF_SESSIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
+const SESSION_OPTIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
      -c idle_in_transaction_session_timeout=0 -c role=none -c array_nulls=on";
 /// Session settings that were added in PostgreSQL 17. A login trigger could write to tables.
-const OF_SESSIONS_FROM_17: &str = " -c transaction_timeout=0 -c event_triggers=off";
+const SESSION_OPTIONS_SINCE_17: &str = " -c transaction_timeout=0 -c event_triggers=off";
 /// The port is only used in the socket name, because the server does not listen on TCP.
 const OLD_PORT: &str = "2";
 
@@ -114,9 +114,9 @@ async fn command(old: &PostgresInstance, new: &PostgresInstance) -> Result<Comma
     let superuser = fs::read_to_string(directory(old).join(SUPERUSER)).map_err(transient)?;
     let jobs = std::thread::available_parallelism().map_or(1, usize::from).min(8);
     let mut command = new.command("pg_upgrade");
-    let newer = if old.installation.major() >= 17 { OF_SESSIONS_FROM_17 } else { "" };
-    let of_sessions = OF_SESSIONS.to_owned() + newer;
-    command.current_dir(directory(old)).env("PGOPTIONS", of_sessions).env_remove("PGSERVICE");
+    let newer = if old.installation.major() >= 17 { SESSION_OPTIONS_SINCE_17 } else { "" };
+    let session_options = SESSION_OPTIONS.to_owned() + newer;
+    command.current_dir(directory(old)).env("PGOPTIONS", session_options).env_remove("PGSERVICE");
     command
         .arg("--old-datadir")
         .arg(&old.data)

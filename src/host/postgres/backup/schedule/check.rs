@@ -120,7 +120,7 @@ impl Scheduler<'_> {
         let mut info = repository.info().await?;
         if !seen.control.backup_stanza_exists {
             if info.is_none() {
-                repository.ask(&["stanza-create"]).await?;
+                repository.run_short(&["stanza-create"]).await?;
                 info = repository.info().await?;
             }
             let request = ClusterRequest::RecordStanza { stanza: repository.stanza.clone() };
