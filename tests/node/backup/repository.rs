@@ -62,7 +62,7 @@ fn a_primary_that_loses_its_mount_keeps_its_wal_for_the_real_repository() {
     let primary = cluster.primary();
     cluster.unmount_shared_disk(primary);
     let refused = cluster.try_admin("backup now").unwrap_err();
-    assert_contains(&refused, "mount its disk again");
+    assert_contains(&refused, "remount the repository");
     assert_contains(&cluster.admin("status"), "NO VERIFIED RECOVERY WINDOW");
     let point = RestorePoint::mark(&cluster);
     cluster.psql(primary, "select pg_switch_wal()");

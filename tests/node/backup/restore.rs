@@ -173,8 +173,8 @@ fn a_restore_accepts_a_restore_point_an_lsn_a_label_and_a_timeline() {
         assert_eq!(restored.as_ref(), Ok(&content), "{options:?}");
     }
     for (options, refusal) in [
-        (["--target-name", "never"], "no restore point"),
-        (["--backup", "20000101-000000F"], "there is no backup"),
+        (["--target-name", "never"], "was not found in the archive"),
+        (["--backup", "20000101-000000F"], "000000F\" does not exist"),
         (["--target-timeline", "99"], "timeline 99"),
         (["--target-time", "2020-01-01 00:00Z"], "oldest backup"),
         (["--target-time", "2100-01-01 00:00Z"], "archive ends"),
@@ -204,9 +204,12 @@ fn a_restore_refuses_an_archive_with_a_gap_or_without_its_last_files() {
     let before_damage = query_restored(&mut cluster, &storage, &["--target-name", "last"], CONTENT);
     assert_eq!(before_damage, Ok(content));
     storage.delete(&files[0]);
-    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "unbroken WAL");
+    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "continuous WAL");
     files[1..].iter().for_each(|path| storage.delete(path));
-    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "its last WAL");
+    assert_contains(
+        &restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(),
+        "the newest WAL files",
+    );
     point.assert_restorable(&mut cluster, &storage);
 }
 

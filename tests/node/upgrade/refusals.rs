@@ -41,7 +41,7 @@ fn the_check_names_what_is_missing_on_a_host() {
         fs::rename(cluster.path(3, "hidden"), cluster.path(3, "new")).unwrap();
 
         cluster.hide_file(3, &Path::new(&cluster.new.config("--pkglibdir")).join("pg_trgm.so"));
-        let reason = "n3: pg_upgrade says: could not load library";
+        let reason = "n3: pg_upgrade failed: could not load library";
         assert_refused_with(cluster, "create extension pg_trgm", reason, "drop extension pg_trgm");
 
         let share = cluster.new.config("--sharedir");
@@ -69,7 +69,7 @@ fn the_check_names_objects_that_cannot_be_upgraded() {
     undisturbed(|cluster| {
         for (create, reason, remove) in [
             ("create table odd (it regproc)", "public.odd.it", "drop table odd"),
-            ("create database \"a\nb\"", "has a line break", "drop database \"a\nb\""),
+            ("create database \"a\nb\"", "contains a line break", "drop database \"a\nb\""),
             (
                 "create collation far from \"C\"; create table odd (it text collate far); \
                  update pg_collation set collcollate = 'xx_XX' where collname = 'far'",
@@ -102,7 +102,7 @@ fn the_check_names_settings_that_the_new_version_has_removed() {
     assert_refused_with(
         &cluster,
         "create role preloader; alter role preloader set session_preload_libraries = old_snapshot",
-        "refuses the session_preload_libraries of a role",
+        "rejects the \"session_preload_libraries\" setting of a role",
         "drop role preloader",
     );
 
