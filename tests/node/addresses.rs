@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use harness::{Cluster, Condition, LIMIT, assert_contains, eventually, give_to_nodes, within};
-use pg_replica_host::guard::kill_postgres;
+use pg_replica_host::postgres::{KillReason, kill_server_blocking};
 use pg_replica_node::api::PostgresState;
 use pg_replica_protocol::control::Mode;
 
@@ -90,7 +90,11 @@ fn a_primary_whose_data_directory_is_renamed_is_killed() {
     let renamed = cluster.path(first, "old");
     fs::rename(cluster.path(first, "data"), &renamed).expect("it can be renamed");
     cluster.wait_for(Condition::PrimaryOtherThan(first));
-    assert_eq!(kill_postgres(renamed.as_ref()), 0, "the former primary is still running");
+    assert_eq!(
+        kill_server_blocking(renamed.as_ref(), KillReason::Teardown),
+        0,
+        "the former primary is still running"
+    );
 }
 
 #[test]

@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use pg_replica_host::OsClock;
 use pg_replica_host::account::Account;
-use pg_replica_host::guard::{command_line, kill_postgres, server_processes};
-use pg_replica_host::postgres::{OsPostgres, PostgresInstance, ServerTls};
+use pg_replica_host::guard::{command_line, server_processes};
+use pg_replica_host::postgres::{
+    KillReason, OsPostgres, PostgresInstance, ServerTls, kill_server_blocking,
+};
 use pg_replica_node::certificate_authority::{CertificatePlan, provide};
 use pg_replica_node::env::{Clock, Postgres};
 use pg_replica_node::event_log::RecentHistory;
@@ -47,7 +49,7 @@ impl Drop for RealCluster {
     fn drop(&mut self) {
         for (instance, _) in &self.servers {
             quit(&instance.data);
-            kill_postgres(&instance.data);
+            kill_server_blocking(&instance.data, KillReason::Teardown);
         }
         if std::thread::panicking() {
             for (instance, _) in &self.servers {

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use pg_replica_host::guard::kill_postgres;
-use pg_replica_host::postgres::{DRILL_ROLE, NODE_ROLE, PostgresInstance, ServerTls};
+use pg_replica_host::postgres::{
+    DRILL_ROLE, KillReason, NODE_ROLE, PostgresInstance, ServerTls, kill_server_blocking,
+};
 use pg_replica_node::api::requests::Switchover;
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_router::{CertificateFiles, Listen, Options, Router, SESSIONS_MAX};
@@ -117,7 +118,8 @@ async fn drill(
     drop(tokio::spawn(Router::open(options).await?.run(std::future::pending())));
     execute(&local, &format!("{DROP}; {CREATE}")).await?;
     let faults = async {
-        let crash = async { Ok(_ = kill_postgres(&instance.data)) };
+        let crash =
+            async { Ok(_ = kill_server_blocking(&instance.data, KillReason::SimulatedCrash)) };
         let lost = measure("crash of PostgreSQL", crash, client, &routed).await?;
         let switchover = switch_over(client, None);
         match lost + measure("switchover", switchover, client, &routed).await? {

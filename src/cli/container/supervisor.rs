@@ -9,8 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use pg_replica_host::guard::kill_postgres;
-use pg_replica_host::postgres::{remove_file, sibling};
+use pg_replica_host::postgres::{KillReason, kill_server_blocking, remove_file, sibling};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -115,7 +114,7 @@ fn acknowledge_stop(data: &Path, just_stopped: bool) {
     let file = &stop_file(data);
     if just_stopped {
         // The server of an interrupted first start. That start will begin again.
-        kill_postgres(&data.join("new"));
+        kill_server_blocking(&data.join("new"), KillReason::LeftoverTemporaryServer);
         log("stopped for repairs, until `pg_replica container --start`");
     }
     if fs::metadata(file).is_ok_and(|found| found.len() == 0) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pg_replica_host::guard::kill_postgres;
+use pg_replica_host::postgres::{KillReason, kill_server_blocking};
 use pg_replica_protocol::ids::NodeId;
 use rustix::process::Signal;
 use tokio::time::Instant;
@@ -74,7 +74,7 @@ impl DemoFault {
         let directory = cluster.directory_of(member);
         let data = directory.join(DATA);
         match self {
-            Self::KillPostgres => drop(kill_postgres(&data)),
+            Self::KillPostgres => drop(kill_server_blocking(&data, KillReason::SimulatedCrash)),
             Self::KillMachine => signal_member(&directory, &data, Signal::KILL),
             Self::Freeze if is_on => signal_member(&directory, &data, Signal::STOP),
             Self::Freeze => signal_member(&directory, &data, Signal::CONT),

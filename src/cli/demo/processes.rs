@@ -4,7 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use pg_replica_host::guard::{command_line, kill_postgres, server_processes};
+use pg_replica_host::guard::{command_line, server_processes};
+use pg_replica_host::postgres::{KillReason, kill_server_blocking};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The processes whose command line names something in `directory`, each with that line.
@@ -34,5 +35,5 @@ pub fn signal_member(directory: &Path, data: &Path, signal: Signal) {
 /// Kills the same processes, also if they are frozen, and waits until PostgreSQL is gone.
 pub fn kill_member(directory: &Path, data: &Path) {
     signal_member(directory, data, Signal::KILL);
-    kill_postgres(data);
+    kill_server_blocking(data, KillReason::Teardown);
 }

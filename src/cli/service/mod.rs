@@ -121,7 +121,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     if let Some(postgres) = postgres {
         postgres.retire();
         let limit = Duration::from_millis(board.snapshot().control.settings.timing.stop_ms);
-        stop_postgres(&postgres, limit).await?;
+        stop_postgres(&postgres, limit).await;
         postgres.archive_before_exit(&board).await;
     }
     if let Some(guard) = guard {

@@ -5,9 +5,8 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use pg_replica_host::OsClock;
-use pg_replica_host::postgres::OsPostgres;
+use pg_replica_host::postgres::{KillReason, OsPostgres};
 use pg_replica_node::api::{Backend, RequestEnd, StatusBoard, WaitUntil};
 use pg_replica_node::env::{Clock, Postgres};
 use pg_replica_protocol::control::{ClusterRequest, Credential, Writes};
@@ -232,7 +231,7 @@ async fn no_progress(board: &StatusBoard) {
 
 /// Shuts PostgreSQL down with a checkpoint, or immediately if it makes no progress for `limit`. One
 /// sync of a busy disk may take longer.
-pub(super) async fn stop_postgres(postgres: &impl Postgres, limit: Duration) -> anyhow::Result<()> {
+pub(super) async fn stop_postgres(postgres: &OsPostgres, limit: Duration) {
     let progress = async || postgres.observe().await.ok().and_then(|seen| seen.progress);
     let mut stopping = std::pin::pin!(postgres.stop(StopMode::Fast));
     let mut last = None;
@@ -250,7 +249,7 @@ pub(super) async fn stop_postgres(postgres: &impl Postgres, limit: Duration) -> 
                      was complete"
                 );
             }
-            return Ok(());
+            return;
         }
         let now = progress().await;
         let waits_for_disk = now.is_some_and(|progress: Progress| progress.waits_for_disk);
@@ -261,7 +260,5 @@ pub(super) async fn stop_postgres(postgres: &impl Postgres, limit: Duration) -> 
         }
         last = now;
     }
-    tracing::warn!("killing PostgreSQL: its shutdown has made no progress for {limit:?}");
-    let stopped = postgres.stop(StopMode::Immediate).await;
-    stopped.map_err(|why| anyhow!("could not stop PostgreSQL: {why}"))
+    postgres.kill(KillReason::ShutdownStalled(limit)).await;
 }

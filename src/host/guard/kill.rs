@@ -16,6 +16,7 @@ use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Signal, geteuid, kill_process, pidfd_open, pidfd_send_signal,
 };
+
+use crate::postgres::KillPermit;
 
 /// The names of a server's processes.
 const SERVER_PROGRAMS: &[&str] = &["postgres", "postmaster"];
@@ -50,6 +53,7 @@ struct FoundProcess {
 pub(crate) struct KnownServer {
     pid: Pid,
     pidfd: OwnedFd,
+    was_killed: AtomicBool,
 }
 
 impl KnownServer {
@@ -58,7 +62,11 @@ impl KnownServer {
         let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
         let pid = Pid::from_raw(text.lines().next()?.parse().ok().filter(|it| *it > 0)?)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
-        is_server_process(pid, data).then_some(Self { pid, pidfd })
+        is_server_process(pid, data).then_some(Self {
+            pid,
+            pidfd,
+            was_killed: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -78,8 +86,20 @@ impl KnownServer {
         }
     }
 
+    /// Whether the postmaster has been killed already, or has released its memory in order to exit.
+    pub(crate) fn is_exiting(&self) -> bool {
+        let binary = fs::read_link(format!("/proc/{}/exe", self.pid));
+        self.was_killed.load(Ordering::Relaxed)
+            || binary.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
+    /// The node's entry point to [`Self::kill`].
+    pub(crate) fn kill_with(&self, _: &KillPermit) -> BTreeSet<i32> {
+        self.kill()
+    }
+
     /// Sends SIGKILL to the postmaster and its children, and returns their process IDs.
-    pub(crate) fn kill(&self) -> BTreeSet<i32> {
+    pub(super) fn kill(&self) -> BTreeSet<i32> {
         // A stopped postmaster does not wait for its children, so their IDs cannot be used again.
         if self.has_ended() || pidfd_send_signal(&self.pidfd, Signal::STOP).is_err() {
             return BTreeSet::new();
@@ -90,6 +110,7 @@ impl KnownServer {
             let _ = kill_process(*child, Signal::KILL);
         }
         let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
+        self.was_killed.store(true, Ordering::Relaxed);
         children.iter().chain([&self.pid]).map(|pid| pid.as_raw_nonzero().get()).collect()
     }
 }
@@ -107,15 +128,20 @@ pub fn children(parent: Pid) -> io::Result<Vec<Pid>> {
 /// It never gives up. A process that cannot be killed is waiting for a disk, and acknowledges no
 /// commit while it waits. An error while reading `/proc` does not count as "no process": on a host
 /// without free memory or file descriptors, a running server could be overlooked.
-pub fn kill_postgres(data: &Path) -> usize {
-    kill_known_postgres(data, None)
-}
-
-/// Does the same, and begins with a server that was found earlier.
 pub(super) fn kill_known_postgres(data: &Path, known: Option<&KnownServer>) -> usize {
     let mut ended = known.map(KnownServer::kill).unwrap_or_default();
     ended.extend(KnownServer::of(data).iter().flat_map(KnownServer::kill));
     kill_all(data, SERVER_PROGRAMS, ended)
+}
+
+/// The node's entry point to the second half of [`kill_known_postgres`]. The count that it returns
+/// includes the processes already `signalled`.
+pub(crate) fn kill_remaining_processes(
+    data: &Path,
+    signalled: BTreeSet<i32>,
+    _: &KillPermit,
+) -> usize {
+    kill_all(data, SERVER_PROGRAMS, signalled)
 }
 
 /// Kills every `pg_basebackup`, `pg_rewind` and `initdb` that works in `directory`, in the same
@@ -282,6 +308,7 @@ mod tests {
     use std::process::{Child, Command};
 
     use super::*;
+    use crate::postgres::{KillReason, kill_server_blocking};
 
     /// Starts a process that sleeps, with the name `name` and the working directory `directory`.
     fn sleeper(directory: &Path, name: &str) -> Child {
@@ -398,7 +425,7 @@ mod tests {
         // A killed child stays in `/proc` until its parent waits for it, so a thread has to wait.
         let reaper = thread::scope(|scope| {
             let reaped = scope.spawn(|| doomed.iter_mut().all(|one| one.wait().is_ok()));
-            assert_eq!(kill_postgres(&directory), 2);
+            assert_eq!(kill_server_blocking(&directory, KillReason::Teardown), 2);
             reaped.join().unwrap()
         });
         assert!(reaper);

@@ -26,10 +26,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::account::SECRET_VARIABLES;
 
-pub(crate) use kill::{KnownServer, kill_upgrade_tools};
-pub use kill::{
-    children, command_line, is_server_process, kill_copy_tools, kill_postgres, server_processes,
-};
+pub(crate) use kill::{KnownServer, kill_remaining_processes, kill_upgrade_tools};
+pub use kill::{children, command_line, is_server_process, kill_copy_tools, server_processes};
 pub use process::{GuardPlan, serve};
 use protocol::{GuardReply, GuardRequest};
 

@@ -55,6 +55,8 @@ pub use data_directory::roles::statements_for_roles;
 pub use data_directory::wal_directory::{check_no_old_wal, new_wal_option};
 pub use files::{remove_file, replace_file, sibling};
 pub use operations::OsPostgres;
+pub(crate) use process::kill::KillPermit;
+pub use process::kill::{KillReason, kill_server_blocking};
 pub use wal::records::Timestamp;
 
 use process::postmaster::postmaster;
@@ -154,9 +156,9 @@ impl Postgres for OsPostgres {
     }
 
     async fn stop(&self, mode: StopMode) -> Result<(), PostgresError> {
-        self.cancel_operation().await;
         match mode {
             StopMode::Fast => {
+                self.cancel_operation().await;
                 let has_run = postmaster(&self.instance().data).is_some();
                 server::stop_fast(&self.instance().data).await;
                 // No recovery repeats the last checkpoint. The next start reports errors.
@@ -164,7 +166,7 @@ impl Postgres for OsPostgres {
                     drop(self.count_on_volumes(operations::CountAt::Shutdown).await);
                 }
             }
-            StopMode::Immediate => self.kill_server().await,
+            StopMode::Immediate => self.kill(KillReason::RequestedByAgent).await,
         }
         Ok(())
     }

@@ -7,13 +7,13 @@ use std::{fs, io};
 use anyhow::{Context, Result, bail, ensure};
 use pg_replica_protocol::diagnostic::ToDiagnostic;
 
-use crate::guard::kill_postgres;
 use crate::postgres::configuration::instance::{PostgresInstance, make_directory, shell_word};
 use crate::postgres::configuration::{settings, user_files};
 use crate::postgres::data_directory::move_into_place;
 use crate::postgres::data_directory::restore::{Purpose, restore};
 use crate::postgres::data_directory::wal_directory::{new_wal_directory, remove_with_wal};
 use crate::postgres::files::{remove_file, replace_file};
+use crate::postgres::process::kill::{KillReason, kill_server_blocking};
 use crate::postgres::wal::completeness;
 
 use super::catalog::TAIL_SUFFIX;
@@ -179,7 +179,7 @@ async fn fetch_tail(repository: &Repository, path: &str, work: &PostgresInstance
 }
 
 fn remove_leftovers(work: &PostgresInstance) -> io::Result<()> {
-    kill_postgres(&work.data);
+    kill_server_blocking(&work.data, KillReason::LeftoverTemporaryServer);
     tablespace_leftovers(&work.data).iter().try_for_each(fs::remove_dir_all)?;
     remove_with_wal(work, &work.data)
 }

@@ -5,10 +5,10 @@ use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, SystemId};
 use pg_replica_protocol::postgres::PostgresError;
 
-use crate::guard::kill_postgres;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::{self, ServerSettings};
 use crate::postgres::files::{is_empty, sibling, sync_file_system, transient};
+use crate::postgres::process::kill::{KillReason, kill_server_blocking};
 use crate::postgres::programs::run;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
@@ -35,7 +35,7 @@ pub(crate) async fn initdb(
     let owned_instance = instance.clone();
     let clear = move || {
         // A single-user server from an interrupted attempt may still be running there.
-        kill_postgres(&leftover);
+        kill_server_blocking(&leftover, KillReason::LeftoverTemporaryServer);
         remove_with_wal(&owned_instance, &leftover)
     };
     kill_orphaned_tools(vec![instance.home.clone()], clear).await.map_err(transient)?;

@@ -18,6 +18,7 @@ use crate::guard::KnownServer;
 use super::configuration::instance::PostgresInstance;
 use super::data_directory::is_unneeded;
 use super::files::{transient, unreadable};
+use super::process::kill::{KillReason, KillTarget, kill};
 use super::process::observer::ObserverClient;
 use super::process::postmaster::{Postmaster, PostmasterStatus, may_serve_clients, postmaster};
 use super::process::server_end::ServerEnd;
@@ -76,7 +77,7 @@ impl ServerObserver {
         };
         let seen = self.observe_at_path(instance, client, upstream).await?;
         if let (Some(server), Process::Down { .. }) = (known, seen.process) {
-            server.kill();
+            kill(KillTarget::Known(&server), KillReason::DataDirectoryGone);
         }
         Ok(seen)
     }

@@ -47,7 +47,6 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::OsEntropy;
-use crate::guard::kill_postgres;
 
 use super::configuration::hba;
 use super::configuration::instance::PostgresInstance;
@@ -60,6 +59,7 @@ use super::data_directory::copy_progress::CopyProgress;
 use super::data_directory::retained::Retained;
 use super::files::{blocking, briefly_blocking, transient};
 use super::observe::ServerObserver;
+use super::process::kill::{KillReason, kill_server, kill_server_blocking};
 use super::process::lease_file::LeaseFile;
 use super::process::observer::ObserverClient;
 use super::process::postmaster::postmaster;
@@ -315,11 +315,13 @@ impl OsPostgres {
         self.0.operations.cancel().await;
     }
 
-    /// The agent repeats a kill for as long as a process waits for a hanging disk. Each kill
-    /// blocks a thread until the disk answers, so only one runs at a time.
-    pub(super) async fn kill_server(&self) {
+    /// Cancels the running operation, kills the server, and waits until its processes have exited.
+    pub async fn kill(&self, reason: KillReason) {
+        self.cancel_operation().await;
+        // The agent keeps repeating a kill while a process is stuck on a hung disk. Each attempt
+        // blocks a thread until the disk responds, so only one may run at a time.
         let _turn = self.0.killing.lock().await;
-        server::kill(&self.instance().data).await;
+        kill_server(&self.instance().data, reason).await;
     }
 
     pub(super) async fn server_ended(&self) {
@@ -436,7 +438,6 @@ fn write_and_reload(
 fn open_lease_file(instance: &PostgresInstance, lease_file: &LeaseFile) {
     let Some(server) = postmaster(&instance.data) else { return };
     if let Err(why) = lease_file.open_of_running(&server) {
-        tracing::warn!("restarting PostgreSQL: it cannot commit without its lease file ({why})");
-        kill_postgres(&instance.data);
+        kill_server_blocking(&instance.data, KillReason::LeaseFileLost(transient(why)));
     }
 }

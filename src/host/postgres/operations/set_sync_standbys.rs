@@ -11,8 +11,8 @@ use tokio::time::{Instant, timeout};
 use crate::postgres::configuration::settings::ServerSettings;
 use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::files::transient;
+use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::process::postmaster::postmaster;
-use crate::postgres::process::server;
 use crate::postgres::replication::sync_standbys::{self, SettledSync};
 
 use super::OsPostgres;
@@ -155,7 +155,7 @@ impl OsPostgres {
         if since_start.names == names.names {
             return self.change_settings(|settings| settings.sync = names).map(drop);
         }
-        server::kill(&self.instance().data).await;
+        kill_server(&self.instance().data, KillReason::SyncChangeDuringStartup).await;
         self.start_server(&StartMode::Standby { upstream: None }, Some(names)).await
     }
 }

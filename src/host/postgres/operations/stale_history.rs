@@ -29,7 +29,7 @@ use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side, S
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{remove_file, sync_directory, transient};
-use crate::postgres::process::server;
+use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_history::{
     TimelineHistory, history_file, remove_placeholders_after, timelines_with_history,
@@ -222,7 +222,7 @@ impl OsPostgres {
     /// Removes the files while the server is stopped: a running one keeps the history in memory.
     async fn restart_without(&self, unreached: &UnreachedHistory) -> Result<(), PostgresError> {
         let data = &self.instance().data;
-        server::kill(data).await;
+        kill_server(data, KillReason::StaleTimelineHistory).await;
         remove_newer_than(data, unreached.current).map_err(transient)?;
         self.start_server(&StartMode::Standby { upstream: None }, None).await
     }

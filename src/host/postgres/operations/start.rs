@@ -11,6 +11,7 @@ use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::configuration::{parameters, user_files};
 use crate::postgres::data_directory::{check_startable, note_started};
 use crate::postgres::files::{remove_file, replace_file, transient};
+use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session};
 use crate::postgres::process::{server, stuck_startup};
 use crate::postgres::replication::{sync_standbys, user_slots};
@@ -104,7 +105,7 @@ impl OsPostgres {
         self.0.parameters.lock().pending_restart =
             Some(overrides.iter().map(|(name, _)| (*name).to_owned()).collect());
         if let Err(why) = self.finish_start(accepts_sessions).await {
-            server::kill(&instance.data).await;
+            kill_server(&instance.data, KillReason::UnusableAfterStart(why.clone())).await;
             return Err(why);
         }
         // Every process has begun with this setting, so it has settled.

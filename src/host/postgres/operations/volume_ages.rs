@@ -8,8 +8,8 @@ use pg_replica_protocol::postgres::PostgresError;
 use crate::OsClock;
 use crate::postgres::data_directory::volumes;
 use crate::postgres::files::{briefly_blocking, transient};
+use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::process::postmaster::postmaster;
-use crate::postgres::process::server;
 
 use super::OsPostgres;
 
@@ -23,9 +23,8 @@ impl OsPostgres {
             OsClock.tick(INTERVAL).await;
             // The check of the disks reports a volume that cannot be written.
             let counted = self.count_on_volumes(CountAt::Interval).await;
-            if let Err(PostgresError::Permanent(why)) = counted {
-                tracing::warn!("killing PostgreSQL: {why}");
-                server::kill(&self.instance().data).await;
+            if let Err(why @ PostgresError::Permanent(_)) = counted {
+                kill_server(&self.instance().data, KillReason::InconsistentVolumes(why)).await;
             }
         }
     }

@@ -2,6 +2,7 @@
 //! wrote down about the current run.
 
 pub(super) mod client_processes;
+pub(super) mod kill;
 pub(super) mod lease_file;
 pub(super) mod observer;
 pub(super) mod pending_promotion;

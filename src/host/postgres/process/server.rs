@@ -11,7 +11,6 @@ use rustix::process::{Signal, kill_process};
 use tokio::process::Child;
 use tokio::time::{Instant, sleep};
 
-use crate::guard::kill_postgres;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
 use crate::postgres::configuration::settings;
@@ -20,6 +19,7 @@ use crate::postgres::programs::{classify, error_lines};
 use crate::postgres::wal::completeness::{Missing, missing, set_inconsistent};
 use crate::priority::make_program_usual;
 
+use super::kill::{KillReason, KillTarget, kill, kill_server};
 use super::postmaster::{PostmasterStatus, is_running, kill_orphaned_loggers, postmaster};
 use super::public_socket::socket_directories;
 use super::server_messages::{self, StartMessages};
@@ -91,8 +91,7 @@ struct StartingServer(Option<Child>);
 impl Drop for StartingServer {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
-            // An error means that the process has ended already.
-            let _ = child.start_kill();
+            kill(KillTarget::Spawned(&mut child), KillReason::StartCancelled);
         }
     }
 }
@@ -133,7 +132,7 @@ async fn wait_until_ready(
             }
         } else if times_said(&said, OUT_OF_WAL) >= 2 && missing(&instance.data) == Missing::Nothing
         {
-            kill(&instance.data).await;
+            kill_server(&instance.data, KillReason::WalMissing).await;
             set_inconsistent(&instance.data).map_err(transient)?;
             return Err(PostgresError::Transient(
                 "the disk has lost WAL that the tables depend on, so the next start streams it \
@@ -171,13 +170,6 @@ pub(crate) async fn stop_fast(data: &Path) {
     while postmaster(data).is_some() || is_running(data) {
         poll_pause(began).await;
     }
-}
-
-/// Kills every process of the server.
-pub(crate) async fn kill(data: &Path) {
-    let data = data.to_owned();
-    // It fails only by a panic. Then the guard has to kill PostgreSQL.
-    let _ = tokio::task::spawn_blocking(move || kill_postgres(&data)).await;
 }
 
 /// Makes the server read its configuration files again.

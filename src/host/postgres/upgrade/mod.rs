@@ -26,7 +26,7 @@ use pg_replica_protocol::postgres::{
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::guard::{kill_postgres, kill_upgrade_tools};
+use crate::guard::kill_upgrade_tools;
 
 use super::OsPostgres;
 use super::configuration::installation::major_version_of;
@@ -38,6 +38,7 @@ use super::files::{
     beside_other_tasks, blocking, remove_directory, remove_file, replace_file, sibling,
     sync_directory, sync_file_system, transient,
 };
+use super::process::kill::{KillReason, kill_server_blocking};
 use super::programs::run;
 use super::wal::archive::unarchived_file;
 use super::wal::control_file::ControlFile;
@@ -284,7 +285,7 @@ impl UpgradeMemory {
         if !second.try_exists()? {
             return Ok(());
         }
-        kill_postgres(&second);
+        kill_server_blocking(&second, KillReason::LeftoverUpgradeServer);
         self.sweep(instance)?;
         fs::rename(&second, &discarded)?;
         sync_directory(second.parent().unwrap_or(&second))?;
@@ -336,7 +337,7 @@ fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
         return Ok(());
     }
     kill_upgrade_tools(&pg_upgrade::directory(old));
-    kill_postgres(&old.data);
+    kill_server_blocking(&old.data, KillReason::LeftoverUpgradeServer);
     if !control.try_exists()? {
         let renamed = sibling(&control, "old");
         match relation_files::written_by_new_version(old, &renamed)? {
