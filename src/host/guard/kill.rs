@@ -104,7 +104,7 @@ impl KnownServer {
         if self.has_ended() || pidfd_send_signal(&self.pidfd, Signal::STOP).is_err() {
             return BTreeSet::new();
         }
-        let children = children(self.pid).unwrap_or_default();
+        let children = listed_children(self.pid).unwrap_or_default();
         for child in &children {
             // An error means that the process has already exited.
             let _ = kill_process(*child, Signal::KILL);
@@ -115,8 +115,35 @@ impl KnownServer {
     }
 }
 
-/// The children of a process that has one thread.
+/// Returns the children of a single-threaded process.
 pub fn children(parent: Pid) -> io::Result<Vec<Pid>> {
+    listed_or_scanned(listed_children(parent), parent)
+}
+
+/// Falls back to scanning all processes if the kernel was built without `CONFIG_PROC_CHILDREN`. On
+/// such a kernel, a long shutdown would otherwise show no progress and be killed.
+fn listed_or_scanned(listed: io::Result<Vec<Pid>>, parent: Pid) -> io::Result<Vec<Pid>> {
+    let is_missing = listed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    if !is_missing || !fs::exists(format!("/proc/{parent}"))? {
+        return listed;
+    }
+    let mut children = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        let entry = entry?;
+        if let Some(pid) = pid_of(&entry)
+            && parent_of(&entry.path())? == Some(parent.as_raw_pid())
+        {
+            children.push(pid);
+        }
+    }
+    Ok(children)
+}
+
+fn pid_of(entry: &fs::DirEntry) -> Option<Pid> {
+    Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)
+}
+
+fn listed_children(parent: Pid) -> io::Result<Vec<Pid>> {
     let parent = parent.as_raw_nonzero();
     let list = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
     Ok(list.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)).collect())
@@ -233,8 +260,7 @@ fn scan_proc(directory: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> 
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
-        let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        let Some(pid) = number.and_then(Pid::from_raw) else { continue };
+        let Some(pid) = pid_of(&entry) else { continue };
         let process = entry.path();
         if runs_in(&process, directory, names)?
             && let Some(parent) = parent_of(&process)?
@@ -317,6 +343,20 @@ mod tests {
             std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
         }
         Command::new(&program).arg0(name).arg("600").current_dir(directory).spawn().unwrap()
+    }
+
+    #[test]
+    fn children_are_found_on_a_kernel_that_does_not_list_them() {
+        let unlisted = |parent| listed_or_scanned(Err(io::ErrorKind::NotFound.into()), parent);
+        let mut child = Command::new("sleep").arg("600").spawn().unwrap();
+        let pid = Pid::from_child(&child);
+        let children = unlisted(rustix::process::getpid());
+        let grandchildren = unlisted(pid);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(children.unwrap().contains(&pid));
+        assert!(grandchildren.unwrap().is_empty());
+        assert!(unlisted(pid).is_err(), "the parent has exited");
     }
 
     #[test]
