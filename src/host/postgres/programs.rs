@@ -21,8 +21,14 @@ const ERROR_LINES_MAX: usize = 3;
 /// How long the output of a program that has failed is read. All of it is in the pipe by then.
 const OUTPUT_LIMIT: Duration = Duration::from_secs(1);
 
-/// This program keeps the node's priority: a primary that is not observed in time loses its lease.
-const OBSERVER: &str = "pg_controldata";
+/// The CPU priority of a child process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ChildPriority {
+    /// The same as PostgreSQL's, so that the child cannot starve the node.
+    Normal,
+    /// The node's own raised priority, for short commands that lease renewal depends on.
+    Inherited,
+}
 
 /// What a program printed before it ended with success.
 pub(super) struct Printed {
@@ -38,7 +44,23 @@ pub(super) async fn run(command: Command) -> Result<Printed, PostgresError> {
 /// Does the same. `takes` gets each line of the standard error at once, and returns whether to
 /// leave it out of what is returned.
 pub(super) async fn run_with(
+    command: Command,
+    takes: impl FnMut(&str) -> bool,
+) -> Result<Printed, PostgresError> {
+    execute(command, ChildPriority::Normal, takes).await
+}
+
+/// Like [`run`], at the given priority.
+pub(super) async fn run_at(
+    command: Command,
+    priority: ChildPriority,
+) -> Result<Printed, PostgresError> {
+    execute(command, priority, |_| false).await
+}
+
+async fn execute(
     mut command: Command,
+    priority: ChildPriority,
     mut takes: impl FnMut(&str) -> bool,
 ) -> Result<Printed, PostgresError> {
     let path = command.as_std().get_program().to_string_lossy().into_owned();
@@ -46,7 +68,7 @@ pub(super) async fn run_with(
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let running = async {
         let mut child = command.spawn()?;
-        if name != OBSERVER {
+        if priority == ChildPriority::Normal {
             make_program_usual(child.id());
         }
         let (mut out, err) = (child.stdout.take(), child.stderr.take());
@@ -150,6 +172,25 @@ mod tests {
         command.args(["-c", "echo oops >&2; while echo; do sleep 0.1; done & kill -9 $$"]);
         let ended = timeout(Duration::from_secs(20), run(command)).await.expect("it has ended");
         assert!(ended.is_err_and(|why| why.to_string().contains("oops")));
+    }
+
+    #[tokio::test]
+    async fn the_caller_chooses_the_priority() {
+        crate::priority::lower_programs();
+        let own = rustix::process::getpriority_process(None).unwrap();
+        let nice_at = async |priority| {
+            let mut command = Command::new("sh");
+            // The priority is set after the spawn, so the child waits for the end of its input.
+            command.args(["-c", "read line; nice"]);
+            let (input, writer) = io::pipe().unwrap();
+            command.stdin(input);
+            let mut running = pin!(run_at(command, priority));
+            assert!(timeout(Duration::ZERO, &mut running).await.is_err());
+            drop(writer);
+            running.await.unwrap().stdout.trim().parse::<i32>().unwrap()
+        };
+        assert_eq!(nice_at(ChildPriority::Inherited).await, own);
+        assert_eq!(nice_at(ChildPriority::Normal).await, (own + 10).min(19));
     }
 
     #[test]

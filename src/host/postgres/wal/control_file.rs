@@ -14,7 +14,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use crate::postgres::configuration::installation::major_version_of;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::briefly_blocking;
-use crate::postgres::programs::run;
+use crate::postgres::programs::{ChildPriority, run_at};
 
 use super::parse_lsn;
 
@@ -109,7 +109,9 @@ impl ControlFile {
     async fn read_uncached(instance: &PostgresInstance) -> Result<Self, PostgresError> {
         let mut command = instance.command("pg_controldata");
         command.arg("-D").arg(&instance.data);
-        let printed = run(command).await;
+        // Observations need this output, and a primary that is not observed in time loses its
+        // lease.
+        let printed = run_at(command, ChildPriority::Inherited).await;
         let is_distrusted = printed.as_ref().is_ok_and(|printed| {
             [&printed.stdout, &printed.stderr].iter().any(|it| it.contains("untrustworthy"))
         });
