@@ -42,22 +42,36 @@ pub struct Disks {
     pub record: PathBuf,
 }
 
+/// A directory belongs on a disk that is not mounted.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "no disk is mounted at {point}, so {directory} would be on the wrong disk; mount the disk, or \
+     remove its line from {listed_in} if it is permanently gone"
+)]
+pub struct MissingMount {
+    point: PathBuf,
+    directory: PathBuf,
+    listed_in: PathBuf,
+}
+
 impl Disks {
     /// Fails if a directory belongs on a disk that is not mounted, according to `/etc/fstab` or to
     /// the record.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), MissingMount> {
         let text = |file: &Path| fs::read_to_string(file).unwrap_or_default();
         let (fstab, recorded) = (text(Path::new(FSTAB)), text(&self.record));
         let of_fstab = fstab_points(&fstab).map(|point| (point, Path::new(FSTAB)));
         let of_record = recorded.lines().map(|line| (line.into(), &*self.record));
         for (point, source) in of_fstab.chain(of_record) {
             let needed = self.directories.iter().find(|directory| directory.starts_with(&point));
-            if let Some(directory) = needed.filter(|_| !is_mount_point(&point)) {
-                let [point, directory, source] = [&*point, directory, source].map(Path::display);
-                return Err(format!(
-                    "no disk is mounted at {point}, so {directory} would be on the wrong disk; mount \
-                     it, or remove its line from {source} if it is gone for good"
-                ));
+            if let Some(directory) = needed
+                && !is_mount_point(&point)
+            {
+                return Err(MissingMount {
+                    point,
+                    directory: directory.clone(),
+                    listed_in: source.to_owned(),
+                });
             }
         }
         Ok(())
@@ -103,7 +117,7 @@ mod tests {
         assert_eq!(fs::read_to_string(&file).unwrap(), "/proc\n");
         assert_eq!(disks.check(), Ok(()));
         fs::write(&file, "/unused\n/nowhere/data\n").unwrap();
-        let refused = disks.check().unwrap_err();
+        let refused = disks.check().unwrap_err().to_string();
         fs::remove_file(&file).unwrap();
         assert!(refused.starts_with("no disk is mounted at /nowhere/data,"), "{refused}");
     }

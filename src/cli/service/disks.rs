@@ -29,7 +29,7 @@ pub(super) fn wait_until_mounted(config: &Config) -> Result<(), CliError> {
         sleep(INTERVAL);
     }
     let disks = config.disks();
-    disks.check().map_err(CliError::failed)?;
+    disks.check().map_err(|why| CliError::failed(why.to_string()))?;
     // If the state directory cannot be written, the node says so in a moment.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.state_dir);
     let _ = made.and_then(|()| disks.record());

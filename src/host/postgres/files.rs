@@ -14,12 +14,12 @@ use crate::priority;
 
 /// Replaces the file at `path`. After a crash it has either the old or the new content.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    beside_other_tasks(|| write_and_rename(path, bytes, true))
+    run_blocking(|| write_and_rename(path, bytes, true))
 }
 
 /// Does the same, but does not wait for the disk. After a crash, the file may be empty.
 pub(super) fn replace_file_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    beside_other_tasks(|| write_and_rename(path, bytes, false))
+    run_blocking(|| write_and_rename(path, bytes, false))
 }
 
 fn write_and_rename(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
@@ -38,7 +38,7 @@ fn write_and_rename(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
 
 /// Makes the creation, renaming and removal of files in this directory durable.
 pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
-    beside_other_tasks(|| fs::File::open(directory)?.sync_all())
+    run_blocking(|| fs::File::open(directory)?.sync_all())
 }
 
 /// Syncs the whole file system that contains `directory`. That may take minutes, so it does not
@@ -68,7 +68,7 @@ pub(super) async fn briefly_blocking<T: Send + 'static>(
 
 /// Does work that waits for the disk, which may be busy. Meanwhile another thread goes on with the
 /// node's other tasks: they renew the lease.
-pub(super) fn beside_other_tasks<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
         // Here no other task has to go on: there is no runtime, or it belongs to a short command.
@@ -85,12 +85,12 @@ pub fn sibling(path: &Path, suffix: &str) -> PathBuf {
 
 /// Removes a file if it exists.
 pub fn remove_file(file: &Path) -> io::Result<()> {
-    beside_other_tasks(|| if_it_exists(fs::remove_file(file)))
+    run_blocking(|| if_it_exists(fs::remove_file(file)))
 }
 
 /// Removes a directory with everything in it, if it exists.
 pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
-    beside_other_tasks(|| if_it_exists(fs::remove_dir_all(directory)))
+    run_blocking(|| if_it_exists(fs::remove_dir_all(directory)))
 }
 
 fn if_it_exists(removed: io::Result<()>) -> io::Result<()> {

@@ -145,7 +145,9 @@ fn process_after(
         SessionError::Stopping => Ok(Process::Stopping),
         SessionError::Starting | SessionError::NotListening(_) => Ok(Process::Starting),
         SessionError::TimedOut(_) => Ok(Process::Hung),
-        SessionError::Refused(..) | SessionError::Failed(_) => Err(error.into()),
+        SessionError::Refused(..) | SessionError::Unreachable(_) | SessionError::Failed(_) => {
+            Err(error.into())
+        }
     }
 }
 

@@ -269,10 +269,11 @@ fn failure_of_slow_login(greeting: Result<(), SessionError>) -> CheckFailure {
 /// An error message of the server is a sign of life, unless it says that its files are damaged.
 fn failure_of_login(error: SessionError) -> CheckFailure {
     let is_alive = match &error {
-        SessionError::NotListening(_) | SessionError::TimedOut(_) => false,
-        SessionError::Starting | SessionError::Stopping => true,
+        SessionError::NotListening(_)
+        | SessionError::Unreachable(_)
+        | SessionError::TimedOut(_) => false,
+        SessionError::Starting | SessionError::Stopping | SessionError::Failed(_) => true,
         SessionError::Refused(..) => !error.shows_damage(),
-        SessionError::Failed(why) => !why.reveal().starts_with("cannot connect"),
     };
     let why = PostgresError::from(error).to_diagnostic();
     if is_alive { CheckFailure::Refused(why) } else { CheckFailure::Dead(why) }

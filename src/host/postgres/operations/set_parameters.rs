@@ -8,7 +8,7 @@ use pg_replica_protocol::postgres::{PostgresError, StartMode};
 use crate::postgres::configuration::parameters::{self, ClusterParameters, LIBRARIES};
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::postmaster;
-use crate::postgres::process::server::ENDED_DURING_START;
+use crate::postgres::process::server::ServerStartError;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, literal};
 
 use super::OsPostgres;
@@ -67,9 +67,10 @@ impl OsPostgres {
             return parameters::save_proven(instance, &wanted, &[]).map_err(transient);
         };
         let proven = parameters::load_proven(instance).map_err(transient)?;
-        if !why.to_string().contains(ENDED_DURING_START) || proven == wanted {
-            return Err(why);
-        }
+        let why = match why {
+            ServerStartError::Exited(why) if proven != wanted => why,
+            ServerStartError::Exited(why) | ServerStartError::Other(why) => return Err(why),
+        };
         parameters::save(instance, &proven).map_err(transient)?;
         self.start_server(mode, None).await?;
         let mut present = self.0.parameters.lock();

@@ -156,7 +156,7 @@ impl OsPostgres {
             return self.change_settings(|settings| settings.sync = names).map(drop);
         }
         kill_server(&self.instance().data, KillReason::SyncChangeDuringStartup).await;
-        self.start_server(&StartMode::Standby { upstream: None }, Some(names)).await
+        Ok(self.start_server(&StartMode::Standby { upstream: None }, Some(names)).await?)
     }
 }
 

@@ -224,6 +224,6 @@ impl OsPostgres {
         let data = &self.instance().data;
         kill_server(data, KillReason::StaleTimelineHistory).await;
         remove_newer_than(data, unreached.current).map_err(transient)?;
-        self.start_server(&StartMode::Standby { upstream: None }, None).await
+        Ok(self.start_server(&StartMode::Standby { upstream: None }, None).await?)
     }
 }

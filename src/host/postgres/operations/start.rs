@@ -12,6 +12,7 @@ use crate::postgres::configuration::{parameters, user_files};
 use crate::postgres::data_directory::{check_startable, note_started};
 use crate::postgres::files::{remove_file, replace_file, transient};
 use crate::postgres::process::kill::{KillReason, kill_server};
+use crate::postgres::process::server::ServerStartError;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session};
 use crate::postgres::process::{server, stuck_startup};
 use crate::postgres::replication::{sync_standbys, user_slots};
@@ -33,7 +34,7 @@ impl OsPostgres {
         &self,
         mode: &StartMode,
         standby_sync: Option<SyncStandbyNames>,
-    ) -> impl Future<Output = Result<(), PostgresError>> {
+    ) -> impl Future<Output = Result<(), ServerStartError>> {
         Box::pin(self.configure_and_start(mode, standby_sync))
     }
 
@@ -41,7 +42,7 @@ impl OsPostgres {
         &self,
         mode: &StartMode,
         standby_sync: Option<SyncStandbyNames>,
-    ) -> Result<(), PostgresError> {
+    ) -> Result<(), ServerStartError> {
         let instance = self.instance();
         self.0.parameters.lock().pending_restart = Some(Vec::new());
         *self.0.requested_sync.lock() = None;
@@ -105,16 +106,16 @@ impl OsPostgres {
         self.0.parameters.lock().pending_restart =
             Some(overrides.iter().map(|(name, _)| (*name).to_owned()).collect());
         if let Err(why) = self.finish_start(accepts_sessions).await {
-            kill_server(&instance.data, KillReason::UnusableAfterStart(why.clone())).await;
+            kill_server(&instance.data, KillReason::UnusableAfterStart(why.clone().into())).await;
             return Err(why);
         }
         // Every process has begun with this setting, so it has settled.
-        self.note_settled(&sync)
+        Ok(self.note_settled(&sync)?)
     }
 
     /// Fails if the server is running, but is of no use.
-    async fn finish_start(&self, accepts_sessions: bool) -> Result<(), PostgresError> {
-        self.0.server.wait_until_listening().await?;
+    async fn finish_start(&self, accepts_sessions: bool) -> Result<(), ServerStartError> {
+        self.0.server.wait_until_listening().await.map_err(PostgresError::from)?;
         if !accepts_sessions {
             return stuck_startup::store(self.instance()).await;
         }
@@ -126,7 +127,7 @@ impl OsPostgres {
             }
             // Even without any of its tables, a standby would stream and stand for election.
             Err(why) if why.shows_damage() => {
-                Err(PostgresError::Permanent(PostgresError::from(why).to_diagnostic()))
+                Err(PostgresError::Permanent(PostgresError::from(why).to_diagnostic()).into())
             }
             // A client's lock, replayed from the WAL, must not fail the start.
             Err(_) => Ok(()),
@@ -138,7 +139,7 @@ impl OsPostgres {
 /// start shows that. New parameters of the cluster are taken back first.
 fn less_memory(
     instance: &PostgresInstance,
-    why: &PostgresError,
+    why: &ServerStartError,
 ) -> Option<[(&'static str, u64); 2]> {
     let lacks_memory = why.to_string().contains("could not map anonymous shared memory");
     if !lacks_memory || parameters::load(instance).ok() != parameters::load_proven(instance).ok() {

@@ -28,8 +28,23 @@ use super::{POLL_INTERVAL, lease_file, poll_pause, server_log};
 /// A consistent standby that accepts no sessions for so long is stuck in its startup.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
-/// How the error begins if the server itself refuses to run.
-pub(crate) const ENDED_DURING_START: &str = "PostgreSQL ended during its start";
+/// Why a start failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum ServerStartError {
+    /// The server itself exited, so it might start with different parameters.
+    #[error(transparent)]
+    Exited(PostgresError),
+    #[error(transparent)]
+    Other(#[from] PostgresError),
+}
+
+impl From<ServerStartError> for PostgresError {
+    fn from(error: ServerStartError) -> Self {
+        match error {
+            ServerStartError::Exited(why) | ServerStartError::Other(why) => why,
+        }
+    }
+}
 
 /// Starts the server and waits until it accepts sessions. `overrides` are parameters that take
 /// precedence over the configuration files. The commit fence reads `lease_file`.
@@ -41,7 +56,7 @@ pub(crate) async fn start(
     lease_file: &Path,
     overrides: &[(&str, u64)],
     has_no_upstream: bool,
-) -> Result<bool, PostgresError> {
+) -> Result<bool, ServerStartError> {
     remove_stale_locks(instance).map_err(transient)?;
     kill_orphaned_loggers(&instance.data);
     let log = server_log::open(instance).map_err(transient)?;
@@ -101,7 +116,7 @@ async fn wait_until_ready(
     mut server: StartingServer,
     messages: &StartMessages<'_>,
     has_no_upstream: bool,
-) -> Result<bool, PostgresError> {
+) -> Result<bool, ServerStartError> {
     const CONSISTENT: &str = "consistent recovery state reached";
     /// PostgreSQL 15 and later repeat this while they wait.
     const OUT_OF_WAL: &str = "waiting for WAL to become available";
@@ -111,12 +126,12 @@ async fn wait_until_ready(
         let ended = server.0.as_mut().and_then(|child| child.try_wait().ok().flatten());
         if let Some(status) = ended {
             let why = error_lines(&messages.read_after_exit());
-            return Err(classify(diagnostic!(
-                "{} ({}): {}",
-                Diagnostic::public(ENDED_DURING_START),
+            let why = diagnostic!(
+                "PostgreSQL exited during startup ({}): {}",
                 Diagnostic::public(status),
                 why
-            )));
+            );
+            return Err(ServerStartError::Exited(classify(why)));
         }
         if postmaster(&instance.data).is_some_and(|server| server.status == PostmasterStatus::Ready)
         {
@@ -134,11 +149,9 @@ async fn wait_until_ready(
         {
             kill_server(&instance.data, KillReason::WalMissing).await;
             set_inconsistent(&instance.data).map_err(transient)?;
-            return Err(PostgresError::Transient(
-                "the disk has lost WAL that the tables depend on, so the next start streams it \
-                 from the primary"
-                    .into(),
-            ));
+            let why = "the disk has lost WAL that the tables depend on, so the next start streams \
+                       it from the primary";
+            return Err(PostgresError::Transient(why.into()).into());
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -24,17 +24,21 @@ use crate::postgres::wal::{completeness, parse_lsn};
 
 use super::postmaster::{Postmaster, PostmasterStatus, postmaster};
 use super::run_file::RunFile;
+use super::server::ServerStartError;
 
 const FILE: RunFile = RunFile("stuck_startup");
 
 /// Stores that the server, which was started just now, is stuck, and where its WAL ends.
-pub(crate) async fn store(instance: &PostgresInstance) -> Result<(), PostgresError> {
-    let server = postmaster(&instance.data)
-        .ok_or_else(|| PostgresError::Transient("PostgreSQL ended during its start".into()))?;
+pub(crate) async fn store(instance: &PostgresInstance) -> Result<(), ServerStartError> {
+    let Some(server) = postmaster(&instance.data) else {
+        let why = PostgresError::Transient("PostgreSQL exited during startup".into());
+        return Err(ServerStartError::Exited(why));
+    };
     let end = end_of_wal(instance).await?;
     // It could not become consistent if it still needed WAL.
     completeness::note_consistent(&instance.data, Some(end), None).map_err(transient)?;
-    FILE.write(instance, &server.run_id, &end.to_string()).map_err(transient)
+    FILE.write(instance, &server.run_id, &end.to_string()).map_err(transient)?;
+    Ok(())
 }
 
 async fn end_of_wal(instance: &PostgresInstance) -> Result<Lsn, PostgresError> {

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::postgres::configuration::installation::major_version_of;
 use crate::postgres::configuration::instance::{PostgresInstance, make_directory};
 use crate::postgres::data_directory::wal_directory::new_wal_directory;
-use crate::postgres::files::{beside_other_tasks, damaged, remove_file, transient};
+use crate::postgres::files::{damaged, remove_file, run_blocking, transient};
 use crate::postgres::process::session::{Session, connect_for_copy};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs;
@@ -210,7 +210,7 @@ async fn download(session: &Session, name: &str, to: &Path) -> Result<(), Postgr
         let digits = row.text(0).ok_or_else(gone)?.as_bytes();
         let value = |digit: u8| (digit & 15) + 9 * (digit >> 6 & 1);
         let chunk = digits.chunks_exact(2).map(|pair| value(pair[0]) << 4 | value(pair[1]));
-        beside_other_tasks(|| file.write_all(&chunk.collect::<Vec<_>>())).map_err(transient)?;
+        run_blocking(|| file.write_all(&chunk.collect::<Vec<_>>())).map_err(transient)?;
         if digits.len() < 2 * CHUNK_BYTES {
             break;
         }

@@ -35,8 +35,8 @@ use super::configuration::user_files::UserFile;
 use super::data_directory::wal_directory::remove_with_wal;
 use super::data_directory::{CONTROL_FILE, check_version, tablespaces, volumes};
 use super::files::{
-    beside_other_tasks, blocking, remove_directory, remove_file, replace_file, sibling,
-    sync_directory, sync_file_system, transient,
+    blocking, remove_directory, remove_file, replace_file, run_blocking, sibling, sync_directory,
+    sync_file_system, transient,
 };
 use super::process::kill::{KillReason, kill_server_blocking};
 use super::programs::run;
@@ -245,7 +245,7 @@ impl OsPostgres {
     /// It does not run in another thread, because it must not happen after a cancellation.
     fn exchange(&self) -> Result<(), PostgresError> {
         let (instance, data) = (self.instance(), &self.instance().data);
-        beside_other_tasks(|| {
+        run_blocking(|| {
             exchange(data, &second(instance)).map_err(transient)?;
             check_version(instance)?;
             sync_directory(data.parent().unwrap_or(data)).map_err(transient)

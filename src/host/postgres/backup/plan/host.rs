@@ -22,7 +22,7 @@ impl RestorePlan {
 
     /// The problems on this host that prevent the restore, each with its remedy.
     pub async fn blockers(&self, instance: &PostgresInstance) -> Vec<String> {
-        let mut blockers = Vec::from_iter(instance.disks.check().err());
+        let mut blockers = Vec::from_iter(instance.disks.check().err().map(|why| why.to_string()));
         match instance.installation.of_version(self.major) {
             Ok(installation) => {
                 let instance = PostgresInstance { installation, ..instance.clone() };

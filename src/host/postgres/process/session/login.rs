@@ -401,7 +401,7 @@ pub(crate) fn no_connection(error: &io::Error, address: &str) -> SessionError {
     if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
         SessionError::NotListening(address.to_owned())
     } else {
-        SessionError::Failed(diagnostic!(
+        SessionError::Unreachable(diagnostic!(
             "cannot connect to {}: {}",
             Diagnostic::public(address),
             error

@@ -60,6 +60,8 @@ const TEMPLATE_USE_MAX: Duration = Duration::from_secs(1);
 pub(crate) enum SessionError {
     /// No server listens at this address.
     NotListening(String),
+    /// Any other socket error, such as an unreachable host or a connection reset.
+    Unreachable(Diagnostic),
     /// The server is starting, or is a standby that is not consistent yet.
     Starting,
     Stopping,
@@ -117,7 +119,7 @@ impl From<SessionError> for PostgresError {
                 "PostgreSQL did not answer within {limit:?}"
             ))),
             SessionError::Refused(_, why) => Self::Transient(Diagnostic::private(why)),
-            SessionError::Failed(why) => Self::Transient(why),
+            SessionError::Unreachable(why) | SessionError::Failed(why) => Self::Transient(why),
         }
     }
 }
