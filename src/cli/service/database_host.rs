@@ -22,7 +22,7 @@ impl DatabaseHost for ThisHost {
         Box::pin(async move {
             self.0.check_parameters(&change.parameters).await?;
             if let Some(rules) = &change.hba {
-                self.0.check_rules(rules).await?;
+                self.0.access().check_rules(rules).await?;
             }
             let is_only_schedule = change.backup.keys().all(|name| is_backup_schedule(name));
             if is_only_schedule || !next.backup.contains_key("repository") {
@@ -35,7 +35,7 @@ impl DatabaseHost for ThisHost {
     }
 
     fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>> {
-        Box::pin(self.0.hba_rules())
+        Box::pin(async { self.0.access().hba_rules().await.map_err(|why| format!("{why:#}")) })
     }
 
     fn history(

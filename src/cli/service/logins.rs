@@ -36,7 +36,9 @@ pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgre
             written.clone_from(&members);
             written_at = Instant::now();
             let postgres = postgres.clone();
-            let Ok(result) = spawn_blocking(move || postgres.update_logins(&members)).await else {
+            let Ok(result) =
+                spawn_blocking(move || postgres.access().update_logins(&members)).await
+            else {
                 return;
             };
             let had_failed = std::mem::replace(&mut has_failed, result.is_err());
@@ -67,8 +69,8 @@ pub(super) async fn update_hba(board: Arc<StatusBoard>, postgres: OsPostgres) {
         }
         compared = Some(rules.clone());
         compared_at = Instant::now();
-        if is_due || postgres.lacks_hba(rules).await {
-            is_due = !postgres.use_hba(rules).await.unwrap_or_default();
+        if is_due || postgres.access().hba_differs(rules).await {
+            is_due = !postgres.access().use_hba(rules).await.unwrap_or_default();
         }
     }
 }

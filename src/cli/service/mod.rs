@@ -217,15 +217,8 @@ fn log_start(config: &Config) {
 fn spawn_maintenance(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: Arc<dyn Backend>) {
     drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
     drop(tokio::spawn(logins::update_hba(board.clone(), postgres.clone())));
-    drop(tokio::spawn(postgres.clone().make_backups(board.clone(), backend)));
-    drop(tokio::spawn(postgres.clone().save_changes(board.clone())));
-    drop(tokio::spawn(postgres.clone().watch_user_files()));
-    drop(tokio::spawn(postgres.clone().watch_server_log()));
-    drop(tokio::spawn(postgres.clone().watch_other_logs()));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
-    drop(tokio::spawn(postgres.clone().watch_disk_space()));
-    drop(tokio::spawn(postgres.clone().watch_binaries()));
-    drop(tokio::spawn(postgres.clone().watch_volume_ages()));
+    postgres.spawn_background_tasks(board, backend);
 }
 
 /// Starts the tasks that tell the board about this host, and the one that logs failing checks.

@@ -27,4 +27,4 @@ mod remaining_wal;
 pub(super) mod repository;
 pub(super) mod saved_cluster;
 mod schedule;
-mod tasks;
+pub(super) mod tasks;

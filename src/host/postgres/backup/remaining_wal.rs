@@ -17,7 +17,6 @@ use pg_replica_node::api::{Snapshot, StatusBoard};
 use pg_replica_protocol::ha::Role;
 use tokio::time::timeout;
 
-use crate::postgres::OsPostgres;
 use crate::postgres::files::blocking;
 use crate::postgres::wal::archive::status_directory;
 use crate::postgres::wal::records::{PAGE_BYTES, RecordReader, SegmentState};
@@ -25,7 +24,7 @@ use crate::postgres::wal::timeline_history::{newest_with_wal, wal_files};
 
 use super::catalog::TAIL_SUFFIX;
 use super::repository::Repository;
-use super::tasks::may_block;
+use super::tasks::{BackupTasks, may_block};
 
 /// A repository that hangs must not keep the node from shutting down.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(20);
@@ -43,10 +42,10 @@ pub(super) fn has_stopped_without_successor(seen: &Snapshot) -> bool {
     is_last_primary(seen) && seen.role != Role::Primary
 }
 
-impl OsPostgres {
+impl BackupTasks {
     /// Archives the remaining WAL and the last changes of the settings, if this member was the
     /// primary. PostgreSQL must be stopped.
-    pub async fn archive_before_exit(&self, board: &StatusBoard) {
+    pub(crate) async fn archive_before_exit(&self, board: &StatusBoard) {
         let seen = board.snapshot();
         if !is_last_primary(&seen) {
             return;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use parking_lot::{Mutex, MutexGuard};
 use pg_replica_node::api::{Backend, Snapshot, StatusBoard};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::backup::BackupState;
@@ -18,8 +19,9 @@ use pg_replica_protocol::ids::Epoch;
 use tokio::time::{Instant, sleep};
 
 use crate::OsClock;
-use crate::postgres::OsPostgres;
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{briefly_blocking, remove_file};
+use crate::postgres::operations::ManagedServer;
 
 use super::remaining_wal::has_stopped_without_successor;
 use super::repository::{Repository, config_text};
@@ -60,9 +62,28 @@ impl Duty {
     }
 }
 
-impl OsPostgres {
+/// Runs the backup tasks, and holds the state that they report. Clones share that state.
+#[derive(Clone)]
+pub(crate) struct BackupTasks {
+    server: Arc<ManagedServer>,
+    state: Arc<Mutex<Option<BackupState>>>,
+}
+
+impl BackupTasks {
+    pub(crate) fn new(server: Arc<ManagedServer>) -> Self {
+        Self { server, state: Arc::default() }
+    }
+
+    pub(super) fn instance(&self) -> &PostgresInstance {
+        self.server.instance()
+    }
+
+    pub(crate) fn backup_state(&self) -> MutexGuard<'_, Option<BackupState>> {
+        self.state.lock()
+    }
+
     /// Makes and verifies backups on the primary, and checks that a standby could take that over.
-    pub async fn make_backups(self, board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
+    pub(crate) async fn make_backups(self, board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
         let mut accepted_requests = (0, 0);
         loop {
             let duty = Duty::of(&board.snapshot());
@@ -103,10 +124,10 @@ impl OsPostgres {
     async fn write_config_until(&self, board: &StatusBoard, condition: impl Fn(&Snapshot) -> bool) {
         loop {
             OsClock.tick(TICK).await;
-            let postgres = self.clone();
+            let tasks = self.clone();
             let control = board.snapshot().control.clone();
             // Without the file, archiving fails, and `status` shows that.
-            drop(briefly_blocking(move || postgres.write_config(&control)).await);
+            drop(briefly_blocking(move || tasks.write_config(&control)).await);
             if condition(&board.snapshot()) {
                 return;
             }
@@ -192,7 +213,7 @@ impl OsPostgres {
 
     /// Copies each change of the settings, the access rules or the tablespaces to the repository
     /// within a second or two. The scheduler repeats that in each check, and reports errors.
-    pub async fn save_changes(self, board: Arc<StatusBoard>) {
+    pub(crate) async fn save_changes(self, board: Arc<StatusBoard>) {
         let mut saved = None;
         let mut previous: Option<Arc<ControlState>> = None;
         loop {
@@ -224,8 +245,8 @@ impl OsPostgres {
         &self,
         control: Arc<ControlState>,
     ) -> Result<CurrentCluster> {
-        let postgres = self.clone();
-        briefly_blocking(move || Ok(CurrentCluster::read(postgres.instance(), &control))).await?
+        let tasks = self.clone();
+        briefly_blocking(move || Ok(CurrentCluster::read(tasks.instance(), &control))).await?
     }
 
     async fn supersede(self, previous: Arc<ControlState>) {

@@ -1,9 +1,11 @@
 //! Keeping the WAL archive complete when the primary changes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::ids::Lsn;
-use pg_replica_protocol::postgres::{Observation, PostgresError};
+use pg_replica_protocol::postgres::{ArchiveState, Observation, PostgresError};
 use tokio::time::timeout;
 
 use crate::postgres::files::{blocking, transient};
@@ -12,7 +14,8 @@ use crate::postgres::replication::slots;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 use crate::postgres::wal::{archive, parse_lsn};
 
-use super::OsPostgres;
+use super::ManagedServer;
+use super::upstream_link::UpstreamLink;
 
 /// The position of the replication slot that retains the WAL that is not archived yet.
 const SLOT: &str = "select restart_lsn::text from pg_get_replication_slots() \
@@ -32,22 +35,38 @@ fn lsn(row: &Row, column: usize) -> Option<Lsn> {
     row.text(column).and_then(parse_lsn)
 }
 
-impl OsPostgres {
+/// Tracks what the primary has archived, and retains the remaining WAL on this member.
+pub(super) struct ArchiveKeeper {
+    server: Arc<ManagedServer>,
+    upstream: Arc<UpstreamLink>,
+    /// The primary's archive backlog as of the last maintenance run.
+    state: Mutex<Option<ArchiveState>>,
+}
+
+impl ArchiveKeeper {
+    pub(super) fn new(server: Arc<ManagedServer>, upstream: Arc<UpstreamLink>) -> Self {
+        Self { server, upstream, state: Mutex::default() }
+    }
+
+    pub(super) fn state(&self) -> Option<ArchiveState> {
+        self.state.lock().clone()
+    }
+
     /// Looks at what this primary has yet to archive, and has every member retain that WAL.
-    pub(super) async fn maintain_archive(&self, client: &Session) -> Result<(), PostgresError> {
+    pub(super) async fn maintain(&self, client: &Session) -> Result<(), PostgresError> {
         let row = client.row(STATE, LOCAL_TIMEOUT).await?;
         if row.text(0) == Some("off") {
-            *self.0.archive.lock() = None;
+            *self.state.lock() = None;
             return Ok(client.execute(DROP_SLOT, LOCAL_TIMEOUT).await?);
         }
         let segment_bytes = row.number(1).unwrap_or(16 << 20);
         let archived_to = if let Some(flush_lsn) = lsn(&row, 2) {
             Some(self.check_archive(row.text(3), flush_lsn, segment_bytes).await?)
         } else {
-            *self.0.archive.lock() = None;
-            let settings = self.0.settings.lock().clone();
+            *self.state.lock() = None;
+            let settings = self.server.settings().clone();
             let Some(address) = settings.upstream() else { return Ok(()) };
-            let upstream = self.upstream_session(address).await?;
+            let upstream = self.upstream.session(address).await?;
             upstream.rows(SLOT, REMOTE_TIMEOUT).await?.first().and_then(|row| lsn(row, 0))
         };
         // Unknown if the upstream has lost its slot, because too much WAL was waiting.
@@ -78,14 +97,14 @@ impl OsPostgres {
         flush_lsn: Lsn,
         segment_bytes: u64,
     ) -> Result<Lsn, PostgresError> {
-        let data = self.instance().data.clone();
+        let data = self.server.instance().data.clone();
         let failed = failed.map(ToOwned::to_owned);
         let read = move || {
             archive::mark_histories(&data)?;
             archive::state(&data, failed.as_deref(), flush_lsn, segment_bytes)
         };
         let (state, archived_to) = blocking(read).await.map_err(transient)?;
-        let before = self.0.archive.lock().replace(state.clone());
+        let before = self.state.lock().replace(state.clone());
         if let Some(file) = &state.failed_file
             && before.is_none_or(|before| before.failed_file.is_none())
         {
@@ -99,7 +118,7 @@ impl OsPostgres {
 
     /// Called before this standby is promoted: marks the WAL files that the former primary may not
     /// have archived. A failure must not prevent the promotion.
-    pub(super) async fn prepare_archive(&self, seen: &Observation) {
+    pub(super) async fn prepare_for_promotion(&self, seen: &Observation) {
         match self.mark_unarchived(seen).await {
             Ok(0) => {}
             Ok(files) => tracing::info!(
@@ -113,7 +132,7 @@ impl OsPostgres {
     }
 
     async fn mark_unarchived(&self, seen: &Observation) -> Result<usize, PostgresError> {
-        let state = self.0.server.state().await?;
+        let state = self.server.observer().state().await?;
         // With `always`, this standby has archived its WAL itself.
         if state.archive_mode != "on" {
             return Ok(0);
@@ -123,7 +142,7 @@ impl OsPostgres {
         let Some((last, flush_lsn)) = seen.history.last().copied().zip(seen.flush_lsn) else {
             return Err(PostgresError::Transient("the end of its WAL is not known".into()));
         };
-        let data = self.instance().data.clone();
+        let data = self.server.instance().data.clone();
         let mark = move || {
             let history = TimelineHistory::read(&data, last.timeline)?;
             // If it is not known what was archived, everything on this disk is.

@@ -5,14 +5,15 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::NodeId;
-use pg_replica_protocol::postgres::{Check, CheckFailure, DiskSpace, PostgresError};
+use pg_replica_protocol::postgres::{Check, CheckFailure, ClientLimit, DiskSpace, PostgresError};
 use rustix::process::Pid;
-use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
@@ -25,7 +26,8 @@ use crate::postgres::process::session::{
 };
 use crate::postgres::replication::slots;
 
-use super::{OsPostgres, client_limits};
+use super::ManagedServer;
+use super::client_limits;
 
 /// A promotion needs a new WAL file, and its first checkpoint some more.
 const FREE_BYTES_MIN: u64 = 48 << 20;
@@ -40,15 +42,32 @@ const QUERIES_PATIENCE: Duration = Duration::from_millis(1_200);
 /// The check of the disks that is in progress. There is never a second one: each would keep a
 /// thread for as long as the disk hangs.
 #[derive(Debug, Default)]
-pub(super) struct DiskCheck(Mutex<Option<JoinHandle<Result<(), CheckFailure>>>>);
+struct DiskCheck(tokio::sync::Mutex<Option<JoinHandle<Result<(), CheckFailure>>>>);
 
-impl OsPostgres {
-    pub(in crate::postgres) async fn run_check(&self, check: &Check) -> Result<(), CheckFailure> {
+/// Runs the checks that the agent requests.
+pub(super) struct HealthChecker {
+    server: Arc<ManagedServer>,
+    disk_check: DiskCheck,
+    /// The limits that clients were hitting at the last login check.
+    client_limits: Mutex<Vec<ClientLimit>>,
+}
+
+impl HealthChecker {
+    pub(super) fn new(server: Arc<ManagedServer>) -> Self {
+        Self { server, disk_check: DiskCheck::default(), client_limits: Mutex::default() }
+    }
+
+    pub(super) fn client_limits(&self) -> Vec<ClientLimit> {
+        self.client_limits.lock().clone()
+    }
+
+    pub(super) async fn run(&self, check: &Check) -> Result<(), CheckFailure> {
         match check {
-            Check::Disk => self.0.disk_check.run(self.instance()).await,
+            Check::Disk => self.disk_check.run(self.server.instance()).await,
             Check::Login(_, address) => {
                 // As in a failover. Damaged databases show in that member's own login.
-                let login = timeout(LOGIN_PATIENCE, check_streaming(self.instance(), address));
+                let login =
+                    timeout(LOGIN_PATIENCE, check_streaming(self.server.instance(), address));
                 match login.await {
                     Ok(login) => login.map(drop).map_err(failure_of_login),
                     Err(_) => Err(failure_of_slow_login(greet_member(address).await)),
@@ -59,13 +78,15 @@ impl OsPostgres {
     }
 
     async fn check_own_login(&self) -> Result<(), CheckFailure> {
-        match connect_for_check(self.instance()).await {
+        match connect_for_check(self.server.instance()).await {
             Ok(session) => {
                 let fitness = timeout(QUERIES_PATIENCE, self.check_fitness(&session)).await;
-                fitness.unwrap_or(Ok(())).and(self.check_writable_after_promotion())
+                fitness
+                    .unwrap_or(Ok(()))
+                    .and(check_writable_after_promotion(self.server.instance()))
             }
             Err(SessionError::TimedOut(_)) => {
-                let failure = failure_of_slow_login(greet(self.instance()).await);
+                let failure = failure_of_slow_login(greet(self.server.instance()).await);
                 // If this fails, the next check tries again.
                 let _ = timeout(QUERIES_PATIENCE, self.end_waits_for_catalogs()).await;
                 Err(failure)
@@ -76,14 +97,14 @@ impl OsPostgres {
 
     async fn check_fitness(&self, session: &Session) -> Result<(), CheckFailure> {
         if let Some(limits) = client_limits::reached(session).await {
-            *self.0.client_limits.lock() = limits;
+            *self.client_limits.lock() = limits;
         }
         // Each query is expensive in a new session, so these two run only if there is a suspicion.
-        if let Ok(state) = self.0.server.state().await
+        if let Ok(state) = self.server.observer().state().await
             && let Some(standby) = state.standby()
         {
             if state.slots.iter().all(|slot| parse_slot_name(&slot.name).is_none()) {
-                check_room_for_slots(session, self.instance().node).await?;
+                check_room_for_slots(session, self.server.instance().node).await?;
             }
             if standby.replay_hold().is_some() {
                 check_checkpointer(session).await?;
@@ -92,28 +113,13 @@ impl OsPostgres {
         check_locales(session).await
     }
 
-    /// A setting that makes no difference on a standby, and would stop all writes after a failover.
-    fn check_writable_after_promotion(&self) -> Result<(), CheckFailure> {
-        const NAME: &str = "default_transaction_read_only";
-        let instance = self.instance();
-        let is_on = |it: String| ["on", "true", "yes", "1"].contains(&&*it.to_lowercase());
-        let is_standby = instance.data.join("standby.signal").exists();
-        if is_standby && instance.altered(NAME).is_some_and(is_on) {
-            return Err(CheckFailure::Unfit(diagnostic!(
-                "sessions would be read-only after a promotion; run ALTER SYSTEM RESET {} there",
-                NAME
-            )));
-        }
-        Ok(())
-    }
-
     /// Any role can ask for an exclusive lock on `pg_authid`: `CREATE RULE` checks its rights only
     /// when it has the lock. While it waits, so does every login.
     async fn end_waits_for_catalogs(&self) -> Result<(), SessionError> {
         const WAITING: &str = "select pid from pg_lock_status() where not pg_is_in_recovery() \
              and locktype = 'relation' and database = 0 and mode = 'AccessExclusiveLock' \
              and not granted";
-        let ended = self.session().await?.end_processes(WAITING).await?;
+        let ended = self.server.session().await?.end_processes(WAITING).await?;
         if ended > 0 {
             tracing::warn!(
                 "ended {ended} sessions that waited for an exclusive lock on a shared catalog, \
@@ -133,6 +139,20 @@ impl DiskCheck {
         *running = None;
         ended.unwrap_or_else(|error| Err(CheckFailure::Refused(Diagnostic::private(error))))
     }
+}
+
+/// A setting that makes no difference on a standby, and would stop all writes after a failover.
+fn check_writable_after_promotion(instance: &PostgresInstance) -> Result<(), CheckFailure> {
+    const NAME: &str = "default_transaction_read_only";
+    let is_on = |it: String| ["on", "true", "yes", "1"].contains(&&*it.to_lowercase());
+    let is_standby = instance.data.join("standby.signal").exists();
+    if is_standby && instance.altered(NAME).is_some_and(is_on) {
+        return Err(CheckFailure::Unfit(diagnostic!(
+            "sessions would be read-only after a promotion; run ALTER SYSTEM RESET {} there",
+            NAME
+        )));
+    }
+    Ok(())
 }
 
 /// Users may take all slots of a new standby before its node has created those of the members.

@@ -7,48 +7,46 @@ use crate::postgres::configuration::settings::ServerSettings;
 use crate::postgres::process::client_processes;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, make_room};
 
-use super::OsPostgres;
+use super::ManagedServer;
 
-impl OsPostgres {
-    pub(in crate::postgres) async fn allow_clients(&self) -> Result<(), PostgresError> {
-        let reload_id = self.change_settings(|settings| settings.accepts_clients = true)?;
-        self.reloaded(reload_id).await?;
-        self.check_hba().await
-    }
+pub(super) async fn allow_clients(server: &ManagedServer) -> Result<(), PostgresError> {
+    let reload_id = server.change_settings(|settings| settings.accepts_clients = true)?;
+    server.reloaded(reload_id).await?;
+    check_hba(server).await
+}
 
-    /// Closes the server to clients before a promotion whose commits will wait for standbys.
-    /// Otherwise clients that are connected could read rows that no standby has confirmed.
-    pub(super) async fn reject_clients(&self) -> Result<(), PostgresError> {
-        // The change of the synchronous standbys has rejected them already, except after a failure.
-        let ServerSettings { accepts_clients, reload_id, .. } = *self.0.settings.lock();
-        let reload_id = if accepts_clients {
-            self.change_settings(|settings| settings.accepts_clients = false)?
-        } else {
-            reload_id
-        };
-        self.reloaded(reload_id).await?;
-        client_processes::end_backends(&self.instance().data).await?;
-        // The other standbys need slots now. Logins that are ended here cannot begin again.
-        make_room(&self.instance().data).await;
-        Ok(())
-    }
+/// Closes the server to clients before a promotion whose commits will wait for standbys.
+/// Otherwise clients that are connected could read rows that no standby has confirmed.
+pub(super) async fn reject_clients(server: &ManagedServer) -> Result<(), PostgresError> {
+    // The change of the synchronous standbys has rejected them already, except after a failure.
+    let ServerSettings { accepts_clients, reload_id, .. } = *server.settings();
+    let reload_id = if accepts_clients {
+        server.change_settings(|settings| settings.accepts_clients = false)?
+    } else {
+        reload_id
+    };
+    server.reloaded(reload_id).await?;
+    client_processes::end_backends(&server.instance().data).await?;
+    // The other standbys need slots now. Logins that are ended here cannot begin again.
+    make_room(&server.instance().data).await;
+    Ok(())
+}
 
-    /// PostgreSQL keeps using the previous `hba.conf`, which rejects clients, if a line of the new
-    /// one is invalid. The rules were tested before they were written, so this second check is
-    /// skipped if clients have locked the catalogs.
-    async fn check_hba(&self) -> Result<(), PostgresError> {
-        const ERRORS: &str =
-            "select line_number, error from pg_hba_file_rules() where error is not null";
-        let Ok(session) = self.session().await else { return Ok(()) };
-        let errors = session.rows(ERRORS, LOCAL_TIMEOUT).await.unwrap_or_default();
-        let Some(first) = errors.first() else { return Ok(()) };
-        let [line, why] = [0, 1].map(|column| first.text(column).unwrap_or_default());
-        Err(PostgresError::Transient(diagnostic!(
-            "PostgreSQL still rejects clients, because line {} of {} is invalid ({}): \
-             correct the rule at its source, which `pg_replica config hba` shows",
-            line,
-            self.instance().hba_file().display(),
-            why
-        )))
-    }
+/// PostgreSQL keeps using the previous `hba.conf`, which rejects clients, if a line of the new
+/// one is invalid. The rules were tested before they were written, so this second check is
+/// skipped if clients have locked the catalogs.
+async fn check_hba(server: &ManagedServer) -> Result<(), PostgresError> {
+    const ERRORS: &str =
+        "select line_number, error from pg_hba_file_rules() where error is not null";
+    let Ok(session) = server.session().await else { return Ok(()) };
+    let errors = session.rows(ERRORS, LOCAL_TIMEOUT).await.unwrap_or_default();
+    let Some(first) = errors.first() else { return Ok(()) };
+    let [line, why] = [0, 1].map(|column| first.text(column).unwrap_or_default());
+    Err(PostgresError::Transient(diagnostic!(
+        "PostgreSQL still rejects clients, because line {} of {} is invalid ({}): \
+         correct the rule at its source, which `pg_replica config hba` shows",
+        line,
+        server.instance().hba_file().display(),
+        why
+    )))
 }

@@ -1,50 +1,108 @@
 //! Creating the data directory, replacing it by a base backup, and rewinding it.
 
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
 use pg_replica_protocol::ids::{ClusterId, Epoch, SystemId};
-use pg_replica_protocol::postgres::{PostgresError, RewindReport, Upstream};
+use pg_replica_protocol::postgres::{Observation, PostgresError, Progress, RewindReport, Upstream};
 
 use crate::postgres::configuration::settings;
+use crate::postgres::data_directory::attempts::Attempts;
 use crate::postgres::data_directory::base_backup::base_backup;
 use crate::postgres::data_directory::check_version;
+use crate::postgres::data_directory::copy_progress::CopyProgress;
 use crate::postgres::data_directory::initdb::initdb;
+use crate::postgres::data_directory::retained::{self, Retained};
 use crate::postgres::data_directory::rewind::rewind;
-use crate::postgres::files::transient;
+use crate::postgres::files::{blocking, transient};
 
-use super::OsPostgres;
+use super::ManagedServer;
+use super::operation_lock::OperationLock;
+use super::upstream_link::UpstreamLink;
 
-impl OsPostgres {
-    pub(in crate::postgres) async fn create_database(
+/// Fills the data directory, and keeps track of the old data that is retained in the process.
+pub(super) struct DirectoryBuilder {
+    server: Arc<ManagedServer>,
+    upstream: Arc<UpstreamLink>,
+    progress: CopyProgress,
+    attempts: Attempts,
+    retained: Retained,
+}
+
+impl DirectoryBuilder {
+    pub(super) fn new(server: Arc<ManagedServer>, upstream: Arc<UpstreamLink>) -> Self {
+        Self {
+            server,
+            upstream,
+            progress: CopyProgress::default(),
+            attempts: Attempts::default(),
+            retained: Retained::default(),
+        }
+    }
+
+    pub(super) fn progress(&self) -> Option<Progress> {
+        self.progress.get()
+    }
+
+    pub(super) fn retained(&self) -> &Retained {
+        &self.retained
+    }
+
+    pub(super) async fn create_database(
         &self,
         cluster: ClusterId,
         epoch: Epoch,
     ) -> Result<SystemId, PostgresError> {
-        self.run(initdb(self.instance(), cluster, epoch, &self.0.copy_progress)).await
+        initdb(self.server.instance(), cluster, epoch, &self.progress).await
     }
 
-    pub(in crate::postgres) async fn copy_from(
+    pub(super) async fn copy_from(
         &self,
         sources: &[Upstream],
+        operations: &OperationLock,
     ) -> Result<(), PostgresError> {
-        let copy = base_backup(self.instance(), sources, &self.0.copy_progress, &self.0.attempts);
-        let result = self.run(copy).await;
-        self.0.attempts.note_base_backup(self.instance(), &result);
+        let copy = base_backup(self.server.instance(), sources, &self.progress, &self.attempts);
+        let result = operations.run(Box::pin(copy)).await;
+        self.attempts.note_base_backup(self.server.instance(), &result);
         result
     }
 
-    pub(in crate::postgres) async fn rewind_to(
+    pub(super) async fn rewind_to(
         &self,
         source: &Upstream,
+        seen: &Observation,
     ) -> Result<RewindReport, PostgresError> {
-        let seen = self.observation().await?;
-        let (queries, progress) = (&self.0.upstream_queries, &self.0.copy_progress);
-        let work = async {
-            check_version(self.instance())?;
-            seen.damage().map_or(Ok(()), |why| Err(PostgresError::Permanent(why.clone())))?;
-            // The rewind may start PostgreSQL, which must not load an extension that was removed.
-            self.use_good_files().await?;
-            settings::write(self.instance(), &self.0.settings.lock()).map_err(transient)?;
-            rewind(self.instance(), source, &seen, queries, progress, &self.0.attempts).await
+        check_version(self.server.instance())?;
+        seen.damage().map_or(Ok(()), |why| Err(PostgresError::Permanent(why.clone())))?;
+        // The rewind may start PostgreSQL, which must not load an extension that was removed.
+        self.server.use_good_files().await?;
+        settings::write(self.server.instance(), &self.server.settings()).map_err(transient)?;
+        let queries = self.upstream.queries();
+        rewind(self.server.instance(), source, seen, queries, &self.progress, &self.attempts).await
+    }
+
+    /// Deletes what was retained, in the background: that may be terabytes.
+    pub(super) fn begin_purge(self: &Arc<Self>) {
+        self.attempts.note_purge();
+        let own = self.clone();
+        let purge = move || {
+            retained::delete(own.server.instance(), Duration::ZERO)?;
+            own.retained.update(own.server.instance())
         };
-        self.run(work).await
+        drop(tokio::spawn(async move {
+            if let Err(why) = blocking(purge).await {
+                tracing::warn!("cannot delete what was retained: {why}");
+            }
+        }));
+    }
+
+    /// Deletes retained data whose retention period is over, and measures the rest. This blocks.
+    pub(super) fn expire_retained(&self) -> io::Result<()> {
+        let instance = self.server.instance();
+        if let Some(keep_for) = instance.keep_retained {
+            retained::delete(instance, keep_for)?;
+        }
+        self.retained.update(instance)
     }
 }

@@ -1,8 +1,10 @@
 //! Copying the replication slots of users to a standby, so that they are on the next primary.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{PostgresError, Side};
 use rustix::process::{Signal, kill_process};
@@ -17,7 +19,8 @@ use crate::postgres::replication::slots;
 use crate::postgres::replication::user_slots::{self, CopyChange, UserSlot};
 use crate::postgres::wal::{archive, parse_lsn};
 
-use super::OsPostgres;
+use super::upstream_link::UpstreamLink;
+use super::{ManagedServer, OsPostgres};
 
 /// Between two restarts for the same slot. If a copy keeps getting lost, the pause doubles.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
@@ -34,7 +37,7 @@ const HAS_TURN: &str = "select count(*) = 1 from pg_stat_get_activity(null) \
 
 /// What the node remembers about the slots of users.
 #[derive(Default)]
-pub(super) struct UserSlotNotes {
+struct UserSlotNotes {
     /// Those that the log has named.
     named: BTreeSet<String>,
     /// When the standby may restart again for a slot, and the pause that began then.
@@ -54,9 +57,20 @@ impl UserSlotNotes {
     }
 }
 
-impl OsPostgres {
+/// Keeps a standby's copies of user slots in step with its upstream.
+pub(super) struct UserSlotCopier {
+    server: Arc<ManagedServer>,
+    upstream: Arc<UpstreamLink>,
+    notes: Mutex<UserSlotNotes>,
+}
+
+impl UserSlotCopier {
+    pub(super) fn new(server: Arc<ManagedServer>, upstream: Arc<UpstreamLink>) -> Self {
+        Self { server, upstream, notes: Mutex::default() }
+    }
+
     /// Makes the copies on a standby match the slots of its upstream.
-    pub(super) async fn maintain_user_slots(&self) -> Result<(), PostgresError> {
+    pub(super) async fn maintain(&self, postgres: &OsPostgres) -> Result<(), PostgresError> {
         const POSITION: &str = "select pg_is_in_recovery(), pg_last_wal_replay_lsn()::text, \
              (select name from pg_ls_waldir() where name ~ '^[0-9A-F]{24}$' \
                  order by substr(name, 9) limit 1), \
@@ -66,17 +80,17 @@ impl OsPostgres {
              then (select upper(lpad(to_hex(received_tli), 8, '0')) \
                  from pg_stat_get_wal_receiver()) \
              else left(pg_walfile_name(pg_current_wal_lsn()), 8) end";
-        let instance = self.instance();
-        let client = self.session().await?;
+        let instance = self.server.instance();
+        let client = self.server.session().await?;
         let own = user_slots::read(&client).await?;
         let row = client.row(POSITION, LOCAL_TIMEOUT).await?;
         if !row.is_true(0) {
             self.warn_of_subscribers(&own);
             return Ok(());
         }
-        let settings = self.0.settings.lock().clone();
+        let settings = self.server.settings().clone();
         let Some(address) = settings.upstream() else { return Ok(()) };
-        let upstream = self.upstream_session(address).await?;
+        let upstream = self.upstream.session(address).await?;
         let of_upstream = user_slots::read(&upstream).await?;
         let timeline = upstream.row(TIMELINE, REMOTE_TIMEOUT).await?;
         let Some(timeline) = timeline.text(0) else { return Ok(()) };
@@ -101,11 +115,11 @@ impl OsPostgres {
         let undropped = known.intersection(&present).cloned();
         let remembered = names(&of_upstream).into_iter().chain(undropped).collect();
         user_slots::remember(instance, timeline, &remembered).map_err(transient)?;
-        missing.retain(|name| self.0.user_slots.lock().may_restart_for(name));
+        missing.retain(|name| self.notes.lock().may_restart_for(name));
         if !missing.is_empty() {
             // A session of its own, because its turn ends with it.
             let upstream = connect_to_host(instance, address).await?;
-            self.load_slots(&client, upstream, missing).await?;
+            self.load_slots(postgres, &client, upstream, missing).await?;
         }
         failed.map_or(Ok(()), |error| Err(error.into()))
     }
@@ -114,6 +128,7 @@ impl OsPostgres {
     /// Standbys restart one after the other.
     async fn load_slots(
         &self,
+        postgres: &OsPostgres,
         client: &Session,
         upstream: Session,
         mut names: Vec<String>,
@@ -123,7 +138,7 @@ impl OsPostgres {
         // With more slots than that, PostgreSQL would not start.
         let free = client.row(FREE, LOCAL_TIMEOUT).await?.number(0).unwrap_or(0);
         for name in names.split_off(free.min(names.len())) {
-            if self.0.user_slots.lock().named.insert(name.clone()) {
+            if self.notes.lock().named.insert(name.clone()) {
                 tracing::warn!(
                     "cannot copy the replication slot {name}, which would be lost after a \
                      switchover: raise max_replication_slots"
@@ -139,10 +154,12 @@ impl OsPostgres {
             Err(SessionError::TimedOut(_)) => return Ok(()),
             done => done?,
         }
-        let restarting = self.restart_with_slots(client, &upstream, &names);
-        if let Some(ended) = self.run(restarting).await? {
-            let postgres = self.clone();
-            drop(tokio::spawn(async move { postgres.hold_until_streaming(upstream, ended).await }));
+        let restarting = self.restart_with_slots(postgres, client, &upstream, &names);
+        if let Some(ended) = postgres.run(restarting).await? {
+            let postgres = postgres.clone();
+            drop(tokio::spawn(
+                async move { hold_until_streaming(&postgres, upstream, ended).await },
+            ));
         }
         Ok(())
     }
@@ -150,12 +167,13 @@ impl OsPostgres {
     /// Returns the run of the server that ends, if the standby restarts.
     async fn restart_with_slots(
         &self,
+        postgres: &OsPostgres,
         client: &Session,
         upstream: &Session,
         names: &[String],
     ) -> Result<Option<String>, PostgresError> {
-        let instance = self.instance();
-        let seen = self.observation().await?;
+        let instance = self.server.instance();
+        let seen = postgres.observation().await?;
         let Some(server) = postmaster(&instance.data) else { return Ok(None) };
         // An election may have begun since the slots were compared.
         let may_restart = seen.side == Side::Standby
@@ -167,7 +185,7 @@ impl OsPostgres {
         }
         for name in names {
             user_slots::load(instance, client, upstream, name).await?;
-            self.0.user_slots.lock().note_restart_for(name);
+            self.notes.lock().note_restart_for(name);
         }
         tracing::info!(
             "restarting the standby, so that it has the logical replication slot {}: only then can \
@@ -179,27 +197,14 @@ impl OsPostgres {
         Ok(Some(server.run_id))
     }
 
-    /// Keeps the turn on the upstream, which ends with this session.
-    async fn hold_until_streaming(&self, turn: Session, ended: String) {
-        let begun = Instant::now();
-        while begun.elapsed() < RESTART_MAX && !turn.is_closed() {
-            sleep(Duration::from_secs(1)).await;
-            let server = postmaster(&self.instance().data);
-            let restarted = server.is_some_and(|server| server.run_id != ended);
-            if restarted && self.observation().await.is_ok_and(|seen| seen.receiver.is_some()) {
-                break;
-            }
-        }
-    }
-
     /// Names the slots on this primary whose subscribers a failover can cost changes, each once.
     fn warn_of_subscribers(&self, own: &[UserSlot]) {
-        let advice = if self.instance().installation.major() >= 17 {
+        let advice = if self.server.instance().installation.major() >= 17 {
             "ALTER SUBSCRIPTION … SET (failover = true) prevents that"
         } else {
             "PostgreSQL 17 and later can prevent that"
         };
-        let mut notes = self.0.user_slots.lock();
+        let mut notes = self.notes.lock();
         for slot in own.iter().filter(|slot| slot.logical && !slot.failover) {
             if notes.named.insert(slot.name.clone()) {
                 tracing::warn!(
@@ -214,4 +219,17 @@ impl OsPostgres {
 
 fn names(slots: &[UserSlot]) -> BTreeSet<String> {
     slots.iter().map(|slot| slot.name.clone()).collect()
+}
+
+/// Keeps the turn on the upstream, which ends with this session.
+async fn hold_until_streaming(postgres: &OsPostgres, turn: Session, ended: String) {
+    let begun = Instant::now();
+    while begun.elapsed() < RESTART_MAX && !turn.is_closed() {
+        sleep(Duration::from_secs(1)).await;
+        let server = postmaster(&postgres.instance().data);
+        let restarted = server.is_some_and(|server| server.run_id != ended);
+        if restarted && postgres.observation().await.is_ok_and(|seen| seen.receiver.is_some()) {
+            break;
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -14,6 +15,7 @@ use pg_replica_protocol::postgres::{
 use rustix::process::{Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::data_directory::adopted_unlogged::{self, UnloggedStep};
 use crate::postgres::files::{blocking, replace_file_unsynced, transient};
 use crate::postgres::process::postmaster::{PostmasterStatus, postmaster};
@@ -22,7 +24,10 @@ use crate::postgres::process::{POLL_INTERVAL, client_processes, pending_promotio
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{timelines_with_history, write_missing_before};
 
-use super::OsPostgres;
+use super::adopted_unlogged::run_unlogged_step;
+use super::clients::reject_clients;
+use super::restore_access::restore_access_at_once;
+use super::{ManagedServer, OsPostgres, stale_history};
 
 /// How often the node checks whether a query delays the promotion.
 const CONFLICT_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,7 +39,7 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl OsPostgres {
     /// Promotes the server in `epoch`. If that was done before, returns the same timeline.
-    pub(in crate::postgres) async fn promote_server(
+    pub(super) async fn promote_server(
         &self,
         epoch: Epoch,
     ) -> Result<TimelineOrigin, PostgresError> {
@@ -43,7 +48,7 @@ impl OsPostgres {
         if let Some(origin) = newest.filter(|_| seen.side == Side::Primary) {
             return Ok(origin);
         }
-        if seen.receiver.is_some() || self.0.settings.lock().upstream().is_some() {
+        if seen.receiver.is_some() || self.server().settings().upstream().is_some() {
             let why = "cannot promote a standby that has an upstream: detach it first";
             return Err(PostgresError::Transient(why.into()));
         }
@@ -56,80 +61,39 @@ impl OsPostgres {
         epoch: Epoch,
         seen: &Observation,
     ) -> Result<TimelineOrigin, PostgresError> {
-        self.lease_file().set_epoch(epoch).map_err(transient)?;
-        self.discard_stale_history_before_promotion(seen).await?;
-        self.store_requested_promotion(epoch, seen)?;
-        if self.0.settings.lock().sync.blocks_commits() && !self.is_stuck_in_startup() {
+        self.server().lease_file().set_epoch(epoch).map_err(transient)?;
+        stale_history::discard_before_promotion(self, seen).await?;
+        store_requested_promotion(self.instance(), epoch, seen)?;
+        if self.server().settings().sync.blocks_commits() && !self.server().is_stuck_in_startup() {
             // The synchronous standbys were not set since the start, or that failed.
-            let requested = self.0.requested_sync.lock().clone();
+            let requested = self.0.sync_standbys.requested();
             let sync = requested.unwrap_or(SyncStandbys { epoch, ..SyncStandbys::default() });
-            self.change_sync_standbys(&sync).await?;
+            self.0.sync_standbys.change(self, &sync).await?;
         }
-        let is_async = self.0.settings.lock().sync.is_async();
+        let is_async = self.server().settings().sync.is_async();
         let stays_open = is_async && !adopted_unlogged::is_pending(&self.instance().data);
-        if self.is_stuck_in_startup() {
+        if self.server().is_stuck_in_startup() {
             // There are no sessions, and it will have read the files before it accepts any.
             if !stays_open {
-                self.change_settings(|settings| settings.accepts_clients = false)?;
+                self.server().change_settings(|settings| settings.accepts_clients = false)?;
             }
         } else if stays_open {
-            let reload_id = self.0.settings.lock().reload_id;
-            self.reloaded(reload_id).await?;
+            let reload_id = self.server().settings().reload_id;
+            self.server().reloaded(reload_id).await?;
         } else {
-            self.reject_clients().await?;
+            reject_clients(self.server()).await?;
         }
         if seen.promoting.is_none() {
-            self.reserve_timeline(epoch, seen).await?;
-            self.run_unlogged_step(UnloggedStep::PutBack).await?;
+            reserve_timeline(self.instance(), epoch, seen).await?;
+            run_unlogged_step(self.instance(), UnloggedStep::PutBack).await?;
         }
-        self.prepare_archive(seen).await;
+        self.0.archive.prepare_for_promotion(seen).await;
         self.end_recovery(epoch).await
     }
 
-    /// The epoch is on disk before the promotion is requested, so that no crash leaves a timeline
-    /// without its epoch.
-    fn store_requested_promotion(
-        &self,
-        epoch: Epoch,
-        seen: &Observation,
-    ) -> Result<(), PostgresError> {
-        let data = &self.instance().data;
-        let from = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
-        let mut epochs = TimelineEpochs::read(data).map_err(transient)?;
-        epochs.request_promotion(epoch, from);
-        epochs.write(data).map_err(transient)
-    }
-
-    /// Makes PostgreSQL choose the timeline of this epoch: it takes the first number after its own
-    /// that has no history file.
-    async fn reserve_timeline(
-        &self,
-        epoch: Epoch,
-        seen: &Observation,
-    ) -> Result<(), PostgresError> {
-        let next = timeline_of_promotion(&seen.history, epoch);
-        let current = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
-        let data = self.instance().data.clone();
-        let reserve = move || {
-            let is_free = timelines_with_history(&data)?.last().is_none_or(|last| *last < next);
-            if is_free {
-                write_missing_before(&data, next, current)?;
-            }
-            Ok(is_free)
-        };
-        if blocking(reserve).await.map_err(transient)? {
-            return Ok(());
-        }
-        Err(PostgresError::Permanent(diagnostic!(
-            "an interrupted promotion in {} has already created {}",
-            epoch,
-            next
-        )))
-    }
-
     async fn end_recovery(&self, epoch: Epoch) -> Result<TimelineOrigin, PostgresError> {
-        self.signal_promotion(epoch)?;
-        let promotion = timeout(PROMOTION_TIMEOUT, self.wait_for_promotion());
+        signal_promotion(self.instance(), epoch)?;
+        let promotion = timeout(PROMOTION_TIMEOUT, wait_for_promotion(self.server()));
         let result = match select(pin!(promotion), pin!(self.end_conflicting_queries())).await {
             Either::Left((result, _)) => result.map_err(|_| timed_out())?,
             Either::Right((never, _)) => match never {},
@@ -140,49 +104,17 @@ impl OsPostgres {
             PostgresError::Unknown(diagnostic!("requested the promotion, but then: {}", why))
         })?;
         stuck_startup::remove(self.instance()).map_err(transient)?;
-        if !self.0.settings.lock().accepts_clients {
+        if !self.server().settings().accepts_clients {
             // Some clients may have been connecting when they were rejected.
             client_processes::end_backends(&self.instance().data).await?;
         }
-        drop(tokio::spawn(self.clone().prepare_for_rejoins()));
+        drop(tokio::spawn(prepare_for_rejoins(self.server().clone())));
         let seen = self.observation().await?;
         newest_timeline_of(&seen, epoch).ok_or_else(|| {
             let why =
                 diagnostic!("PostgreSQL has ended recovery, but not on a timeline of {}", epoch);
             PostgresError::Unknown(why)
         })
-    }
-
-    /// Does what `pg_ctl promote` does. Unlike `pg_promote()`, that works while the catalogs are
-    /// locked, and on a standby that does not accept sessions yet.
-    fn signal_promotion(&self, epoch: Epoch) -> Result<(), PostgresError> {
-        let instance = self.instance();
-        let Some(server) = postmaster(&instance.data) else {
-            return Err(PostgresError::Transient("PostgreSQL is not running".into()));
-        };
-        pending_promotion::store(instance, epoch).map_err(transient)?;
-        replace_file_unsynced(&instance.data.join("promote"), b"").map_err(transient)?;
-        kill_process(server.pid, Signal::USR1).map_err(|error| transient(error.into()))
-    }
-
-    async fn wait_for_promotion(&self) -> Result<(), SessionError> {
-        let data = &self.instance().data;
-        while postmaster(data).is_some_and(|server| server.status == PostmasterStatus::Starting) {
-            sleep(POLL_INTERVAL).await;
-        }
-        self.0.server.wait_until(|state| !state.in_recovery()).await
-    }
-
-    /// The other members need their roles to log in. `pg_rewind` also needs a checkpoint, because
-    /// it reads the new timeline from the control file.
-    async fn prepare_for_rejoins(self) {
-        let Ok(session) = self.session().await else { return };
-        self.restore_access_at_once(&session).await;
-        // With that role, a member that cannot wait requests the checkpoint itself.
-        if self.instance().installation.has_checkpoint_role() {
-            sleep(CHECKPOINT_DELAY).await;
-        }
-        let _ = session.execute("checkpoint", Duration::MAX).await;
     }
 
     /// Ends the queries that conflict with the replay, until this is cancelled. The promotion waits
@@ -200,6 +132,78 @@ impl OsPostgres {
             }
         }
     }
+}
+
+/// The epoch is on disk before the promotion is requested, so that no crash leaves a timeline
+/// without its epoch.
+fn store_requested_promotion(
+    instance: &PostgresInstance,
+    epoch: Epoch,
+    seen: &Observation,
+) -> Result<(), PostgresError> {
+    let data = &instance.data;
+    let from = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
+    let mut epochs = TimelineEpochs::read(data).map_err(transient)?;
+    epochs.request_promotion(epoch, from);
+    epochs.write(data).map_err(transient)
+}
+
+/// Makes PostgreSQL choose the timeline of this epoch: it takes the first number after its own
+/// that has no history file.
+async fn reserve_timeline(
+    instance: &PostgresInstance,
+    epoch: Epoch,
+    seen: &Observation,
+) -> Result<(), PostgresError> {
+    let next = timeline_of_promotion(&seen.history, epoch);
+    let current = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
+    let data = instance.data.clone();
+    let reserve = move || {
+        let is_free = timelines_with_history(&data)?.last().is_none_or(|last| *last < next);
+        if is_free {
+            write_missing_before(&data, next, current)?;
+        }
+        Ok(is_free)
+    };
+    if blocking(reserve).await.map_err(transient)? {
+        return Ok(());
+    }
+    Err(PostgresError::Permanent(diagnostic!(
+        "an interrupted promotion in {} has already created {}",
+        epoch,
+        next
+    )))
+}
+
+/// Does what `pg_ctl promote` does. Unlike `pg_promote()`, that works while the catalogs are
+/// locked, and on a standby that does not accept sessions yet.
+fn signal_promotion(instance: &PostgresInstance, epoch: Epoch) -> Result<(), PostgresError> {
+    let Some(server) = postmaster(&instance.data) else {
+        return Err(PostgresError::Transient("PostgreSQL is not running".into()));
+    };
+    pending_promotion::store(instance, epoch).map_err(transient)?;
+    replace_file_unsynced(&instance.data.join("promote"), b"").map_err(transient)?;
+    kill_process(server.pid, Signal::USR1).map_err(|error| transient(error.into()))
+}
+
+async fn wait_for_promotion(server: &ManagedServer) -> Result<(), SessionError> {
+    let data = &server.instance().data;
+    while postmaster(data).is_some_and(|it| it.status == PostmasterStatus::Starting) {
+        sleep(POLL_INTERVAL).await;
+    }
+    server.observer().wait_until(|state| !state.in_recovery()).await
+}
+
+/// The other members need their roles to log in. `pg_rewind` also needs a checkpoint, because
+/// it reads the new timeline from the control file.
+async fn prepare_for_rejoins(server: Arc<ManagedServer>) {
+    let Ok(session) = server.session().await else { return };
+    restore_access_at_once(&server, &session).await;
+    // With that role, a member that cannot wait requests the checkpoint itself.
+    if server.instance().installation.has_checkpoint_role() {
+        sleep(CHECKPOINT_DELAY).await;
+    }
+    let _ = session.execute("checkpoint", Duration::MAX).await;
 }
 
 /// The newest timeline, if it was created in this epoch.

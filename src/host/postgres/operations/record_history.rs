@@ -19,7 +19,7 @@ use crate::postgres::data_directory::roles::restore_grants;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect_to_event_log};
 use crate::postgres::wal::parse_lsn;
 
-use super::OsPostgres;
+use super::{ManagedServer, OsPostgres};
 
 /// How long to wait for the database to be created. PostgreSQL 14 writes a checkpoint for it.
 const CREATE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -63,72 +63,70 @@ const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// An event normally reaches the event log of every member within this time.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
-impl OsPostgres {
-    pub(in crate::postgres) async fn write_history(
-        &self,
-        history: &RecentHistory,
-    ) -> Result<(), PostgresError> {
-        self.create_event_log().await?;
-        let written = async {
-            let mut session = connect_to_event_log(self.instance()).await?;
-            restore_grants(&session, WRITE_TIMEOUT).await?;
-            append_history(&mut session, history).await?;
-            let end = session.row("select pg_current_wal_flush_lsn()", LOCAL_TIMEOUT).await?;
-            Ok(end.text(0).and_then(parse_lsn).unwrap_or(Lsn(u64::MAX)))
-        };
-        let too_late = |why: &'static str| PostgresError::Unknown(why.into());
-        let written = timeout(WRITE_TIMEOUT, written).await;
-        let end = written.unwrap_or_else(|_| Err(too_late("PostgreSQL did not answer in time")))?;
-        // I11: the control state drops entries once they are written, so no failover may lose them.
-        // The node waits for that itself. A commit that waits would keep a walsender's slot.
-        let confirmed = async {
-            while !is_confirmed(&self.observation().await?, end) {
-                sleep(CONFIRM_INTERVAL).await;
-            }
-            Ok(())
-        };
-        let confirmed = timeout(CONFIRM_TIMEOUT, confirmed).await;
-        confirmed.unwrap_or_else(|_| Err(too_late("too few standbys have confirmed the events")))
-    }
-
-    pub(super) async fn create_event_log(&self) -> Result<(), PostgresError> {
-        let client = self.session().await?;
-        if !event_log_exists(&client).await? {
-            let create =
-                format!("create database {DATABASE} template template0 encoding 'UTF8' locale 'C'");
-            client.execute(&create, CREATE_TIMEOUT).await?;
+pub(super) async fn write_history(
+    postgres: &OsPostgres,
+    history: &RecentHistory,
+) -> Result<(), PostgresError> {
+    create_event_log(postgres.server()).await?;
+    let written = async {
+        let mut session = connect_to_event_log(postgres.instance()).await?;
+        restore_grants(&session, WRITE_TIMEOUT).await?;
+        append_history(&mut session, history).await?;
+        let end = session.row("select pg_current_wal_flush_lsn()", LOCAL_TIMEOUT).await?;
+        Ok(end.text(0).and_then(parse_lsn).unwrap_or(Lsn(u64::MAX)))
+    };
+    let too_late = |why: &'static str| PostgresError::Unknown(why.into());
+    let written = timeout(WRITE_TIMEOUT, written).await;
+    let end = written.unwrap_or_else(|_| Err(too_late("PostgreSQL did not answer in time")))?;
+    // I11: the control state drops entries once they are written, so no failover may lose them.
+    // The node waits for that itpostgres. A commit that waits would keep a walsender's slot.
+    let confirmed = async {
+        while !is_confirmed(&postgres.observation().await?, end) {
+            sleep(CONFIRM_INTERVAL).await;
         }
         Ok(())
-    }
+    };
+    let confirmed = timeout(CONFIRM_TIMEOUT, confirmed).await;
+    confirmed.unwrap_or_else(|_| Err(too_late("too few standbys have confirmed the events")))
+}
 
-    /// The cluster's history from the event log of this server: the last `limit` events, and as
-    /// many rows of the tables that are derived from them.
-    ///
-    /// Fails if this member's copy is missing events of `recent`. A standby that has stopped
-    /// replaying would otherwise report full availability after an outage.
-    pub async fn read_history(
-        &self,
-        limit: u32,
-        recent: &RecentHistory,
-    ) -> Result<Value, Diagnostic> {
-        let read = async {
-            if !event_log_exists(&*self.session().await?).await? {
-                let why = "there is no event log yet; the primary creates it";
-                return Err(PostgresError::Transient(why.into()));
-            }
-            let session = connect_to_event_log(self.instance()).await?;
-            if missing_events(&session, recent).await?.iter().any(is_overdue) {
-                let why = diagnostic!("the event log on {} is out of date", self.instance().node);
-                return Err(PostgresError::Transient(why));
-            }
-            let query = READ.replace("LIMIT", &limit.to_string());
-            Ok(session.row(&query, READ_TIMEOUT).await?)
-        };
-        let row = read.await.map_err(|why| why.to_diagnostic())?;
-        let text = row.text(0).unwrap_or_default();
-        serde_json::from_str(text)
-            .map_err(|why| diagnostic!("cannot read the event log: {}", why.to_string()))
+pub(super) async fn create_event_log(server: &ManagedServer) -> Result<(), PostgresError> {
+    let client = server.session().await?;
+    if !event_log_exists(&client).await? {
+        let create =
+            format!("create database {DATABASE} template template0 encoding 'UTF8' locale 'C'");
+        client.execute(&create, CREATE_TIMEOUT).await?;
     }
+    Ok(())
+}
+
+/// The cluster's history from the event log of this server: the last `limit` events, and as
+/// many rows of the tables that are derived from them.
+///
+/// Fails if this member's copy is missing events of `recent`. A standby that has stopped
+/// replaying would otherwise report full availability after an outage.
+pub(super) async fn read_history(
+    server: &ManagedServer,
+    limit: u32,
+    recent: &RecentHistory,
+) -> Result<Value, Diagnostic> {
+    let read = async {
+        if !event_log_exists(&*server.session().await?).await? {
+            let why = "there is no event log yet; the primary creates it";
+            return Err(PostgresError::Transient(why.into()));
+        }
+        let session = connect_to_event_log(server.instance()).await?;
+        if missing_events(&session, recent).await?.iter().any(is_overdue) {
+            let why = diagnostic!("the event log on {} is out of date", server.instance().node);
+            return Err(PostgresError::Transient(why));
+        }
+        let query = READ.replace("LIMIT", &limit.to_string());
+        Ok(session.row(&query, READ_TIMEOUT).await?)
+    };
+    let row = read.await.map_err(|why| why.to_diagnostic())?;
+    let text = row.text(0).unwrap_or_default();
+    serde_json::from_str(text)
+        .map_err(|why| diagnostic!("cannot read the event log: {}", why.to_string()))
 }
 
 /// Whether a commit that ends at this LSN would have been acknowledged to a client.

@@ -7,68 +7,70 @@ use std::time::Duration;
 use pg_replica_protocol::postgres::{PostgresError, ReplayHold};
 use tokio::time::sleep;
 
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::client_processes;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, literal};
 use crate::postgres::wal::control_file::ControlFile;
 
-use super::OsPostgres;
+use super::ManagedServer;
 
 /// The startup process needs a moment to notice that it may go on.
 const NOTICED_AFTER: Duration = Duration::from_millis(30);
 
-impl OsPostgres {
-    pub(in crate::postgres) async fn remove_replay_hold(&self) -> Result<(), PostgresError> {
-        let Some(hold) = self.observation().await?.replay_hold else { return Ok(()) };
-        let done = match hold {
-            ReplayHold::Paused => {
-                let was_paused = resume(&*self.session().await?).await?;
-                was_paused.then(|| "resumed the replay".to_owned())
-            }
-            ReplayHold::Delayed => {
-                self.reloaded(self.change_settings(|it| it.no_apply_delay = true)?).await?;
-                Some("turned recovery_min_apply_delay off".to_owned())
-            }
-            ReplayHold::Query => {
-                // To cancel a query is not enough: its transaction keeps its snapshot and locks.
-                let ended = client_processes::end_all(&self.instance().data).await;
-                (ended > 0).then(|| format!("ended {ended} sessions of clients"))
-            }
-        };
-        if let Some(done) = done {
-            tracing::warn!(
-                "{done}: this standby receives no WAL until it has replayed what it has, and \
-                 commits or a failover may wait for it. A member with the tag no_failover is left \
-                 alone"
-            );
+pub(super) async fn remove_replay_hold(
+    server: &ManagedServer,
+    hold: Option<ReplayHold>,
+) -> Result<(), PostgresError> {
+    let Some(hold) = hold else { return Ok(()) };
+    let done = match hold {
+        ReplayHold::Paused => {
+            let was_paused = resume(&*server.session().await?).await?;
+            was_paused.then(|| "resumed the replay".to_owned())
         }
-        sleep(NOTICED_AFTER).await;
-        Ok(())
+        ReplayHold::Delayed => {
+            server.reloaded(server.change_settings(|it| it.no_apply_delay = true)?).await?;
+            Some("turned recovery_min_apply_delay off".to_owned())
+        }
+        ReplayHold::Query => {
+            // To cancel a query is not enough: its transaction keeps its snapshot and locks.
+            let ended = client_processes::end_all(&server.instance().data).await;
+            (ended > 0).then(|| format!("ended {ended} sessions of clients"))
+        }
+    };
+    if let Some(done) = done {
+        tracing::warn!(
+            "{done}: this standby receives no WAL until it has replayed what it has, and \
+             commits or a failover may wait for it. A member with the tag no_failover is left \
+             alone"
+        );
     }
+    sleep(NOTICED_AFTER).await;
+    Ok(())
+}
 
-    /// A standby pauses its replay for good when its primary has started with higher values of some
-    /// parameters. It shuts down when the replay is resumed, and the node starts it with the
-    /// primary's values.
-    pub(super) async fn restart_if_parameters_too_low(
-        &self,
-        session: &Session,
-    ) -> Result<(), PostgresError> {
-        if !session.row(IS_PAUSED, LOCAL_TIMEOUT).await?.is_true(0) {
-            return Ok(());
-        }
-        for (name, minimum) in ControlFile::read(self.instance()).await?.standby_minimums {
-            let is_lower = format!("select current_setting({})::bigint < {minimum}", literal(name));
-            if session.row(&is_lower, LOCAL_TIMEOUT).await?.is_true(0) {
-                tracing::warn!(
-                    "restarting the standby with {name} = {minimum}: the primary has this value, \
-                     and a standby with a lower one cannot replay. Set it for all members with \
-                     `pg_replica config set parameters.{name}={minimum}`"
-                );
-                resume(session).await?;
-                break;
-            }
-        }
-        Ok(())
+/// A standby pauses its replay for good when its primary has started with higher values of some
+/// parameters. It shuts down when the replay is resumed, and the node starts it with the
+/// primary's values.
+pub(super) async fn restart_if_parameters_too_low(
+    instance: &PostgresInstance,
+    session: &Session,
+) -> Result<(), PostgresError> {
+    if !session.row(IS_PAUSED, LOCAL_TIMEOUT).await?.is_true(0) {
+        return Ok(());
     }
+    for (name, minimum) in ControlFile::read(instance).await?.standby_minimums {
+        let is_lower = format!("select current_setting({})::bigint < {minimum}", literal(name));
+        if session.row(&is_lower, LOCAL_TIMEOUT).await?.is_true(0) {
+            tracing::warn!(
+                "restarting the standby with {name} = {minimum}: the primary has this value, \
+                 and a standby with a lower one cannot replay. Set it for all members with \
+                 `pg_replica config set parameters.{name}={minimum}`"
+            );
+            resume(session).await?;
+            break;
+        }
+    }
+    Ok(())
 }
 
 const IS_PAUSED: &str =

@@ -7,103 +7,103 @@ use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::distrust::Distrust;
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, REPLICATION_ROLE, TEMPLATE};
 use crate::postgres::data_directory::roles::{Roles, restore_grants};
 use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
 
-use super::OsPostgres;
+use super::ManagedServer;
+use super::record_history::create_event_log;
 
 /// How long the maintenance may take to restore rights. With a short limit, every attempt on a slow
 /// host would fail.
 pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl OsPostgres {
-    /// Does nothing on a standby, which gets the changes by replication. `limit` is for the grants.
-    pub(super) async fn restore_access(
-        &self,
-        client: &Session,
-        limit: Duration,
-    ) -> Result<(), PostgresError> {
-        if client.row("select pg_is_in_recovery()", LOCAL_TIMEOUT).await?.is_true(0) {
-            return Ok(());
-        }
-        Roles::of(self.instance()).restore(client).await?;
-        if client.database() == DATABASES[0] {
-            return Ok(restore_grants(client, limit).await?);
-        }
-        // The first database was gone, and may be back without the grants. A new login finds the
-        // database that the members would find.
-        let client = connect(self.instance()).await?;
-        if client.database() == TEMPLATE {
-            return self.create_event_log().await;
-        }
-        Ok(restore_grants(&client, limit).await?)
+/// Does nothing on a standby, which gets the changes by replication. `limit` is for the grants.
+pub(super) async fn restore_access(
+    server: &ManagedServer,
+    client: &Session,
+    limit: Duration,
+) -> Result<(), PostgresError> {
+    if client.row("select pg_is_in_recovery()", LOCAL_TIMEOUT).await?.is_true(0) {
+        return Ok(());
     }
+    Roles::of(server.instance()).restore(client).await?;
+    if client.database() == DATABASES[0] {
+        return Ok(restore_grants(client, limit).await?);
+    }
+    // The first database was gone, and may be back without the grants. A new login finds the
+    // database that the members would find.
+    let client = connect(server.instance()).await?;
+    if client.database() == TEMPLATE {
+        return create_event_log(server).await;
+    }
+    Ok(restore_grants(&client, limit).await?)
+}
 
-    /// Ends sessions whose certificates could not log in any more. PostgreSQL shows only the first
-    /// 63 bytes of a certificate's subject, and nothing certain about its CA. So in doubt a session
-    /// is ended, and a member opens it again.
-    pub(super) async fn end_distrusted_sessions(
-        &self,
-        client: &Session,
-        members: &BTreeSet<NodeId>,
-    ) -> Result<(), PostgresError> {
-        const MEMBER: &str = "substring(ssl_client_dn from '/CN=(n[0-9]+)[.]')";
-        let sessions = |condition: &str| {
-            format!(
-                "select pid from pg_stat_get_activity(null) \
-                 where usesysid = to_regrole('{REPLICATION_ROLE}') and {condition}"
-            )
+/// For a server that has just become a primary: the standbys cannot wait for the next
+/// maintenance. A failure must not keep the server from starting.
+pub(super) async fn restore_access_at_once(server: &ManagedServer, client: &Session) {
+    if let Err(why) = restore_access(server, client, LOCAL_TIMEOUT).await {
+        tracing::warn!("cannot check the roles that the nodes need: {why}; retrying in 10 s");
+    }
+}
+
+/// Ends sessions whose certificates could not log in any more. PostgreSQL shows only the first
+/// 63 bytes of a certificate's subject, and nothing certain about its CA. So in doubt a session
+/// is ended, and a member opens it again.
+pub(super) async fn end_distrusted_sessions(
+    instance: &PostgresInstance,
+    client: &Session,
+    members: &BTreeSet<NodeId>,
+) -> Result<(), PostgresError> {
+    const MEMBER: &str = "substring(ssl_client_dn from '/CN=(n[0-9]+)[.]')";
+    let sessions = |condition: &str| {
+        format!(
+            "select pid from pg_stat_get_activity(null) \
+             where usesysid = to_regrole('{REPLICATION_ROLE}') and {condition}"
+        )
+    };
+    let members = Vec::from_iter(members.iter().map(ToString::to_string)).join(",");
+    let of_former = sessions(&format!("{MEMBER} <> all('{{{members}}}')"));
+    let mut ended = client.end_processes(&of_former).await?;
+    let unnamed = format!("{MEMBER} is null");
+    for (distrust, doubt) in [(Distrust::Member, &*unnamed), (Distrust::Authority, "true")] {
+        let Some(spared_before) = distrust.due(instance) else { continue };
+        let doubtful = sessions(doubt);
+        // Commits go on if one synchronous standby stays until the others are back.
+        let synchronous = "select pid from pg_stat_get_wal_senders() where sync_priority > 0";
+        let one = format!("select min(pid) from ({doubtful} intersect {synchronous}) as them");
+        let (which, spared) = if let Some(session) = spared_before {
+            (format!("= {session}"), None)
+        } else {
+            let spared = client.row(&one, LOCAL_TIMEOUT).await?.number(0);
+            (format!("<> {}", spared.unwrap_or(0)), spared)
         };
-        let members = Vec::from_iter(members.iter().map(ToString::to_string)).join(",");
-        let of_former = sessions(&format!("{MEMBER} <> all('{{{members}}}')"));
-        let mut ended = client.end_processes(&of_former).await?;
-        let unnamed = format!("{MEMBER} is null");
-        for (distrust, doubt) in [(Distrust::Member, &*unnamed), (Distrust::Authority, "true")] {
-            let Some(spared_before) = distrust.due(self.instance()) else { continue };
-            let doubtful = sessions(doubt);
-            // Commits go on if one synchronous standby stays until the others are back.
-            let synchronous = "select pid from pg_stat_get_wal_senders() where sync_priority > 0";
-            let one = format!("select min(pid) from ({doubtful} intersect {synchronous}) as them");
-            let (which, spared) = if let Some(session) = spared_before {
-                (format!("= {session}"), None)
-            } else {
-                let spared = client.row(&one, LOCAL_TIMEOUT).await?.number(0);
-                (format!("<> {}", spared.unwrap_or(0)), spared)
-            };
-            ended += client.end_processes(&format!("{doubtful} and pid {which}")).await?;
-            distrust.done(self.instance(), spared).map_err(transient)?;
-        }
-        if ended > 0 {
-            tracing::info!(
-                "ended {ended} sessions of {REPLICATION_ROLE}: a member or a CA was removed"
-            );
-        }
-        Ok(())
+        ended += client.end_processes(&format!("{doubtful} and pid {which}")).await?;
+        distrust.done(instance, spared).map_err(transient)?;
     }
-
-    /// A role with REPLICATION can occupy a member's slot.
-    pub(super) async fn end_false_standbys(&self, client: &Session) -> Result<(), PostgresError> {
-        let query = format!(
-            "select pid from pg_stat_get_activity(null) where backend_type = 'walsender' \
-             and usesysid not in (to_regrole('{REPLICATION_ROLE}'), to_regrole(current_user)) \
-             and pid in (select active_pid \
-                 from pg_get_replication_slots() where slot_name ~ '^pg_replica_n[0-9]+$')"
+    if ended > 0 {
+        tracing::info!(
+            "ended {ended} sessions of {REPLICATION_ROLE}: a member or a CA was removed"
         );
-        if client.end_processes(&query).await? > 0 {
-            tracing::warn!(
-                "ended the session of a client that was using the replication slot of a standby"
-            );
-        }
-        Ok(())
     }
+    Ok(())
+}
 
-    /// For a server that has just become a primary: the standbys cannot wait for the next
-    /// maintenance. A failure must not keep the server from starting.
-    pub(super) async fn restore_access_at_once(&self, client: &Session) {
-        if let Err(why) = self.restore_access(client, LOCAL_TIMEOUT).await {
-            tracing::warn!("cannot check the roles that the nodes need: {why}; retrying in 10 s");
-        }
+/// A role with REPLICATION can occupy a member's slot.
+pub(super) async fn end_false_standbys(client: &Session) -> Result<(), PostgresError> {
+    let query = format!(
+        "select pid from pg_stat_get_activity(null) where backend_type = 'walsender' \
+         and usesysid not in (to_regrole('{REPLICATION_ROLE}'), to_regrole(current_user)) \
+         and pid in (select active_pid \
+             from pg_get_replication_slots() where slot_name ~ '^pg_replica_n[0-9]+$')"
+    );
+    if client.end_processes(&query).await? > 0 {
+        tracing::warn!(
+            "ended the session of a client that was using the replication slot of a standby"
+        );
     }
+    Ok(())
 }

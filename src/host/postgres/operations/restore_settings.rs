@@ -7,46 +7,47 @@ use crate::postgres::configuration::settings;
 use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, literal};
 
-use super::OsPostgres;
+use super::ManagedServer;
 
-impl OsPostgres {
-    /// Restores the settings, and logs what was changed and how to change it instead.
-    pub(super) async fn restore_settings(&self, client: &Session) -> Result<(), PostgresError> {
-        let managed = settings::managed_names(self.instance()).map_err(transient)?;
-        let names: Vec<String> = managed.iter().map(|name| literal(name)).collect();
-        // The parameters that a file sets after `pg_replica.conf`, which therefore take precedence.
-        let changed = format!(
-            "select name, setting, regexp_replace(sourcefile, '.*/', '') \
-             from pg_show_all_file_settings() \
-             where name = any(array[{}]) and seqno > (select max(seqno) \
-             from pg_show_all_file_settings() where sourcefile like '%/{}')",
-            names.join(", "),
-            settings::FILE
+/// Restores the settings, and logs what was changed and how to change it instead.
+pub(super) async fn restore_settings(
+    server: &ManagedServer,
+    client: &Session,
+) -> Result<(), PostgresError> {
+    let managed = settings::managed_names(server.instance()).map_err(transient)?;
+    let names: Vec<String> = managed.iter().map(|name| literal(name)).collect();
+    // The parameters that a file sets after `pg_replica.conf`, which therefore take precedence.
+    let changed = format!(
+        "select name, setting, regexp_replace(sourcefile, '.*/', '') \
+         from pg_show_all_file_settings() \
+         where name = any(array[{}]) and seqno > (select max(seqno) \
+         from pg_show_all_file_settings() where sourcefile like '%/{}')",
+        names.join(", "),
+        settings::FILE
+    );
+    let changed = client.rows(&changed, LOCAL_TIMEOUT).await?;
+    for row in &changed {
+        let [name, value, file] = [0, 1, 2].map(|column| row.text(column).unwrap_or_default());
+        tracing::warn!(
+            "ignoring `{name} = '{value}'` in {file}: pg_replica sets this parameter. {}",
+            supported_way(name)
         );
-        let changed = client.rows(&changed, LOCAL_TIMEOUT).await?;
-        for row in &changed {
-            let [name, value, file] = [0, 1, 2].map(|column| row.text(column).unwrap_or_default());
+    }
+    if !changed.is_empty() {
+        server.write_settings_again()?;
+    }
+    if !server.settings().sync.is_async() {
+        // Any user can lock its own role. That must not prevent anything else.
+        if let Err(why) = remove_overrides(client).await {
             tracing::warn!(
-                "ignoring `{name} = '{value}'` in {file}: pg_replica sets this parameter. {}",
-                supported_way(name)
+                "cannot remove synchronous_commit from the settings of a role or a database: \
+                 {}",
+                PostgresError::from(why)
             );
         }
-        if !changed.is_empty() {
-            self.write_settings_again()?;
-        }
-        if !self.0.settings.lock().sync.is_async() {
-            // Any user can lock its own role. That must not prevent anything else.
-            if let Err(why) = remove_overrides(client).await {
-                tracing::warn!(
-                    "cannot remove synchronous_commit from the settings of a role or a database: \
-                     {}",
-                    PostgresError::from(why)
-                );
-            }
-            make_subscriptions_wait(client).await?;
-        }
-        Ok(())
+        make_subscriptions_wait(client).await?;
     }
+    Ok(())
 }
 
 /// How a user can change the parameter, or what it does.

@@ -1,30 +1,100 @@
 //! Setting the server parameters that the cluster has chosen.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
+use pg_replica_protocol::control::runs_programs;
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
-use pg_replica_protocol::postgres::{PostgresError, StartMode};
+use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::parameters::{self, ClusterParameters, LIBRARIES};
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::postmaster;
-use crate::postgres::process::server::ServerStartError;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, literal};
+use crate::postgres::replication::user_slots;
 
-use super::OsPostgres;
+use super::ManagedServer;
 
-impl OsPostgres {
-    pub(in crate::postgres) async fn change_parameters(
+/// Validates and applies the cluster's parameters, and tracks which of them need a restart.
+pub(super) struct ParameterManager {
+    server: Arc<ManagedServer>,
+    parameters: Mutex<ClusterParameters>,
+}
+
+impl ParameterManager {
+    pub(super) fn new(server: Arc<ManagedServer>, values: BTreeMap<String, String>) -> Self {
+        let parameters = ClusterParameters { values, ..ClusterParameters::default() };
+        Self { server, parameters: Mutex::new(parameters) }
+    }
+
+    pub(super) fn current(&self) -> ClusterParameters {
+        self.parameters.lock().clone()
+    }
+
+    pub(super) fn set_pending_restart(&self, names: Vec<String>) {
+        self.parameters.lock().pending_restart = Some(names);
+    }
+
+    /// Records that the server failed to start with `refused`, and is running with `proven`
+    /// instead.
+    pub(super) fn note_fallback(
+        &self,
+        proven: BTreeMap<String, String>,
+        refused: BTreeMap<String, String>,
+        why: Diagnostic,
+    ) {
+        let mut current = self.parameters.lock();
+        current.values = proven;
+        current.refused = Some((refused, why));
+    }
+
+    /// Whether PostgreSQL accepts these changes of its parameters (`None`: back to the default). An
+    /// error says why not.
+    pub(super) async fn check(
+        &self,
+        changes: &BTreeMap<String, Option<String>>,
+    ) -> Result<(), Diagnostic> {
+        let is_locked =
+            |name: &&String| self.server.instance().locks_programs && runs_programs(name);
+        if let Some(name) = changes.keys().find(is_locked) {
+            return Err(diagnostic!(
+                "{} can run programs, and this host has postgres.restrict_commands; set it in the \
+                 configuration file of each host",
+                Diagnostic::public(name)
+            ));
+        }
+        let new = changes.clone().into_iter();
+        let new = new.filter_map(|(name, value)| Some((name, value?))).collect();
+        parameters::check_libraries(self.server.instance(), &new).await?;
+        let checked = parameters::acceptable(self.server.instance(), &new, &BTreeMap::new()).await;
+        let (_, rejections) = checked.map_err(|why| why.to_diagnostic())?;
+        if !rejections.is_empty() {
+            return Err(diagnostic!("PostgreSQL rejects {}", Diagnostic::join(rejections, "; ")));
+        }
+        // A server that is down cannot tell, and it has to be possible to correct its parameters.
+        let Ok(client) = self.server.session().await else { return Ok(()) };
+        let own = user_slots::read(&client).await.unwrap_or_default();
+        let needs_level = self.server.instance().installation.major() < 19;
+        if needs_level {
+            user_slots::check_parameters(&own, changes).map_err(Diagnostic::public)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) async fn change(
         &self,
         wanted: &BTreeMap<String, String>,
     ) -> Result<(), PostgresError> {
-        let instance = self.instance();
+        let instance = self.server.instance();
         // It is told once. A second call comes from an operator, who may have repaired the host.
-        let refused = self.0.parameters.lock().refused.take();
+        let refused = self.parameters.lock().refused.take();
         if let Some((_, why)) = refused.filter(|(refused, _)| refused == wanted) {
             return Err(PostgresError::Permanent(why));
         }
-        let previous = self.0.parameters.lock().values.clone();
+        let previous = self.parameters.lock().values.clone();
         let (values, rejections) = parameters::acceptable(instance, wanted, &previous).await?;
         self.use_parameters(&values).await?;
         if rejections.is_empty() {
@@ -34,13 +104,13 @@ impl OsPostgres {
     }
 
     async fn use_parameters(&self, values: &BTreeMap<String, String>) -> Result<(), PostgresError> {
-        let instance = self.instance();
+        let instance = self.server.instance();
         parameters::save(instance, values).map_err(transient)?;
-        let reload_id = self.change_settings(|_| {})?;
+        let reload_id = self.server.change_settings(|_| {})?;
         let mut pending_restart = Vec::new();
-        if postmaster(&instance.data).is_some() && !self.is_stuck_in_startup() {
-            self.reloaded(reload_id).await?;
-            let session = self.session().await?;
+        if postmaster(&instance.data).is_some() && !self.server.is_stuck_in_startup() {
+            self.server.reloaded(reload_id).await?;
+            let session = self.server.session().await?;
             pending_restart = self.query_pending_restart(&session).await?;
             // A reload only logs that TLS or a log file cannot be set up, but a start fails.
             let risky = ["ssl", "log_destination", "log_directory", "log_filename"];
@@ -49,33 +119,7 @@ impl OsPostgres {
             parameters::save_proven(instance, values, &unproven).map_err(transient)?;
         }
         let (values, pending_restart) = (values.clone(), Some(pending_restart));
-        *self.0.parameters.lock() = ClusterParameters { values, pending_restart, refused: None };
-        Ok(())
-    }
-
-    /// Starts the server. If it does not start with new parameters, for example because this host
-    /// has too little memory for them, it starts with those that it last ran with.
-    pub(in crate::postgres) async fn start_with_any_parameters(
-        &self,
-        mode: &StartMode,
-    ) -> Result<(), PostgresError> {
-        let instance = self.instance();
-        let wanted = self.0.parameters.lock().values.clone();
-        // A cancelled start may have left the proven ones there.
-        parameters::save(instance, &wanted).map_err(transient)?;
-        let Err(why) = self.start_server(mode, None).await else {
-            return parameters::save_proven(instance, &wanted, &[]).map_err(transient);
-        };
-        let proven = parameters::load_proven(instance).map_err(transient)?;
-        let why = match why {
-            ServerStartError::Exited(why) if proven != wanted => why,
-            ServerStartError::Exited(why) | ServerStartError::Other(why) => return Err(why),
-        };
-        parameters::save(instance, &proven).map_err(transient)?;
-        self.start_server(mode, None).await?;
-        let mut present = self.0.parameters.lock();
-        present.values = proven;
-        present.refused = Some((wanted, why.to_diagnostic()));
+        *self.parameters.lock() = ClusterParameters { values, pending_restart, refused: None };
         Ok(())
     }
 
@@ -84,10 +128,10 @@ impl OsPostgres {
         &self,
         client: &Session,
     ) -> Result<(), PostgresError> {
-        if self.0.parameters.lock().pending_restart.is_none() {
+        if self.parameters.lock().pending_restart.is_none() {
             let pending = self.query_pending_restart(client).await?;
             // An operation may have stored a newer list meanwhile.
-            self.0.parameters.lock().pending_restart.get_or_insert(pending);
+            self.parameters.lock().pending_restart.get_or_insert(pending);
         }
         Ok(())
     }
@@ -95,7 +139,7 @@ impl OsPostgres {
     async fn query_pending_restart(&self, client: &Session) -> Result<Vec<String>, PostgresError> {
         // The libraries are set on the command line, so PostgreSQL does not notice a change. So
         // are the socket directories, and another value in a file never takes effect.
-        let libraries = literal(&parameters::libraries(self.instance()).await?);
+        let libraries = literal(&parameters::libraries(self.server.instance()).await?);
         let pending = format!(
             "select name from pg_show_all_settings() where pending_restart \
              and name != 'unix_socket_directories' \

@@ -2,8 +2,10 @@
 //! than a reload is explained in [`sync_standbys`].
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::{PostgresError, StartMode, SyncStandbys};
 use tokio::time::{Instant, timeout};
@@ -15,7 +17,8 @@ use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::replication::sync_standbys::{self, SettledSync};
 
-use super::OsPostgres;
+use super::restore_settings::restore_settings;
+use super::{ManagedServer, OsPostgres};
 
 /// How long a change may take to settle, and how long the node waits before it tries again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,26 +26,48 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// during this time.
 const WALSENDER_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl OsPostgres {
-    pub(in crate::postgres) async fn change_sync_standbys(
+/// Applies changes to `synchronous_standby_names`.
+pub(super) struct SyncStandbyChanger {
+    server: Arc<ManagedServer>,
+    /// The latest request; `None` if there has been none since the server started.
+    requested: Mutex<Option<SyncStandbys>>,
+    /// The earliest time to block commits again after a failed change.
+    retry_at: Mutex<Option<Instant>>,
+}
+
+impl SyncStandbyChanger {
+    pub(super) fn new(server: Arc<ManagedServer>) -> Self {
+        Self { server, requested: Mutex::default(), retry_at: Mutex::default() }
+    }
+
+    pub(super) fn requested(&self) -> Option<SyncStandbys> {
+        self.requested.lock().clone()
+    }
+
+    pub(super) fn forget_request(&self) {
+        *self.requested.lock() = None;
+    }
+
+    pub(super) async fn change(
         &self,
+        postgres: &OsPostgres,
         sync: &SyncStandbys,
     ) -> Result<(), PostgresError> {
-        *self.0.requested_sync.lock() = Some(sync.clone());
-        if self.is_stuck_in_startup() {
-            self.change_sync_while_stuck(sync).await
+        *self.requested.lock() = Some(sync.clone());
+        if self.server.is_stuck_in_startup() {
+            change_sync_while_stuck(postgres, sync).await
         } else {
             self.change_and_settle(sync).await
         }
     }
 
     async fn change_and_settle(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
-        let instance = self.instance();
+        let instance = self.server.instance();
         let names = SyncStandbyNames::of(sync);
-        let server = &self.0.server;
-        let state = server.state().await?;
+        let observer = self.server.observer();
+        let state = observer.state().await?;
         let in_recovery = state.in_recovery();
-        let before = self.0.settings.lock().clone();
+        let before = self.server.settings().clone();
         let settled = postmaster(&instance.data)
             .and_then(|server| SettledSync::read(instance, &server))
             .map(|settled| settled.names)
@@ -52,31 +77,31 @@ impl OsPostgres {
             return Ok(());
         }
         sync_standbys::forget(instance).map_err(transient)?;
-        if !in_recovery && let Ok(session) = self.session().await {
+        if !in_recovery && let Ok(session) = self.server.session().await {
             // If clients have locked the catalogs, the next maintenance does this.
-            let _ = self.restore_settings(&session).await;
+            let _ = restore_settings(&self.server, &session).await;
         }
         let old = settled.as_ref().and_then(SyncStandbyNames::parse);
         let is_direct = old.is_some_and(|old| sync_standbys::can_change_directly(&old, sync));
         if !in_recovery && !names.is_async() && !is_direct {
             self.block_commits(&before, settled.is_some()).await?;
         }
-        let reload_id = self.change_settings(|settings| {
+        let reload_id = self.server.change_settings(|settings| {
             settings.sync = names.clone();
             // A standby gets this setting only just before its promotion. Clients must not read
             // rows that the new standbys have not confirmed, so the same reload rejects clients.
             settings.accepts_clients &= !in_recovery || names.is_async();
         })?;
         let settling = async {
-            self.reloaded(reload_id).await?;
+            self.server.reloaded(reload_id).await?;
             if in_recovery {
                 // On a standby, no walsender treats its peer as synchronous: nothing to wait for.
                 return Ok(());
             }
             let standbys = SyncStandbyNames::application_names(sync);
-            server.wait_until(|state| sync_standbys::walsenders_use(state, &standbys)).await?;
+            observer.wait_until(|state| sync_standbys::walsenders_use(state, &standbys)).await?;
             if names.is_async() {
-                server.wait_until(|state| !state.commits_wait).await?;
+                observer.wait_until(|state| !state.commits_wait).await?;
             }
             Ok::<(), PostgresError>(())
         };
@@ -89,7 +114,7 @@ impl OsPostgres {
         }
         if !in_recovery
             && !names.is_async()
-            && let Ok(session) = self.session().await
+            && let Ok(session) = self.server.session().await
         {
             // If this fails, the standbys' next status message releases the waiting commits.
             let _ = sync_standbys::request_confirmations(&session).await;
@@ -99,8 +124,8 @@ impl OsPostgres {
 
     /// Every process of the server uses this setting. From now on the commit fence insists on it.
     pub(super) fn note_settled(&self, names: &SyncStandbyNames) -> Result<(), PostgresError> {
-        self.lease_file().set_needs_standbys(!names.is_async()).map_err(transient)?;
-        sync_standbys::store(self.instance(), names).map_err(transient)
+        self.server.lease_file().set_needs_standbys(!names.is_async()).map_err(transient)?;
+        sync_standbys::store(self.server.instance(), names).map_err(transient)
     }
 
     /// Waits until no commit can be acknowledged. Clients have to wait in the meantime, so if this
@@ -110,8 +135,8 @@ impl OsPostgres {
         before: &ServerSettings,
         had_settled: bool,
     ) -> Result<(), PostgresError> {
-        let server = &self.0.server;
-        let retry_at = *self.0.retry_sync_at.lock();
+        let observer = self.server.observer();
+        let retry_at = *self.retry_at.lock();
         let wait = retry_at.map(|at| at.saturating_duration_since(Instant::now()));
         if let Some(wait) = wait.filter(|wait| !wait.is_zero()) {
             return Err(PostgresError::Transient(diagnostic!(
@@ -124,40 +149,43 @@ impl OsPostgres {
             if before.sync.is_async() {
                 // The checkpointer may not have carried out the last change yet. Its flag would
                 // then still be set from the setting before that, and might be cleared later.
-                server.wait_until(|state| !state.commits_wait).await?;
+                observer.wait_until(|state| !state.commits_wait).await?;
             }
             let block = SyncStandbyNames::blocking_commits();
-            let reload_id = self.change_settings(|settings| settings.sync = block)?;
-            self.reloaded(reload_id).await?;
-            let released = server.wait_until(|state| sync_standbys::walsenders_use(state, &[]));
+            let reload_id = self.server.change_settings(|settings| settings.sync = block)?;
+            self.server.reloaded(reload_id).await?;
+            let released = observer.wait_until(|state| sync_standbys::walsenders_use(state, &[]));
             within(WALSENDER_TIMEOUT, released).await?;
-            server.wait_until(|state| state.commits_wait).await.map_err(PostgresError::from)
+            observer.wait_until(|state| state.commits_wait).await.map_err(PostgresError::from)
         };
         let Err(why) = within(SETTLE_TIMEOUT, blocking).await else { return Ok(()) };
-        *self.0.retry_sync_at.lock() = Some(Instant::now() + SETTLE_TIMEOUT);
-        self.change_settings(|settings| settings.sync = before.sync.clone())?;
+        *self.retry_at.lock() = Some(Instant::now() + SETTLE_TIMEOUT);
+        self.server.change_settings(|settings| settings.sync = before.sync.clone())?;
         if had_settled {
             // In between, every process used this setting or one that is stricter.
             self.note_settled(&before.sync)?;
         }
         Err(why)
     }
+}
 
-    /// The server accepts no sessions, so the node cannot see when a change settles. If commits
-    /// have been blocked since its start, they stay blocked, and the change is made after the
-    /// promotion. Otherwise the server is restarted with the new setting.
-    async fn change_sync_while_stuck(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
-        let names = SyncStandbyNames::of(sync);
-        let since_start = self.0.settings.lock().sync.clone();
-        if since_start.blocks_commits() {
-            return Ok(());
-        }
-        if since_start.names == names.names {
-            return self.change_settings(|settings| settings.sync = names).map(drop);
-        }
-        kill_server(&self.instance().data, KillReason::SyncChangeDuringStartup).await;
-        Ok(self.start_server(&StartMode::Standby { upstream: None }, Some(names)).await?)
+/// The server accepts no sessions, so the node cannot see when a change settles. If commits
+/// have been blocked since its start, they stay blocked, and the change is made after the
+/// promotion. Otherwise the server is restarted with the new setting.
+async fn change_sync_while_stuck(
+    postgres: &OsPostgres,
+    sync: &SyncStandbys,
+) -> Result<(), PostgresError> {
+    let names = SyncStandbyNames::of(sync);
+    let since_start = postgres.server().settings().sync.clone();
+    if since_start.blocks_commits() {
+        return Ok(());
     }
+    if since_start.names == names.names {
+        return postgres.server().change_settings(|settings| settings.sync = names).map(drop);
+    }
+    kill_server(&postgres.instance().data, KillReason::SyncChangeDuringStartup).await;
+    Ok(postgres.start_server(&StartMode::Standby { upstream: None }, Some(names)).await?)
 }
 
 /// Waits for a part of a change, but no longer than `limit`.

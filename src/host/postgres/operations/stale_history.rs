@@ -140,90 +140,95 @@ fn check_upstream_in_recovery(
     )))
 }
 
-impl OsPostgres {
-    /// Called before the running standby follows an upstream with this timeline history, or one
-    /// that is in recovery and whose WAL ends at `wal_end`. It has no upstream at that time.
-    pub(super) async fn discard_stale_history_before_following(
-        &self,
-        seen: &Observation,
-        upstream: Option<&TimelineHistory>,
-        wal_end: Option<Lsn>,
-    ) -> Result<(), PostgresError> {
-        match upstream {
-            Some(upstream) => check_upstream_history(seen, upstream)?,
-            None => check_upstream_in_recovery(seen, wal_end)?,
-        }
-        let current = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
-        remove_placeholders_after(&self.instance().data, current).map_err(transient)?;
-        let Some(unreached) = self.unreached_history(seen)? else { return Ok(()) };
-        let Some(upstream) = upstream else {
-            let why = "cannot follow the upstream: it is in recovery, so its timeline history is \
-                       not known";
-            return Err(PostgresError::Transient(why.into()));
-        };
-        if unreached.newest.is_part_of(upstream) {
-            return Ok(());
-        }
-        self.restart_without(&unreached).await
+/// Called before the running standby follows an upstream with this timeline history, or one
+/// that is in recovery and whose WAL ends at `wal_end`. It has no upstream at that time.
+pub(super) async fn discard_before_following(
+    postgres: &OsPostgres,
+    seen: &Observation,
+    upstream: Option<&TimelineHistory>,
+    wal_end: Option<Lsn>,
+) -> Result<(), PostgresError> {
+    match upstream {
+        Some(upstream) => check_upstream_history(seen, upstream)?,
+        None => check_upstream_in_recovery(seen, wal_end)?,
     }
+    let current = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
+    remove_placeholders_after(&postgres.instance().data, current).map_err(transient)?;
+    let Some(unreached) = unreached_history(postgres.instance(), seen)? else { return Ok(()) };
+    let Some(upstream) = upstream else {
+        let why = "cannot follow the upstream: it is in recovery, so its timeline history is \
+                   not known";
+        return Err(PostgresError::Transient(why.into()));
+    };
+    if unreached.newest.is_part_of(upstream) {
+        return Ok(());
+    }
+    restart_without(postgres, &unreached).await
+}
 
-    /// Called before the running standby is promoted. It has no upstream at that time.
-    pub(super) async fn discard_stale_history_before_promotion(
-        &self,
-        seen: &Observation,
-    ) -> Result<(), PostgresError> {
-        let Some(unreached) = self.unreached_history(seen)? else { return Ok(()) };
-        let UnreachedHistory { current, flush_lsn, newest } = &unreached;
-        if newest.continues_at(*current, *flush_lsn) && !self.newest_hides_wal(*current).await? {
-            return Ok(());
-        }
-        self.restart_without(&unreached).await?;
-        // The restart has also reset the synchronous standbys.
-        Err(PostgresError::Transient(diagnostic!(
-            "restarted the standby to discard the history of {}, for which it has no WAL; set its \
-             synchronous standbys again before the promotion",
+/// Called before the running standby is promoted. It has no upstream at that time.
+pub(super) async fn discard_before_promotion(
+    postgres: &OsPostgres,
+    seen: &Observation,
+) -> Result<(), PostgresError> {
+    let Some(unreached) = unreached_history(postgres.instance(), seen)? else { return Ok(()) };
+    let UnreachedHistory { current, flush_lsn, newest } = &unreached;
+    if newest.continues_at(*current, *flush_lsn)
+        && !newest_hides_wal(postgres.instance(), *current).await?
+    {
+        return Ok(());
+    }
+    restart_without(postgres, &unreached).await?;
+    // The restart has also reset the synchronous standbys.
+    Err(PostgresError::Transient(diagnostic!(
+        "restarted the standby to discard the history of {}, for which it has no WAL; set its \
+         synchronous standbys again before the promotion",
+        newest.timeline
+    )))
+}
+
+/// Removes the files while the server is stopped: a running one keeps the history in memory.
+async fn restart_without(
+    postgres: &OsPostgres,
+    unreached: &UnreachedHistory,
+) -> Result<(), PostgresError> {
+    let data = &postgres.instance().data;
+    kill_server(data, KillReason::StaleTimelineHistory).await;
+    remove_newer_than(data, unreached.current).map_err(transient)?;
+    Ok(postgres.start_server(&StartMode::Standby { upstream: None }, None).await?)
+}
+
+/// A promotion reads the last replayed record again, and fails if that is hidden.
+async fn newest_hides_wal(
+    instance: &PostgresInstance,
+    current: Timeline,
+) -> Result<bool, PostgresError> {
+    let with_wal = timelines_with_wal(&instance.data).map_err(transient)?;
+    let Some(newest) = with_wal.last().filter(|newest| **newest > current) else {
+        return Ok(false);
+    };
+    hides_wal(instance, &ControlFile::read(instance).await?, *newest).await
+}
+
+fn unreached_history(
+    instance: &PostgresInstance,
+    seen: &Observation,
+) -> Result<Option<UnreachedHistory>, PostgresError> {
+    let is_standby = seen.side == Side::Standby && seen.promoting.is_none();
+    if seen.process != Process::Up || !is_standby {
+        return Ok(None);
+    }
+    let data = &instance.data;
+    let current = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
+    let Some(newest) = newest_history_after(data, current).map_err(transient)? else {
+        return Ok(None);
+    };
+    let Some(flush_lsn) = seen.flush_lsn else {
+        return Err(PostgresError::Transient(diagnostic!(
+            "this standby has the history of {}, but it is not known yet whether it has WAL of \
+             that timeline, because it is still replaying",
             newest.timeline
-        )))
-    }
-
-    /// A promotion reads the last replayed record again, and fails if that is hidden.
-    async fn newest_hides_wal(&self, current: Timeline) -> Result<bool, PostgresError> {
-        let instance = self.instance();
-        let with_wal = timelines_with_wal(&instance.data).map_err(transient)?;
-        let Some(newest) = with_wal.last().filter(|newest| **newest > current) else {
-            return Ok(false);
-        };
-        hides_wal(instance, &ControlFile::read(instance).await?, *newest).await
-    }
-
-    fn unreached_history(
-        &self,
-        seen: &Observation,
-    ) -> Result<Option<UnreachedHistory>, PostgresError> {
-        let is_standby = seen.side == Side::Standby && seen.promoting.is_none();
-        if seen.process != Process::Up || !is_standby {
-            return Ok(None);
-        }
-        let data = &self.instance().data;
-        let current = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
-        let Some(newest) = newest_history_after(data, current).map_err(transient)? else {
-            return Ok(None);
-        };
-        let Some(flush_lsn) = seen.flush_lsn else {
-            return Err(PostgresError::Transient(diagnostic!(
-                "this standby has the history of {}, but it is not known yet whether it has WAL of \
-                 that timeline, because it is still replaying",
-                newest.timeline
-            )));
-        };
-        Ok(Some(UnreachedHistory { current, flush_lsn, newest }))
-    }
-
-    /// Removes the files while the server is stopped: a running one keeps the history in memory.
-    async fn restart_without(&self, unreached: &UnreachedHistory) -> Result<(), PostgresError> {
-        let data = &self.instance().data;
-        kill_server(data, KillReason::StaleTimelineHistory).await;
-        remove_newer_than(data, unreached.current).map_err(transient)?;
-        Ok(self.start_server(&StartMode::Standby { upstream: None }, None).await?)
-    }
+        )));
+    };
+    Ok(Some(UnreachedHistory { current, flush_lsn, newest }))
 }

@@ -20,17 +20,41 @@ use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-use super::{OsPostgres, stale_history};
+use super::adopted_unlogged::prepare_unlogged_for_start;
+use super::restore_access::restore_access_at_once;
+use super::volume_ages::CountAt;
+use super::{ManagedServer, OsPostgres, stale_history};
 
 /// A parameter, and the file in the node's home with its value at the last start.
 const BUFFERS: &str = "shared_buffers";
 
 impl OsPostgres {
+    /// Starts the server. If it does not start with new parameters, for example because this host
+    /// has too little memory for them, it starts with those that it last ran with.
+    pub(super) async fn start_with_fallback(&self, mode: &StartMode) -> Result<(), PostgresError> {
+        let instance = self.instance();
+        let wanted = self.0.parameters.current().values;
+        // A cancelled start may have left the proven ones there.
+        parameters::save(instance, &wanted).map_err(transient)?;
+        let Err(why) = self.start_server(mode, None).await else {
+            return parameters::save_proven(instance, &wanted, &[]).map_err(transient);
+        };
+        let proven = parameters::load_proven(instance).map_err(transient)?;
+        let why = match why {
+            ServerStartError::Exited(why) if proven != wanted => why,
+            ServerStartError::Exited(why) | ServerStartError::Other(why) => return Err(why),
+        };
+        parameters::save(instance, &proven).map_err(transient)?;
+        self.start_server(mode, None).await?;
+        self.0.parameters.note_fallback(proven, wanted, why.to_diagnostic());
+        Ok(())
+    }
+
     /// Starts the server and waits until it answers. `standby_sync` is for a standby that is about
     /// to be promoted: the synchronous standbys that it will need as a primary.
     ///
     /// A start needs many kilobytes of state. It is boxed, or each caller's future would be larger.
-    pub(in crate::postgres) fn start_server(
+    pub(super) fn start_server(
         &self,
         mode: &StartMode,
         standby_sync: Option<SyncStandbyNames>,
@@ -44,11 +68,11 @@ impl OsPostgres {
         standby_sync: Option<SyncStandbyNames>,
     ) -> Result<(), ServerStartError> {
         let instance = self.instance();
-        self.0.parameters.lock().pending_restart = Some(Vec::new());
-        *self.0.requested_sync.lock() = None;
+        self.0.parameters.set_pending_restart(Vec::new());
+        self.0.sync_standbys.forget_request();
         check_startable(instance)?;
-        self.count_on_volumes(super::CountAt::Start).await?;
-        self.use_good_files().await?;
+        self.0.volumes.advance(CountAt::Start).await?;
+        self.server().use_good_files().await?;
         user_files::include_for_start_by_hand(instance);
         let signal = instance.data.join("standby.signal");
         // An interrupted restore leaves it behind. With it, the next start as a primary would fail.
@@ -71,15 +95,15 @@ impl OsPostgres {
         }
         let mut upstream_history = None;
         if let StartMode::Standby { upstream: Some(upstream) } = mode {
-            let info = self.0.upstream_queries.info(instance, upstream).await?;
+            let info = self.0.upstream.queries().info(instance, upstream).await?;
             // After those queries, because they find its IP address.
             settings.set_upstream(instance, Some(upstream));
             upstream_history.clone_from(&info.history);
             upstream_is_async = info.is_async;
             let seen = self.observation().await?;
-            self.prepare_to_follow(upstream, &info, &seen)?;
+            self.0.upstream.prepare_to_follow(upstream, &info, &seen)?;
         } else {
-            self.forget_upstream().await;
+            self.0.upstream.forget().await;
         }
         if matches!(mode, StartMode::Standby { .. }) {
             let usual = || SyncStandbyNames::of_standby(upstream_is_async);
@@ -87,51 +111,55 @@ impl OsPostgres {
         }
         let sync = settings.sync.clone();
         sync_standbys::forget(instance).map_err(transient)?;
-        self.change_settings(|present| *present = settings)?;
+        self.server().change_settings(|present| *present = settings)?;
         note_started(instance).map_err(transient)?;
-        self.prepare_unlogged_for_start(mode).await?;
+        prepare_unlogged_for_start(instance, mode).await?;
         let mut overrides = prepare_start(instance, mode, upstream_history.as_ref()).await?;
         let (epoch, has_no_upstream) = match mode {
             StartMode::Primary { epoch, .. } => (Some(*epoch), false),
             StartMode::Standby { upstream } => (None, upstream.is_none()),
         };
-        let lease_file = self.0.lease_file.create(epoch).map_err(transient)?;
+        let lease_file = self.server().create_lease_file(epoch).map_err(transient)?;
         let mut started = server::start(instance, &lease_file, &overrides, has_no_upstream).await;
         if let Some(less) = started.as_ref().err().and_then(|why| less_memory(instance, why)) {
             overrides.extend(less);
             started = server::start(instance, &lease_file, &overrides, has_no_upstream).await;
         }
         let accepts_sessions = started?;
-        *self.0.replaced_binary.lock() = None;
-        self.0.parameters.lock().pending_restart =
-            Some(overrides.iter().map(|(name, _)| (*name).to_owned()).collect());
-        if let Err(why) = self.finish_start(accepts_sessions).await {
+        self.0.binaries.note_restart();
+        self.0
+            .parameters
+            .set_pending_restart(overrides.iter().map(|(name, _)| (*name).to_owned()).collect());
+        if let Err(why) = finish_start(self.server(), accepts_sessions).await {
             kill_server(&instance.data, KillReason::UnusableAfterStart(why.clone().into())).await;
             return Err(why);
         }
         // Every process has begun with this setting, so it has settled.
-        Ok(self.note_settled(&sync)?)
+        Ok(self.0.sync_standbys.note_settled(&sync)?)
     }
+}
 
-    /// Fails if the server is running, but is of no use.
-    async fn finish_start(&self, accepts_sessions: bool) -> Result<(), ServerStartError> {
-        self.0.server.wait_until_listening().await.map_err(PostgresError::from)?;
-        if !accepts_sessions {
-            return stuck_startup::store(self.instance()).await;
+/// Fails if the server is running, but is of no use.
+async fn finish_start(
+    server: &ManagedServer,
+    accepts_sessions: bool,
+) -> Result<(), ServerStartError> {
+    server.observer().wait_until_listening().await.map_err(PostgresError::from)?;
+    if !accepts_sessions {
+        return stuck_startup::store(server.instance()).await;
+    }
+    match server.session().await {
+        Ok(session) => {
+            restore_access_at_once(server, &session).await;
+            note_memory(server.instance(), &session).await;
+            Ok(())
         }
-        match self.session().await {
-            Ok(session) => {
-                self.restore_access_at_once(&session).await;
-                note_memory(self.instance(), &session).await;
-                Ok(())
-            }
-            // Even without any of its tables, a standby would stream and stand for election.
-            Err(why) if why.shows_damage() => {
-                Err(PostgresError::Permanent(PostgresError::from(why).to_diagnostic()).into())
-            }
-            // A client's lock, replayed from the WAL, must not fail the start.
-            Err(_) => Ok(()),
+        // Even without any of its tables, a standby would stream and stand for election.
+        Err(why) if why.shows_damage() => {
+            Err(PostgresError::Permanent(PostgresError::from(why).to_diagnostic()).into())
         }
+        // A client's lock, replayed from the WAL, must not fail the start.
+        Err(_) => Ok(()),
     }
 }
 

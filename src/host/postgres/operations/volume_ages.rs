@@ -1,8 +1,10 @@
 //! When the node counts on the server's volumes: before a start, while the server runs, and after
 //! its shutdown.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::OsClock;
@@ -11,31 +13,41 @@ use crate::postgres::files::{briefly_blocking, transient};
 use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::process::postmaster::postmaster;
 
-use super::OsPostgres;
+use super::ManagedServer;
 
 /// A snapshot that was taken within this time before a crash is not noticed.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-impl OsPostgres {
+/// Detects a volume that has been reverted to an older state (see [`volumes`]).
+pub(super) struct VolumeCounter {
+    server: Arc<ManagedServer>,
+    /// Only one thread may increment the counters at a time.
+    advancing: Mutex<()>,
+}
+
+impl VolumeCounter {
+    pub(super) fn new(server: Arc<ManagedServer>) -> Self {
+        Self { server, advancing: Mutex::default() }
+    }
+
     /// Runs for as long as the node does.
-    pub async fn watch_volume_ages(self) {
+    pub(super) async fn watch(self: Arc<Self>) {
         loop {
             OsClock.tick(INTERVAL).await;
             // The check of the disks reports a volume that cannot be written.
-            let counted = self.count_on_volumes(CountAt::Interval).await;
+            let counted = self.advance(CountAt::Interval).await;
             if let Err(why @ PostgresError::Permanent(_)) = counted {
-                kill_server(&self.instance().data, KillReason::InconsistentVolumes(why)).await;
+                kill_server(&self.server.instance().data, KillReason::InconsistentVolumes(why))
+                    .await;
             }
         }
     }
 
-    pub(in crate::postgres) async fn count_on_volumes(
-        &self,
-        at: CountAt,
-    ) -> Result<(), PostgresError> {
-        let state = self.0.clone();
+    pub(super) async fn advance(self: &Arc<Self>, at: CountAt) -> Result<(), PostgresError> {
+        let counter = self.clone();
         let count = move || {
-            let (_turn, data) = (state.counting.lock(), &state.instance.data);
+            let _turn = counter.advancing.lock();
+            let data = &counter.server.instance().data;
             Ok(match at {
                 CountAt::Interval if postmaster(data).is_none() => Ok(()),
                 CountAt::Interval | CountAt::Shutdown => volumes::advance(data, true),
@@ -48,7 +60,7 @@ impl OsPostgres {
 
 /// The occasion of a count.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::postgres) enum CountAt {
+pub(super) enum CountAt {
     Start,
     Interval,
     Shutdown,

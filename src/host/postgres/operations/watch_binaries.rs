@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::OsClock;
@@ -9,19 +10,40 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::briefly_blocking;
 use crate::postgres::process::postmaster::postmaster;
 
-use super::OsPostgres;
+use parking_lot::Mutex;
+
+use super::ManagedServer;
 
 /// Short enough for `apt upgrade && pg_replica restart --pending`, which waits two seconds.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-impl OsPostgres {
+/// Polls the files that the postmaster has mapped.
+pub(super) struct BinaryWatcher {
+    server: Arc<ManagedServer>,
+    /// The path of a binary or library that was replaced after the server loaded it.
+    replaced: Mutex<Option<String>>,
+}
+
+impl BinaryWatcher {
+    pub(super) fn new(server: Arc<ManagedServer>) -> Self {
+        Self { server, replaced: Mutex::default() }
+    }
+
+    pub(super) fn replaced(&self) -> Option<String> {
+        self.replaced.lock().clone()
+    }
+
+    pub(super) fn note_restart(&self) {
+        *self.replaced.lock() = None;
+    }
+
     /// Runs for as long as the node does.
-    pub async fn watch_binaries(self) {
+    pub(super) async fn watch(self: Arc<Self>) {
         loop {
             OsClock.tick(INTERVAL).await;
-            let state = self.0.clone();
-            let replaced = briefly_blocking(move || Ok(replaced_binary(&state.instance))).await;
-            *self.0.replaced_binary.lock() = replaced.unwrap_or_default();
+            let server = self.server.clone();
+            let replaced = briefly_blocking(move || Ok(replaced_binary(server.instance()))).await;
+            *self.replaced.lock() = replaced.unwrap_or_default();
         }
     }
 }

@@ -24,8 +24,8 @@ use crate::postgres::replication::user_slots;
 
 use super::relation_files::is_catalog;
 use super::{
-    bundle, carry_over_files, databases, exchange, pg_upgrade, require, second_of_version,
-    would_be_lost,
+    Upgrader, bundle, carry_over_files, databases, exchange, pg_upgrade, require,
+    second_of_version, would_be_lost,
 };
 
 const FACTS: &str = "select (select rolname from pg_authid where oid = 10) as superuser, \
@@ -45,10 +45,11 @@ const KEEPS_LOGICAL_REPLICATION: u32 = 17;
 /// Room for the new database's WAL, and for the dumps of `pg_upgrade`.
 const SPARE_BYTES: u64 = 256 << 20;
 
-impl OsPostgres {
+impl Upgrader {
     /// `copies`: this member will take a base backup.
     pub(super) async fn check_upgrade(
         &self,
+        postgres: &OsPostgres,
         plan: &UpgradePlan,
         copies: bool,
     ) -> Result<(), PostgresError> {
@@ -61,9 +62,9 @@ impl OsPostgres {
         let new = self.on_files(move |old| second_of_version(old, to)).await?;
         let extension = new.installation.require_extension();
         extension.map_err(Diagnostic::public).map_err(PostgresError::Permanent)?;
-        let facts = self.session().await?.row(FACTS, REMOTE_TIMEOUT).await?;
-        self.check_next_archive(plan, &facts).await?;
-        self.check_replication(plan, &facts).await?;
+        let facts = self.server.session().await?.row(FACTS, REMOTE_TIMEOUT).await?;
+        check_next_archive(postgres, plan, &facts).await?;
+        check_replication(postgres, plan, &facts).await?;
         if !copies {
             self.check_page_format().await?;
         }
@@ -77,22 +78,22 @@ impl OsPostgres {
         self.check_configuration(&new).await?;
         databases::check(old, &new, plan.trust_functions).await?;
         replace_file(&old.upgrade_login_file(), superuser.as_bytes()).map_err(transient)?;
-        self.write_settings_again()?;
+        self.server.write_settings_again()?;
         let checked = pg_upgrade::check(old, &new).await;
         self.end_login_of_check().and(checked)
     }
 
     pub(super) fn end_login_of_check(&self) -> Result<(), PostgresError> {
         let was_allowed = fs::remove_file(self.instance().upgrade_login_file()).is_ok();
-        if was_allowed { self.write_settings_again() } else { Ok(()) }
+        if was_allowed { self.server.write_settings_again() } else { Ok(()) }
     }
 
     /// Reports in advance what would keep this standby from relinking. If that affected all
     /// standbys, clients would otherwise wait for an upgrade that cannot finish.
     async fn check_page_format(&self) -> Result<(), PostgresError> {
-        let Some(upstream) = self.connect_to_upstream().await? else { return Ok(()) };
+        let Some(upstream) = self.server.connect_to_upstream().await? else { return Ok(()) };
         let of_upstream = upstream.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
-        let own = self.session().await?.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
+        let own = self.server.session().await?.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
         let show = |row: &Row, column| Diagnostic::public(row.text(column).unwrap_or_default());
         for (own, of_upstream) in own.iter().zip(&of_upstream) {
             let why = diagnostic!(
@@ -104,61 +105,6 @@ impl OsPostgres {
                 self.instance().node
             );
             require(own.text("value") == of_upstream.text("value"), why)?;
-        }
-        Ok(())
-    }
-
-    /// The old archive has to be complete, and the new version needs another one.
-    async fn check_next_archive(
-        &self,
-        plan: &UpgradePlan,
-        facts: &Row,
-    ) -> Result<(), PostgresError> {
-        let details = self.observation().await?.details;
-        let archive = details.archive.unwrap_or_default();
-        require(archive.failed_file.is_none(), "archiving fails; see `pg_replica status`")?;
-        // After the shutdown, only the configuration tells whether the server was archiving.
-        let is_changing = details.pending_restart.iter().any(|name| name == "archive_mode");
-        require(
-            !is_changing,
-            "archive_mode has changed; run `pg_replica restart --pending` first",
-        )?;
-        if self.instance().backup_config().exists() {
-            return check_pgbackrest(plan.to).await;
-        }
-        let command = facts.text("command").unwrap_or_default();
-        if !facts.is_true("archives") {
-            return Ok(());
-        }
-        let why = "archive_mode is on but archive_command is empty, so the upgrade would delete \
-                   unarchived WAL; set the command, or turn archive_mode off";
-        require(!command.is_empty() || facts.is_true("has_library"), why)?;
-        let mixes = Diagnostic::from("old and new WAL must not share an archive");
-        let can_change = !facts.is_true("has_library") && !self.instance().locks_programs;
-        require(
-            can_change,
-            diagnostic!("{}; switch archiving off until after the upgrade", mixes),
-        )?;
-        let is_other = plan.archive_command.as_ref().is_some_and(|new| new != command);
-        require(is_other, diagnostic!("{}; name another one with --archive-command", mixes))
-    }
-
-    async fn check_replication(
-        &self,
-        plan: &UpgradePlan,
-        facts: &Row,
-    ) -> Result<(), PostgresError> {
-        let old = &self.instance().installation;
-        let keeps_logical = old.major() >= KEEPS_LOGICAL_REPLICATION;
-        let why = diagnostic!("subscriptions of {} would silently skip rows; drop them first", old);
-        require(keeps_logical || !facts.is_true("has_subscriptions"), why)?;
-        if let Some(origin) = facts.text("origin") {
-            require(plan.lose_slots, would_be_lost("origin", origin))?;
-        }
-        let is_primary = self.observation().await?.side == Side::Primary;
-        for slot in user_slots::read(&*self.session().await?).await? {
-            let why = would_be_lost("slot", &slot.name);
-            require(!is_primary || plan.lose_slots || (slot.logical && keeps_logical), why)?;
         }
         Ok(())
     }
@@ -191,6 +137,55 @@ impl OsPostgres {
         let place = Diagnostic::public(broken.place.replace(&*second, &data));
         Err(refused(diagnostic!("{}: {}", place, broken.why.replace(&*second, &data))))
     }
+}
+
+/// The old archive has to be complete, and the new version needs another one.
+async fn check_next_archive(
+    postgres: &OsPostgres,
+    plan: &UpgradePlan,
+    facts: &Row,
+) -> Result<(), PostgresError> {
+    let details = postgres.observation().await?.details;
+    let archive = details.archive.unwrap_or_default();
+    require(archive.failed_file.is_none(), "archiving fails; see `pg_replica status`")?;
+    // After the shutdown, only the configuration tells whether the server was archiving.
+    let is_changing = details.pending_restart.iter().any(|name| name == "archive_mode");
+    require(!is_changing, "archive_mode has changed; run `pg_replica restart --pending` first")?;
+    if postgres.instance().backup_config().exists() {
+        return check_pgbackrest(plan.to).await;
+    }
+    let command = facts.text("command").unwrap_or_default();
+    if !facts.is_true("archives") {
+        return Ok(());
+    }
+    let why = "archive_mode is on but archive_command is empty, so the upgrade would delete \
+               unarchived WAL; set the command, or turn archive_mode off";
+    require(!command.is_empty() || facts.is_true("has_library"), why)?;
+    let mixes = Diagnostic::from("old and new WAL must not share an archive");
+    let can_change = !facts.is_true("has_library") && !postgres.instance().locks_programs;
+    require(can_change, diagnostic!("{}; switch archiving off until after the upgrade", mixes))?;
+    let is_other = plan.archive_command.as_ref().is_some_and(|new| new != command);
+    require(is_other, diagnostic!("{}; name another one with --archive-command", mixes))
+}
+
+async fn check_replication(
+    postgres: &OsPostgres,
+    plan: &UpgradePlan,
+    facts: &Row,
+) -> Result<(), PostgresError> {
+    let old = &postgres.instance().installation;
+    let keeps_logical = old.major() >= KEEPS_LOGICAL_REPLICATION;
+    let why = diagnostic!("subscriptions of {} would silently skip rows; drop them first", old);
+    require(keeps_logical || !facts.is_true("has_subscriptions"), why)?;
+    if let Some(origin) = facts.text("origin") {
+        require(plan.lose_slots, would_be_lost("origin", origin))?;
+    }
+    let is_primary = postgres.observation().await?.side == Side::Primary;
+    for slot in user_slots::read(&*postgres.server().session().await?).await? {
+        let why = would_be_lost("slot", &slot.name);
+        require(!is_primary || plan.lose_slots || (slot.logical && keeps_logical), why)?;
+    }
+    Ok(())
 }
 
 async fn create_database(

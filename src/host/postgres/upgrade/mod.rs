@@ -13,6 +13,7 @@ mod untrusted_functions;
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use parking_lot::Mutex;
@@ -28,7 +29,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::guard::kill_upgrade_tools;
 
-use super::OsPostgres;
 use super::configuration::installation::major_version_of;
 use super::configuration::instance::{PostgresInstance, make_directory};
 use super::configuration::user_files::UserFile;
@@ -38,6 +38,7 @@ use super::files::{
     blocking, remove_directory, remove_file, replace_file, run_blocking, sibling, sync_directory,
     sync_file_system, transient,
 };
+use super::operations::{ManagedServer, OsPostgres};
 use super::process::kill::{KillReason, kill_server_blocking};
 use super::programs::run;
 use super::wal::archive::unarchived_file;
@@ -63,7 +64,7 @@ const OF_ONE_RUN: [&str; 8] = [
 ];
 
 #[derive(Default)]
-pub(super) struct UpgradeMemory {
+struct UpgradeMemory {
     /// The last check, until its directory is used or deleted.
     check: Mutex<Option<RunningCheck>>,
     /// Held while a thread works on the second directory. It goes on if its operation is cancelled.
@@ -95,9 +96,29 @@ fn second_of_version(old: &PostgresInstance, major: u32) -> io::Result<PostgresI
     Ok(PostgresInstance { data: second(old), installation, ..old.clone() })
 }
 
-impl OsPostgres {
+/// Performs this host's steps of a major upgrade. Clones share their state.
+#[derive(Clone)]
+pub(super) struct Upgrader {
+    server: Arc<ManagedServer>,
+    memory: Arc<UpgradeMemory>,
+}
+
+impl Upgrader {
+    pub(super) fn new(server: Arc<ManagedServer>) -> Self {
+        Self { server, memory: Arc::default() }
+    }
+
+    fn instance(&self) -> &PostgresInstance {
+        self.server.instance()
+    }
+
+    /// Deletes the files that earlier upgrades left behind. This blocks.
+    pub(super) fn sweep(&self) -> io::Result<()> {
+        self.memory.sweep(self.instance())
+    }
+
     pub(super) fn second_directory(&self) -> io::Result<Option<SecondDirectory>> {
-        if let Some(check) = &*self.upgrade_memory().check.lock() {
+        if let Some(check) = &*self.memory.check.lock() {
             return Ok(Some(SecondDirectory::Empty(check.request, check.result.clone())));
         }
         let (second, data) = (second(self.instance()), &self.instance().data);
@@ -109,18 +130,21 @@ impl OsPostgres {
         Ok(Some(if is_old { SecondDirectory::Old } else { SecondDirectory::Unfinished }))
     }
 
-    pub(super) async fn do_upgrade_work(
+    pub(super) async fn run(
         &self,
+        postgres: &OsPostgres,
         work: &UpgradeWork,
         epoch: Epoch,
     ) -> Result<(), PostgresError> {
         self.end_check().await?;
         match work.clone() {
             UpgradeWork::Check { id, plan, copies } => {
-                let (own, mut check) = (self.clone(), self.upgrade_memory().check.lock());
+                let own = self.clone();
+                let postgres = postgres.clone();
+                let mut check = self.memory.check.lock();
                 let task = AbortOnDropHandle::new(tokio::spawn(async move {
-                    let result = own.check_upgrade(&plan, copies).await;
-                    if let Some(check) = &mut *own.upgrade_memory().check.lock() {
+                    let result = own.check_upgrade(&postgres, &plan, copies).await;
+                    if let Some(check) = &mut *own.memory.check.lock() {
                         check.result = Some(result.map_err(|why| why.to_diagnostic()));
                     }
                 }));
@@ -137,7 +161,7 @@ impl OsPostgres {
     }
 
     async fn end_check(&self) -> Result<(), PostgresError> {
-        let check = self.upgrade_memory().check.lock().take();
+        let check = self.memory.check.lock().take();
         if let Some(RunningCheck { task, .. }) = check {
             task.abort();
             drop(task.await);
@@ -254,14 +278,13 @@ impl OsPostgres {
 
     async fn discard_second(&self) -> Result<(), PostgresError> {
         let own = self.clone();
-        self.on_files(move |instance| own.upgrade_memory().discard(instance)).await
+        self.on_files(move |instance| own.memory.discard(instance)).await
     }
 
     async fn make_empty_second(&self) -> Result<(), PostgresError> {
         self.discard_second().await?;
         let own = self.clone();
-        self.on_files(move |it| own.upgrade_memory().sweep(it).and(make_directory(&second(it))))
-            .await
+        self.on_files(move |it| own.memory.sweep(it).and(make_directory(&second(it)))).await
     }
 
     async fn on_files<T: Send + 'static>(
@@ -270,7 +293,7 @@ impl OsPostgres {
     ) -> Result<T, PostgresError> {
         let own = self.clone();
         let in_turn = move || {
-            let _turn = own.upgrade_memory().working.lock();
+            let _turn = own.memory.working.lock();
             work(own.instance())
         };
         blocking(in_turn).await.map_err(transient)
@@ -293,7 +316,7 @@ impl UpgradeMemory {
     }
 
     /// Deletes the discarded directory, and a bundle that nobody needs any more.
-    pub(super) fn sweep(&self, instance: &PostgresInstance) -> io::Result<()> {
+    fn sweep(&self, instance: &PostgresInstance) -> io::Result<()> {
         let (_turn, discarded) = (self.sweeping.lock(), sibling(&instance.data, "discarded"));
         if let (Ok(lost), Ok(used)) =
             (major_version_of(&discarded), major_version_of(&instance.data))

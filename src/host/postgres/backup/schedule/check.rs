@@ -64,11 +64,11 @@ impl Scheduler<'_> {
         let began = now();
         let seen = self.board.snapshot();
         let control = &seen.control;
-        let repository = Repository::of_cluster(self.postgres.instance(), control)?;
+        let repository = Repository::of_cluster(self.tasks.instance(), control)?;
         // The order matters: whatever the primary has archived by now must be in the listing.
         let primary = self.read_primary_wal(&seen).await?;
         let info = self.find_stanza(&repository, &seen).await?;
-        let current = self.postgres.current_cluster(self.board.snapshot().control.clone()).await?;
+        let current = self.tasks.current_cluster(self.board.snapshot().control.clone()).await?;
         // Defer reporting a failure, because old backups must still be expired if the repository is
         // full.
         let saved = repository.save(&current).await;
@@ -106,7 +106,7 @@ impl Scheduler<'_> {
         let observed = seen.observed.as_ref().map(|(observed, _)| observed);
         let position = observed.and_then(|it| Some((it.history.last()?.timeline, it.flush_lsn?)));
         let (timeline, flush_lsn) = position.context("PostgreSQL is not running")?;
-        let instance = self.postgres.instance();
+        let instance = self.tasks.instance();
         let segment_bytes = ControlFile::read(instance).await?.segment_bytes;
         let data = instance.data.clone();
         let read = move || PrimaryWal::read(&data, timeline, flush_lsn, segment_bytes);
@@ -150,7 +150,7 @@ impl Scheduler<'_> {
         }
         let catalog = self.catalog.get_or_insert_with(|| self.stored_catalog.clone());
         let mut inventory = catalog.refresh(repository, info).await?;
-        let data = &self.postgres.instance().data;
+        let data = &self.tasks.instance().data;
         if repair_histories(repository, catalog, data, &primary.history).await {
             inventory = catalog.refresh(repository, info).await?;
         }

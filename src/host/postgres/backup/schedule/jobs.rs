@@ -125,7 +125,7 @@ impl Scheduler<'_> {
         }
         let remove = async {
             let control = self.board.snapshot().control.clone();
-            let repository = Repository::of_cluster(self.postgres.instance(), &control)?;
+            let repository = Repository::of_cluster(self.tasks.instance(), &control)?;
             let Some(info) = repository.info().await? else { return Ok(()) };
             let mut labels = backup_directories(&repository).await?;
             labels.retain(|label| info.backups.iter().all(|backup| backup.label != *label));

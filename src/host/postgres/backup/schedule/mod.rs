@@ -18,12 +18,10 @@ use pg_replica_protocol::diagnostic::Diagnostic;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::postgres::OsPostgres;
-
 use super::catalog::Catalog;
 use super::repository::Repository;
 use super::tasks::{
-    CHECK_INTERVAL, FAILURES_EXPECTED, describe, may_block, retry_pause, wait_until,
+    BackupTasks, CHECK_INTERVAL, FAILURES_EXPECTED, describe, may_block, retry_pause, wait_until,
 };
 
 use check::CheckResult;
@@ -61,7 +59,7 @@ enum LastJob {
 }
 
 pub(super) struct Scheduler<'a> {
-    postgres: &'a OsPostgres,
+    tasks: &'a BackupTasks,
     board: &'a StatusBoard,
     backend: &'a dyn Backend,
     /// The value of [`Snapshot::requested_backups`] when a request was last accepted.
@@ -85,13 +83,13 @@ pub(super) struct Scheduler<'a> {
 
 impl<'a> Scheduler<'a> {
     pub(super) fn new(
-        postgres: &'a OsPostgres,
+        tasks: &'a BackupTasks,
         board: &'a StatusBoard,
         backend: &'a dyn Backend,
         accepted_requests: &'a mut (u64, u64),
     ) -> Self {
         Self {
-            postgres,
+            tasks,
             board,
             backend,
             accepted_requests,
@@ -164,7 +162,7 @@ impl<'a> Scheduler<'a> {
         let mut warnings = Vec::from_iter(result.warnings.iter().map(Diagnostic::public));
         warnings.extend(self.backup_warnings.iter().cloned());
         warnings.truncate(WARNINGS_MAX);
-        self.postgres.set_backup_problem(problem);
+        self.tasks.set_backup_problem(problem);
         self.publish(|state| {
             let new = warnings.iter().filter(|warning| !state.warnings.contains(warning));
             new.for_each(|warning| tracing::warn!("backups: {}", warning.reveal()));
@@ -195,10 +193,10 @@ impl<'a> Scheduler<'a> {
 
     fn report_failed_check(&mut self, why: &anyhow::Error, seen: &Snapshot) -> NextCheck {
         self.failed_checks += 1;
-        let was_running = self.postgres.backup_state().as_ref().is_some_and(|it| it.is_running);
+        let was_running = self.tasks.backup_state().as_ref().is_some_and(|it| it.is_running);
         let is_awaited = self.accept_request(seen).is_some() || was_running;
         if is_awaited || self.failed_checks > FAILURES_EXPECTED {
-            self.postgres.set_backup_problem(Some(describe(why)));
+            self.tasks.set_backup_problem(Some(describe(why)));
         }
         self.publish(|state| state.recovery_window = None);
         let retry = Instant::now() + retry_pause(self.failed_checks).min(CHECK_INTERVAL);
@@ -208,7 +206,7 @@ impl<'a> Scheduler<'a> {
     /// `pg_replica backup now` waits until its request has been accepted and no job is running, so
     /// both fields must be updated atomically with the result.
     fn publish(&self, change: impl FnOnce(&mut BackupState)) {
-        let mut state = self.postgres.backup_state();
+        let mut state = self.tasks.backup_state();
         let state = state.get_or_insert_default();
         change(state);
         state.requests = self.accepted_requests.0;

@@ -1,0 +1,81 @@
+//! Who may log in to the server: the cluster's `hba` setting for clients, and certificates for
+//! members.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use anyhow::Context;
+use pg_replica_node::api::HbaRule;
+use pg_replica_protocol::diagnostic::Diagnostic;
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::postgres::PostgresError;
+
+use crate::postgres::configuration::{hba, user_files};
+use crate::postgres::files::{blocking, briefly_blocking, transient};
+use crate::postgres::process::server;
+
+use super::ManagedServer;
+
+/// Reads, validates and installs the server's authentication rules.
+pub struct ServerAccess {
+    pub(super) server: Arc<ManagedServer>,
+}
+
+impl ServerAccess {
+    /// Fails if this host cannot use these rules in the cluster's setting `hba`.
+    pub async fn check_rules(&self, rules: &[String]) -> Result<(), Diagnostic> {
+        if self.server.instance().locks_programs && !rules.is_empty() {
+            return Err(
+                "this host has postgres.restrict_commands; write the rules into postgres.hba \
+                        in the configuration file of each host"
+                    .into(),
+            );
+        }
+        user_files::check_rules(self.server.instance(), rules).await
+    }
+
+    /// The client access rules that this member's server was last given.
+    pub async fn hba_rules(&self) -> anyhow::Result<Vec<HbaRule>> {
+        let own = self.server.clone();
+        let rules = blocking(move || hba::client_rules(own.instance())).await;
+        rules.context("could not read the access rules")
+    }
+
+    /// Whether these rules differ from those that [`Self::use_hba`] has kept.
+    pub async fn hba_differs(&self, rules: &[String]) -> bool {
+        let own = self.server.clone();
+        let kept =
+            briefly_blocking(move || own.instance().read_text(&own.instance().cluster_hba_file()));
+        kept.await.is_ok_and(|kept| kept != rules.join("\n"))
+    }
+
+    /// Keeps the cluster's setting `hba` for the next start. Returns whether a server has it now.
+    pub async fn use_hba(&self, rules: &[String]) -> Result<bool, PostgresError> {
+        let (own, text) = (self.server.clone(), rules.join("\n"));
+        let write = move || {
+            own.instance().write_if_changed(&own.instance().cluster_hba_file(), &text)?;
+            Ok(own.own_server().is_some())
+        };
+        let runs = blocking(write).await.map_err(transient)?;
+        if runs {
+            self.server.check_user_files().await?;
+            self.server.write_settings_again()?;
+        }
+        Ok(runs)
+    }
+
+    /// Gives the server the present certificates, and lets only these members log in. It does not
+    /// wait for other operations, which may be waiting for such a login.
+    pub fn update_logins(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
+        let (instance, settings) = (self.server.instance(), self.server.settings());
+        let update = || {
+            let has_news = instance.write_tls_files()? | hba::set_members(instance, members)?;
+            if has_news {
+                hba::write(instance, settings.accepts_clients)?;
+                server::reload(&instance.data);
+            }
+            Ok(())
+        };
+        update().map_err(transient)
+    }
+}

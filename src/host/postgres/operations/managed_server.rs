@@ -1,0 +1,234 @@
+//! The node's handle on its server, shared by all parts of [`super::OsPostgres`]: the connections
+//! to the server, its lease file, and its configuration files.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use pg_replica_node::env::Entropy;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
+use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::postgres::PostgresError;
+use tokio::task::spawn_blocking;
+
+use crate::OsEntropy;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::settings::{self, ServerSettings};
+use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
+use crate::postgres::files::transient;
+use crate::postgres::process::kill::{KillReason, kill_server_blocking};
+use crate::postgres::process::lease_file::LeaseFile;
+use crate::postgres::process::observer::ObserverClient;
+use crate::postgres::process::postmaster::{Postmaster, postmaster};
+use crate::postgres::process::session::{
+    KeptSessions, LentSession, Session, SessionError, connect_to_host, wait_for_postmaster,
+};
+use crate::postgres::process::{server, stuck_startup};
+
+/// How often an operation asks for a reload before it fails. Waiting would get the server killed.
+const RELOADS_MAX: u32 = 5;
+
+pub(crate) struct ManagedServer {
+    instance: PostgresInstance,
+    observer: ObserverClient,
+    sessions: KeptSessions,
+    lease_file: LeaseFile,
+    /// The most recently written settings.
+    settings: Mutex<ServerSettings>,
+    /// The latest reload ID that the server is known to have loaded.
+    loaded_id: Mutex<Option<u64>>,
+    /// Serialises checks of the user's configuration files.
+    checking_files: tokio::sync::Mutex<()>,
+    broken_files: Mutex<Vec<BrokenFile>>,
+}
+
+impl ManagedServer {
+    /// Also takes over a server that a previous node process left running.
+    pub(super) fn new(instance: PostgresInstance) -> Self {
+        let lease_file = LeaseFile::default();
+        open_lease_file(&instance, &lease_file);
+        let settings = ServerSettings::read(&instance);
+        if lease_file.is_open() {
+            // The last node may have died in the middle of a change, and this one believes the
+            // files. A full disk must not prevent its start.
+            if let Err(why) = write_and_reload(&instance, &settings) {
+                tracing::warn!("cannot write the settings of the running PostgreSQL: {why}");
+            }
+        }
+        Self {
+            observer: ObserverClient::new(instance.observer_socket()),
+            instance,
+            sessions: KeptSessions::default(),
+            lease_file,
+            settings: Mutex::new(settings),
+            loaded_id: Mutex::default(),
+            checking_files: tokio::sync::Mutex::default(),
+            broken_files: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn instance(&self) -> &PostgresInstance {
+        &self.instance
+    }
+
+    pub(super) fn observer(&self) -> &ObserverClient {
+        &self.observer
+    }
+
+    pub(super) fn settings(&self) -> MutexGuard<'_, ServerSettings> {
+        self.settings.lock()
+    }
+
+    /// Describes the first invalid configuration file that the latest check found.
+    pub(super) fn broken_file(&self) -> Option<Diagnostic> {
+        self.broken_files.lock().first().map(BrokenFile::sentence)
+    }
+
+    pub(super) fn create_lease_file(&self, epoch: Option<Epoch>) -> io::Result<PathBuf> {
+        self.lease_file.create(epoch)
+    }
+
+    pub(super) fn renew_sessions(&self) {
+        self.sessions.renew(&self.instance);
+    }
+
+    /// A session with this host's server. It needs no login, so it is there whatever has happened
+    /// to roles, databases and slots.
+    pub(crate) async fn session(&self) -> Result<LentSession, SessionError> {
+        self.sessions.lend(self.instance()).await
+    }
+
+    /// The lease file. An earlier node process may have started the server just before this one
+    /// began, and then it has not been opened yet.
+    pub(super) fn lease_file(&self) -> &LeaseFile {
+        if !self.lease_file.is_open() {
+            open_lease_file(self.instance(), &self.lease_file);
+        }
+        &self.lease_file
+    }
+
+    /// Whether the server is a consistent standby that accepts no sessions, so that it cannot be
+    /// queried (see [`stuck_startup`]).
+    pub(super) fn is_stuck_in_startup(&self) -> bool {
+        let server = postmaster(&self.instance().data);
+        server.is_some_and(|server| stuck_startup::flush_lsn(self.instance(), &server).is_some())
+    }
+
+    /// Changes the settings, writes the configuration files and makes a running server read them.
+    /// Returns the ID to wait for with [`Self::reloaded`].
+    pub(super) fn change_settings(
+        &self,
+        change: impl FnOnce(&mut ServerSettings),
+    ) -> Result<u64, PostgresError> {
+        let mut settings = self.settings.lock();
+        change(&mut settings);
+        if settings.sync.is_async() {
+            self.lease_file().set_needs_standbys(false).map_err(transient)?;
+        }
+        settings.reload_id = OsEntropy.next_u64();
+        write_and_reload(self.instance(), &settings).map(|()| settings.reload_id)
+    }
+
+    /// Keeps the ID: an operation may be waiting until PostgreSQL has read it.
+    pub(crate) fn write_settings_again(&self) -> Result<(), PostgresError> {
+        write_and_reload(self.instance(), &self.settings.lock())
+    }
+
+    /// Waits until the postmaster has read the configuration files with this ID and has told all
+    /// its processes to read them.
+    pub(super) async fn reloaded(&self, mut reload_id: u64) -> Result<(), PostgresError> {
+        if *self.loaded_id.lock() == Some(reload_id) {
+            return Ok(());
+        }
+        for _ in 0..RELOADS_MAX {
+            wait_for_postmaster(self.instance()).await?;
+            if self.observer.state().await?.reload_id.parse() == Ok(reload_id) {
+                *self.loaded_id.lock() = Some(reload_id);
+                return Ok(());
+            }
+            // A file may have been broken since it was last checked.
+            self.use_good_files().await?;
+            reload_id = self.change_settings(|_| {})?;
+        }
+        let why = "PostgreSQL does not reload its configuration; the server log says why";
+        Err(PostgresError::Transient(why.into()))
+    }
+
+    /// A new session with the server that this standby streams from; `None` on a primary.
+    pub(crate) async fn connect_to_upstream(&self) -> Result<Option<Session>, SessionError> {
+        let settings = self.settings.lock().clone();
+        let Some(address) = settings.upstream() else { return Ok(None) };
+        connect_to_host(self.instance(), address).await.map(Some)
+    }
+
+    pub(super) fn resume_wal_zeroing(&self) -> Result<(), PostgresError> {
+        let was_skipped = std::mem::take(&mut self.settings.lock().skips_wal_zeroing);
+        // While the server is down, a rewind or a base backup may be replacing its files.
+        if was_skipped && postmaster(&self.instance().data).is_some() {
+            self.write_settings_again()?;
+        }
+        Ok(())
+    }
+
+    /// While the server is down, a rewind or a base backup may be replacing the files.
+    pub(super) async fn broken_file_now(self: &Arc<Self>) -> Option<Diagnostic> {
+        let own = self.clone();
+        spawn_blocking(move || own.own_server()).await.ok()??;
+        self.check_user_files().await.ok()?.first().map(BrokenFile::sentence)
+    }
+
+    /// Makes sure that no file of the user's prevents the next start or reload.
+    pub(super) async fn use_good_files(&self) -> Result<(), PostgresError> {
+        if self.check_user_files().await?.iter().any(|it| it.file == UserFile::AlterSystem) {
+            // PostgreSQL always reads this file, so the good copy has to take its place.
+            let reverted = user_files::revert(self.instance(), UserFile::AlterSystem);
+            if let Some(warning) = reverted.map_err(transient)? {
+                tracing::warn!("{warning}");
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn check_user_files(&self) -> Result<Vec<BrokenFile>, PostgresError> {
+        let _alone = self.checking_files.lock().await;
+        // Boxed, because nearly every operation contains this future.
+        let broken = Box::pin(user_files::check(self.instance())).await.map_err(|why| {
+            PostgresError::Transient(diagnostic!("cannot check the configuration files: {}", why))
+        })?;
+        let before = std::mem::replace(&mut *self.broken_files.lock(), broken.clone());
+        for new in broken.iter().filter(|new| before.iter().all(|it| it.place != new.place)) {
+            let (name, BrokenFile { place, why, .. }) = (new.file.name(), new);
+            tracing::warn!("{place}: {why}; using the last good version of {name} instead");
+        }
+        if user_files::write_config_file(self.instance(), &broken).map_err(transient)? {
+            server::reload(&self.instance().data);
+        }
+        Ok(broken)
+    }
+
+    /// The running server, if a node has started it.
+    pub(super) fn own_server(&self) -> Option<Postmaster> {
+        postmaster(&self.instance().data).filter(|_| self.lease_file.is_open())
+    }
+}
+
+/// The server reads the files even if only some were written: observations rely on them.
+fn write_and_reload(
+    instance: &PostgresInstance,
+    settings: &ServerSettings,
+) -> Result<(), PostgresError> {
+    let written = settings::write(instance, settings);
+    server::reload(&instance.data);
+    written.map_err(transient)
+}
+
+/// Opens the lease file of the running server. If it is gone, the server can never commit again. It
+/// is killed, and the node starts it with a new file.
+fn open_lease_file(instance: &PostgresInstance, lease_file: &LeaseFile) {
+    let Some(server) = postmaster(&instance.data) else { return };
+    if let Err(why) = lease_file.open_of_running(&server) {
+        kill_server_blocking(&instance.data, KillReason::LeaseFileLost(transient(why)));
+    }
+}

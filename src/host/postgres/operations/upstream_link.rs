@@ -1,0 +1,107 @@
+//! A standby's upstream as the node tracks it: which member it is, whether it is responding, and
+//! the node's own connections to it.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::postgres::{Observation, PostgresError, Upstream, timeline_of_promotion};
+
+use crate::postgres::files::transient;
+use crate::postgres::process::session::{Session, SessionError, connect_to_host};
+use crate::postgres::process::{pending_promotion, server_messages};
+use crate::postgres::replication::upstream::{FollowedUpstream, UpstreamInfo, UpstreamQueries};
+use crate::postgres::replication::upstream_ping::UpstreamPing;
+use crate::postgres::wal::timeline_epochs::TimelineEpochs;
+
+use super::ManagedServer;
+
+/// Shared by the operations that change the upstream and the maintenance steps that query it.
+pub(super) struct UpstreamLink {
+    server: Arc<ManagedServer>,
+    followed: Mutex<FollowedUpstream>,
+    queries: UpstreamQueries,
+    /// The cached maintenance session, with the address that it is connected to.
+    session: Mutex<Option<(String, Arc<Session>)>>,
+}
+
+impl UpstreamLink {
+    pub(super) fn new(server: Arc<ManagedServer>) -> Self {
+        Self {
+            server,
+            followed: Mutex::default(),
+            queries: UpstreamQueries::default(),
+            session: Mutex::default(),
+        }
+    }
+
+    pub(super) fn followed(&self) -> FollowedUpstream {
+        self.followed.lock().clone()
+    }
+
+    pub(super) fn member_at(&self, address: (&str, u16)) -> Option<NodeId> {
+        self.followed.lock().member_at(address)
+    }
+
+    pub(super) fn queries(&self) -> &UpstreamQueries {
+        &self.queries
+    }
+
+    pub(super) fn close_session(&self) {
+        *self.session.lock() = None;
+    }
+
+    /// Stores what has to be known before the first byte arrives from the upstream: the epochs of
+    /// its timelines, and how to tell whether it is alive.
+    pub(super) fn prepare_to_follow(
+        &self,
+        upstream: &Upstream,
+        info: &UpstreamInfo,
+        seen: &Observation,
+    ) -> Result<(), PostgresError> {
+        let instance = self.server.instance();
+        pending_promotion::refuse(seen, None)?;
+        let mut epochs = TimelineEpochs::read(&instance.data).map_err(transient)?;
+        epochs.forget_after(seen.history.last().map(|origin| origin.timeline).unwrap_or_default());
+        if let Some(history) = &info.history {
+            epochs.learn_from_primary(history, upstream.epoch);
+        } else {
+            let timeline = timeline_of_promotion(&seen.history, upstream.epoch);
+            epochs.expect_promotion(timeline, upstream.epoch);
+        }
+        epochs.write(&instance.data).map_err(transient)?;
+        let log_from = server_messages::length(instance);
+        let mut followed = self.followed.lock();
+        followed.addresses.retain(|_, address| *address != upstream.address);
+        followed.addresses.insert(upstream.node, upstream.address.clone());
+        followed.log_from = Some(log_from);
+        let ping = UpstreamPing::start(instance, &upstream.address);
+        followed.ping = Some(Arc::new(ping));
+        Ok(())
+    }
+
+    /// The server has no upstream any more.
+    pub(super) async fn forget(&self) {
+        self.queries.cancel().await;
+        self.close_session();
+        let mut followed = self.followed.lock();
+        followed.log_from = None;
+        followed.ping = None;
+    }
+
+    /// A session with the upstream. It is kept, because a login costs that server far more than all
+    /// queries of the maintenance.
+    pub(super) async fn session(
+        &self,
+        (host, port): (&str, u16),
+    ) -> Result<Arc<Session>, SessionError> {
+        let address = format!("{host}:{port}");
+        let kept = self.session.lock().take();
+        let session = match kept.filter(|(at, session)| *at == address && session.is_reusable()) {
+            Some((_, session)) => session,
+            None => Arc::new(connect_to_host(self.server.instance(), (host, port)).await?),
+        };
+        *self.session.lock() = Some((address, session.clone()));
+        Ok(session)
+    }
+}
