@@ -34,11 +34,14 @@ impl Account {
     pub fn named(name: &str) -> Option<Self> {
         let ask = |option: &str| {
             let answer = Command::new("/usr/bin/id").args([option, "--", name]).output().ok()?;
-            let text = String::from_utf8(answer.stdout).ok().filter(|_| answer.status.success());
-            Some(text?.trim().to_owned())
+            if !answer.status.success() {
+                return None;
+            }
+            Some(String::from_utf8(answer.stdout).ok()?.trim().to_owned())
         };
         let groups: Vec<u32> = ask("-G")?.split(' ').flat_map(str::parse).collect();
-        let (name, user) = (ask("-un")?, ask("-u")?.parse().ok()?);
+        let name = ask("-un")?;
+        let user = ask("-u")?.parse().ok()?;
         Some(Self { name, user, group: *groups.first()?, groups })
     }
 
@@ -46,7 +49,8 @@ impl Account {
     /// root. Linux keeps the account for each thread, so a program calls this while it has one.
     pub fn assume(&self) -> io::Result<()> {
         leave_terminal();
-        let (user, group) = (Uid::from_raw(self.user), Gid::from_raw(self.group));
+        let user = Uid::from_raw(self.user);
+        let group = Gid::from_raw(self.group);
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         set_thread_groups(&groups)?;
         set_thread_res_gid(group, group, group)?;
@@ -58,7 +62,9 @@ impl Account {
 /// could type commands into the shell of root. Input, output and Ctrl-C still work.
 fn leave_terminal() {
     // The leader of a session has no shell behind it, and would hang up the terminal.
-    if let Some(terminal) = File::open("/dev/tty").ok().filter(|_| getsid(None) != Ok(getpid())) {
+    if let Ok(terminal) = File::open("/dev/tty")
+        && getsid(None) != Ok(getpid())
+    {
         // SAFETY: this request takes no argument, and the file is open.
         unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCNOTTY) };
     }

@@ -59,7 +59,8 @@ impl Disks {
     /// the record.
     pub fn check(&self) -> Result<(), MissingMount> {
         let text = |file: &Path| fs::read_to_string(file).unwrap_or_default();
-        let (fstab, recorded) = (text(Path::new(FSTAB)), text(&self.record));
+        let fstab = text(Path::new(FSTAB));
+        let recorded = text(&self.record);
         let of_fstab = fstab_points(&fstab).map(|point| (point, Path::new(FSTAB)));
         let of_record = recorded.lines().map(|line| (line.into(), &*self.record));
         for (point, source) in of_fstab.chain(of_record) {

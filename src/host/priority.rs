@@ -35,7 +35,7 @@ pub fn lower_programs() {
 /// raise its priority again.
 pub(super) fn at_usual_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let lowered = || {
-        make_usual(None);
+        reset_priority(None);
         work()
     };
     thread::scope(|scope| {
@@ -48,11 +48,11 @@ pub(super) fn at_usual_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io:
 pub(super) fn make_program_usual(id: Option<u32>) {
     let pid = id.and_then(|id| Pid::from_raw(id.cast_signed()));
     if pid.is_some() {
-        make_usual(pid);
+        reset_priority(pid);
     }
 }
 
-fn make_usual(process: Option<Pid>) {
+fn reset_priority(process: Option<Pid>) {
     if let Some(usual) = USUAL.get() {
         // An error means that the program has ended already.
         let _ = setpriority_process(process, *usual);

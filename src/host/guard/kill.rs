@@ -210,7 +210,8 @@ fn kill_all(directory: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize
                 scans_since_kill = 0;
             }
         }
-        if let Some(stuck) = doomed.first().filter(|_| scans_since_kill > QUICK_SCANS_MAX)
+        if scans_since_kill > QUICK_SCANS_MAX
+            && let Some(stuck) = doomed.first()
             && let Ok(pidfd) = pidfd_open(stuck.pid, PidfdFlags::empty())
         {
             // Wake up as soon as it ends. A late search could find a new server, and kill it.
@@ -277,12 +278,12 @@ fn scan_proc(directory: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> 
 /// Other users choose the names of their processes, and in a namespace also their paths. So their
 /// processes never count, and nothing about them can make this fail.
 fn runs_in(process: &Path, directory: &Path, names: &[&str]) -> io::Result<bool> {
-    let Some(name) = read_about(process, "comm")? else { return Ok(false) };
+    let Some(name) = read_proc_file(process, "comm")? else { return Ok(false) };
     if !names.contains(&name.trim_end()) {
         return Ok(false);
     }
-    let (user, owner) =
-        (user_of(process)?, ignore_exited(fs::metadata(directory))?.map(|it| it.uid()));
+    let user = user_of(process)?;
+    let owner = ignore_exited(fs::metadata(directory))?.map(|it| it.uid());
     if user != owner && user != Some(geteuid().as_raw()) {
         return Ok(false);
     }
@@ -294,7 +295,7 @@ fn runs_in(process: &Path, directory: &Path, names: &[&str]) -> io::Result<bool>
 
 /// The real user ID of a process.
 fn user_of(process: &Path) -> io::Result<Option<u32>> {
-    let status = read_about(process, "status")?.unwrap_or_default();
+    let status = read_proc_file(process, "status")?.unwrap_or_default();
     let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"));
     Ok(ids.and_then(|ids| ids.split_whitespace().next()?.parse().ok()))
 }
@@ -303,14 +304,14 @@ fn user_of(process: &Path) -> io::Result<Option<u32>> {
 ///
 /// The fields that matter are at the beginning, so a single `read` is enough. `fs::read` would take
 /// up to eight, because these files report a size of zero.
-fn read_about(process: &Path, file: &str) -> io::Result<Option<String>> {
+fn read_proc_file(process: &Path, file: &str) -> io::Result<Option<String>> {
     let mut bytes = [0; 512];
     let length = File::open(process.join(file)).and_then(|mut file| file.read(&mut bytes));
     Ok(ignore_exited(length)?.map(|length| String::from_utf8_lossy(&bytes[..length]).into_owned()))
 }
 
 fn parent_of(process: &Path) -> io::Result<Option<i32>> {
-    let stat = read_about(process, "stat")?;
+    let stat = read_proc_file(process, "stat")?;
     // The process name in parentheses can contain anything. The numbers start after the last `)`.
     let after_name = stat.as_deref().and_then(|stat| stat.rsplit_once(')'));
     Ok(after_name.and_then(|(_, after)| after.split_whitespace().nth(1)?.parse().ok()))

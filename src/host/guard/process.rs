@@ -266,7 +266,8 @@ impl GuardProcess {
         if let Some(armed) = self.armed.filter(|armed| armed.deadline <= now) {
             self.armed = None;
             let ended = self.kill_postgres();
-            let (epoch, data) = (armed.epoch, self.plan.data.display());
+            let epoch = armed.epoch;
+            let data = self.plan.data.display();
             log(&format!(
                 "the lease of {epoch} has expired: killed {ended} PostgreSQL processes in {data}"
             ));

@@ -25,7 +25,7 @@ pub(super) fn replace_file_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()>
 fn write_and_rename(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
     let new = sibling(path, "new");
     // An interrupted attempt may have left it behind.
-    if_it_exists(fs::remove_file(&new))?;
+    ignore_not_found(fs::remove_file(&new))?;
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(bytes)?;
     if !sync {
@@ -85,15 +85,15 @@ pub fn sibling(path: &Path, suffix: &str) -> PathBuf {
 
 /// Removes a file if it exists.
 pub fn remove_file(file: &Path) -> io::Result<()> {
-    run_blocking(|| if_it_exists(fs::remove_file(file)))
+    run_blocking(|| ignore_not_found(fs::remove_file(file)))
 }
 
 /// Removes a directory with everything in it, if it exists.
 pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
-    run_blocking(|| if_it_exists(fs::remove_dir_all(directory)))
+    run_blocking(|| ignore_not_found(fs::remove_dir_all(directory)))
 }
 
-fn if_it_exists(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
@@ -121,9 +121,10 @@ pub(super) fn damaged(why: String) -> io::Error {
 
 /// Reading a file of the data directory has failed: for good if the file is [`damaged`].
 pub(super) fn unreadable(error: io::Error) -> PostgresError {
-    match error.kind() == io::ErrorKind::InvalidData {
-        true => PostgresError::Permanent(error.to_diagnostic()),
-        false => transient(error),
+    if error.kind() == io::ErrorKind::InvalidData {
+        PostgresError::Permanent(error.to_diagnostic())
+    } else {
+        transient(error)
     }
 }
 
@@ -135,7 +136,8 @@ mod tests {
     fn replacing_a_file_does_not_write_through_a_link_that_was_put_there() {
         let directory = std::env::temp_dir().join(format!("pg-files-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
-        let (other, ours) = (directory.join("other"), directory.join("ours"));
+        let other = directory.join("other");
+        let ours = directory.join("ours");
         fs::write(&other, "x").unwrap();
         std::os::unix::fs::symlink(&other, sibling(&ours, "new")).unwrap();
         replace_file(&ours, b"y").unwrap();

@@ -54,7 +54,8 @@ pub fn parse_in_every_way(bytes: &[u8]) {
     use wal::timeline_history::TimelineHistory;
     use wal::{control_file::ControlFile, timeline_epochs::TimelineEpochs};
 
-    let (text, third) = (String::from_utf8_lossy(bytes), pg_replica_protocol::ids::Timeline(3));
+    let text = String::from_utf8_lossy(bytes);
+    let third = pg_replica_protocol::ids::Timeline(3);
     let known = TimelineHistory::parse(third, "1 0/1000\n2 0/2000\n").expect("a valid history");
     if let Some(history) = TimelineHistory::parse(third, &text) {
         let _ = (history.fork_with(&known), history.is_part_of(&known), history.start_lsn());

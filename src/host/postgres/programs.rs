@@ -41,13 +41,13 @@ pub(super) async fn run(command: Command) -> Result<Printed, PostgresError> {
     run_with(command, |_| false).await
 }
 
-/// Does the same. `takes` gets each line of the standard error at once, and returns whether to
-/// leave it out of what is returned.
+/// Does the same. `consume_line` gets each line of the standard error at once, and returns whether
+/// to leave it out of what is returned.
 pub(super) async fn run_with(
     command: Command,
-    takes: impl FnMut(&str) -> bool,
+    consume_line: impl FnMut(&str) -> bool,
 ) -> Result<Printed, PostgresError> {
-    execute(command, ChildPriority::Normal, takes).await
+    execute(command, ChildPriority::Normal, consume_line).await
 }
 
 /// Like [`run`], at the given priority.
@@ -61,7 +61,7 @@ pub(super) async fn run_at(
 async fn execute(
     mut command: Command,
     priority: ChildPriority,
-    mut takes: impl FnMut(&str) -> bool,
+    mut consume_line: impl FnMut(&str) -> bool,
 ) -> Result<Printed, PostgresError> {
     let path = command.as_std().get_program().to_string_lossy().into_owned();
     let name = path.rsplit('/').next().unwrap_or(&path);
@@ -71,8 +71,10 @@ async fn execute(
         if priority == ChildPriority::Normal {
             make_program_usual(child.id());
         }
-        let (mut out, err) = (child.stdout.take(), child.stderr.take());
-        let (mut stdout, mut stderr) = (Vec::new(), String::new());
+        let mut out = child.stdout.take();
+        let err = child.stderr.take();
+        let mut stdout = Vec::new();
+        let mut stderr = String::new();
         let read_out = async {
             let Some(out) = &mut out else { return Ok(()) };
             out.read_to_end(&mut stdout).await.map(drop)
@@ -82,7 +84,7 @@ async fn execute(
             let mut lines = BufReader::new(err).split(b'\n');
             while let Some(line) = lines.next_segment().await? {
                 let line = String::from_utf8_lossy(&line);
-                if !takes(&line) {
+                if !consume_line(&line) {
                     stderr.push_str(&line);
                     stderr.push('\n');
                 }

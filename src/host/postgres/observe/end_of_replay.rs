@@ -121,9 +121,11 @@ mod tests {
 
     #[test]
     fn replay_is_idle_once_the_startup_process_has_polled_after_the_retry_interval() {
-        let (idle_replay, start) = (IdleReplay::default(), Instant::now());
+        let idle_replay = IdleReplay::default();
+        let start = Instant::now();
         let is_idle = |replay_lsn, ms, has_polled| {
-            let (receive_lsn, replay_lsn) = (Some(Lsn(0x3100)), Lsn(replay_lsn));
+            let receive_lsn = Some(Lsn(0x3100));
+            let replay_lsn = Lsn(replay_lsn);
             let position = ReplayPosition { receive_lsn, replay_lsn, startup_pid: 0 };
             let now = start + Duration::from_millis(ms);
             idle_replay.is_idle(position, Duration::from_millis(200), has_polled, now)

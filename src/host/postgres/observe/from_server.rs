@@ -135,13 +135,13 @@ fn sync_standbys(
         return SyncStandbys::default();
     }
     let has_settled = settled.as_ref().is_some_and(|settled| settled.names == shown);
-    if let Some(settled) = settled.filter(|_| !has_settled) {
+    if !has_settled && let Some(settled) = settled {
         settled.invalidate(instance);
     }
     // A value that differs from every valid one, so that the node sets the synchronous standbys
     // again.
     let unknown = SyncStandbys { confirmations: u32::MAX, ..SyncStandbys::default() };
-    shown.parse().filter(|_| has_settled).unwrap_or(unknown)
+    if has_settled { shown.parse().unwrap_or(unknown) } else { unknown }
 }
 
 fn wal_receiver(standby: &StandbyState, upstream: &FollowedUpstream) -> Option<WalReceiver> {

@@ -76,7 +76,9 @@ impl ServerObserver {
             known.clone()
         };
         let seen = self.observe_at_path(instance, client, upstream).await?;
-        if let (Some(server), Process::Down { .. }) = (known, seen.process) {
+        if let Some(server) = known
+            && matches!(seen.process, Process::Down { .. })
+        {
             kill(KillTarget::Known(&server), KillReason::DataDirectoryGone);
         }
         Ok(seen)

@@ -51,7 +51,8 @@ impl ServerAccess {
 
     /// Keeps the cluster's setting `hba` for the next start. Returns whether a server has it now.
     pub async fn use_hba(&self, rules: &[String]) -> Result<bool, PostgresError> {
-        let (own, text) = (self.server.clone(), rules.join("\n"));
+        let own = self.server.clone();
+        let text = rules.join("\n");
         let write = move || {
             own.instance().write_if_changed(&own.instance().cluster_hba_file(), &text)?;
             Ok(own.own_server().is_some())
@@ -67,10 +68,11 @@ impl ServerAccess {
     /// Gives the server the present certificates, and lets only these members log in. It does not
     /// wait for other operations, which may be waiting for such a login.
     pub fn update_logins(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
-        let (instance, settings) = (self.server.instance(), self.server.settings());
+        let instance = self.server.instance();
+        let settings = self.server.settings();
         let update = || {
-            let has_news = instance.write_tls_files()? | hba::set_members(instance, members)?;
-            if has_news {
+            let has_changed = instance.write_tls_files()? | hba::set_members(instance, members)?;
+            if has_changed {
                 hba::write(instance, settings.accepts_clients)?;
                 server::reload(&instance.data);
             }

@@ -34,10 +34,10 @@ const FREE_BYTES_MIN: u64 = 48 << 20;
 /// A failover writes only a few small files to the state directory.
 const FREE_STATE_BYTES_MIN: u64 = 2 << 20;
 /// How long a login to another member may take. Shorter than the shortest limit of a check.
-const LOGIN_PATIENCE: Duration = Duration::from_secs(2);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the queries after a login may take. The server has answered by then, so they must not
 /// run into the limit of the whole check, which would count as silence.
-const QUERIES_PATIENCE: Duration = Duration::from_millis(1_200);
+const QUERIES_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 /// The check of the disks that is in progress. There is never a second one: each would keep a
 /// thread for as long as the disk hangs.
@@ -67,7 +67,7 @@ impl HealthChecker {
             Check::Login(_, address) => {
                 // As in a failover. Damaged databases show in that member's own login.
                 let login =
-                    timeout(LOGIN_PATIENCE, check_streaming(self.server.instance(), address));
+                    timeout(LOGIN_TIMEOUT, check_streaming(self.server.instance(), address));
                 match login.await {
                     Ok(login) => login.map(drop).map_err(failure_of_login),
                     Err(_) => Err(failure_of_slow_login(greet_member(address).await)),
@@ -80,7 +80,7 @@ impl HealthChecker {
     async fn check_own_login(&self) -> Result<(), CheckFailure> {
         match connect_for_check(self.server.instance()).await {
             Ok(session) => {
-                let fitness = timeout(QUERIES_PATIENCE, self.check_fitness(&session)).await;
+                let fitness = timeout(QUERIES_TIMEOUT, self.check_fitness(&session)).await;
                 fitness
                     .unwrap_or(Ok(()))
                     .and(check_writable_after_promotion(self.server.instance()))
@@ -88,7 +88,7 @@ impl HealthChecker {
             Err(SessionError::TimedOut(_)) => {
                 let failure = failure_of_slow_login(greet(self.server.instance()).await);
                 // If this fails, the next check tries again.
-                let _ = timeout(QUERIES_PATIENCE, self.end_waits_for_catalogs()).await;
+                let _ = timeout(QUERIES_TIMEOUT, self.end_waits_for_catalogs()).await;
                 Err(failure)
             }
             Err(error) => Err(failure_of_login(error)),
@@ -133,7 +133,8 @@ impl HealthChecker {
 impl DiskCheck {
     async fn run(&self, instance: &PostgresInstance) -> Result<(), CheckFailure> {
         let mut running = self.0.lock().await;
-        let (data, home) = (instance.data.clone(), instance.home.clone());
+        let data = instance.data.clone();
+        let home = instance.home.clone();
         let check = move || check_volumes(&data, &home);
         let ended = running.get_or_insert_with(|| spawn_blocking(check)).await;
         *running = None;

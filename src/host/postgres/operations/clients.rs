@@ -41,7 +41,8 @@ async fn check_hba(server: &ManagedServer) -> Result<(), PostgresError> {
     let Ok(session) = server.session().await else { return Ok(()) };
     let errors = session.rows(ERRORS, LOCAL_TIMEOUT).await.unwrap_or_default();
     let Some(first) = errors.first() else { return Ok(()) };
-    let [line, why] = [0, 1].map(|column| first.text(column).unwrap_or_default());
+    let line = first.text(0).unwrap_or_default();
+    let why = first.text(1).unwrap_or_default();
     Err(PostgresError::Transient(diagnostic!(
         "PostgreSQL still rejects clients, because line {} of {} is invalid ({}): \
          correct the rule at its source, which `pg_replica config hba` shows",

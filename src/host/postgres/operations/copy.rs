@@ -74,7 +74,9 @@ impl DirectoryBuilder {
         seen: &Observation,
     ) -> Result<RewindReport, PostgresError> {
         check_version(self.server.instance())?;
-        seen.damage().map_or(Ok(()), |why| Err(PostgresError::Permanent(why.clone())))?;
+        if let Some(why) = seen.damage() {
+            return Err(PostgresError::Permanent(why.clone()));
+        }
         // The rewind may start PostgreSQL, which must not load an extension that was removed.
         self.server.use_good_files().await?;
         settings::write(self.server.instance(), &self.server.settings()).map_err(transient)?;

@@ -104,7 +104,8 @@ impl UserSlotCopier {
                 .unwrap_or(Lsn(u64::MAX)),
         };
         let known = user_slots::known(instance, timeline);
-        let (mut failed, mut missing) = (None, Vec::new());
+        let mut failed = None;
+        let mut missing = Vec::new();
         for change in user_slots::changes(&own, &of_upstream, &known, standby) {
             failed = user_slots::apply(instance, &client, &change).await.err().or(failed);
             if let CopyChange::Load(name) = change {

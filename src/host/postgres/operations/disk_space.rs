@@ -29,7 +29,7 @@ const AMPLE_BYTES: u64 = 32 << 30;
 /// How long a standby waits for a checkpoint of its primary. Without one it frees less.
 const UPSTREAM_LIMIT: Duration = Duration::from_secs(5);
 /// Giving up less than two WAL files may free none, and would cost a base backup.
-const WORTH_BYTES_MIN: u64 = 32 << 20;
+const RELEASE_BYTES_MIN: u64 = 32 << 20;
 
 /// Runs for as long as the node does. It asks PostgreSQL only when the free space has shrunk by
 /// an eighth, so it costs an idle member nothing.
@@ -61,7 +61,7 @@ pub(super) async fn limit_kept_wal(server: &ManagedServer, free: u64) -> Result<
     let sync = server.settings().sync.parse().unwrap_or_default();
     let for_commits = slots::kept_for_commits(&present, &sync, end);
     // The disk is full before the standbys that commits wait for fall behind by so much.
-    let limit = for_commits.saturating_add(free.max(WORTH_BYTES_MIN));
+    let limit = for_commits.saturating_add(free.max(RELEASE_BYTES_MIN));
     let mut absent = slots::kept_for_absent(&present, end);
     absent.retain(|(_, bytes)| *bytes > limit);
     replace_slots(server, &client, absent, free).await?;
@@ -83,7 +83,7 @@ async fn invalidate_slots(
     let names = format!(
         "select string_agg(slot_name, ', ') from pg_get_replication_slots() \
          where wal_status <> 'lost' \
-         and '{end}'::pg_lsn - restart_lsn > {limit} + {WORTH_BYTES_MIN}::numeric"
+         and '{end}'::pg_lsn - restart_lsn > {limit} + {RELEASE_BYTES_MIN}::numeric"
     );
     let row = client.row(&names, LOCAL_TIMEOUT).await?;
     let Some(names) = row.text(0) else { return Ok(()) };
@@ -97,12 +97,11 @@ async fn invalidate_slots(
 }
 
 fn set_slot_limit(server: &ManagedServer, mb: Option<u64>) -> Result<(), PostgresError> {
-    let replace = |mb| std::mem::replace(&mut server.settings().slot_limit_mb, mb);
-    let before = replace(mb);
+    let before = std::mem::replace(&mut server.settings().slot_limit_mb, mb);
     if before == mb {
         return Ok(());
     }
-    server.write_settings_again().inspect_err(|_| _ = replace(before))
+    server.write_settings_again().inspect_err(|_| server.settings().slot_limit_mb = before)
 }
 
 /// Lets the slots of these absent members, which keep so many bytes, begin again.

@@ -13,7 +13,7 @@ use crate::postgres::wal::timeline_history::{newest_with_wal, write_missing_befo
 use super::OsPostgres;
 use super::release_replay::restart_if_parameters_too_low;
 use super::restore_access::{
-    RESTORE_TIMEOUT, end_distrusted_sessions, end_false_standbys, restore_access,
+    RESTORE_TIMEOUT, end_distrusted_sessions, evict_clients_from_member_slots, restore_access,
 };
 use super::restore_settings::restore_settings;
 
@@ -41,7 +41,7 @@ impl OsPostgres {
         }
         let access = restore_access(self.server(), &client, RESTORE_TIMEOUT).await;
         let access = access.and(end_distrusted_sessions(self.instance(), &client, members).await);
-        let access = access.and(end_false_standbys(&client).await);
+        let access = access.and(evict_clients_from_member_slots(&client).await);
         let restored = restore_settings(self.server(), &client).await;
         let replay = restart_if_parameters_too_low(self.instance(), &client).await;
         let archive = self.0.archive.maintain(&client).await;

@@ -192,14 +192,15 @@ impl ManagedServer {
     }
 
     pub(super) async fn check_user_files(&self) -> Result<Vec<BrokenFile>, PostgresError> {
-        let _alone = self.checking_files.lock().await;
+        let _checking = self.checking_files.lock().await;
         // Boxed, because nearly every operation contains this future.
         let broken = Box::pin(user_files::check(self.instance())).await.map_err(|why| {
             PostgresError::Transient(diagnostic!("cannot check the configuration files: {}", why))
         })?;
         let before = std::mem::replace(&mut *self.broken_files.lock(), broken.clone());
         for new in broken.iter().filter(|new| before.iter().all(|it| it.place != new.place)) {
-            let (name, BrokenFile { place, why, .. }) = (new.file.name(), new);
+            let name = new.file.name();
+            let BrokenFile { place, why, .. } = new;
             tracing::warn!("{place}: {why}; using the last good version of {name} instead");
         }
         if user_files::write_config_file(self.instance(), &broken).map_err(transient)? {
@@ -210,7 +211,8 @@ impl ManagedServer {
 
     /// The running server, if a node has started it.
     pub(super) fn own_server(&self) -> Option<Postmaster> {
-        postmaster(&self.instance().data).filter(|_| self.lease_file.is_open())
+        let server = postmaster(&self.instance.data)?;
+        self.lease_file.is_open().then_some(server)
     }
 }
 

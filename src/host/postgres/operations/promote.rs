@@ -26,7 +26,7 @@ use crate::postgres::wal::timeline_history::{timelines_with_history, write_missi
 
 use super::adopted_unlogged::run_unlogged_step;
 use super::clients::reject_clients;
-use super::restore_access::restore_access_at_once;
+use super::restore_access::restore_access_now;
 use super::{ManagedServer, OsPostgres, stale_history};
 
 /// How often the node checks whether a query delays the promotion.
@@ -45,7 +45,9 @@ impl OsPostgres {
     ) -> Result<TimelineOrigin, PostgresError> {
         let seen = self.observation().await?;
         let newest = newest_timeline_of(&seen, epoch);
-        if let Some(origin) = newest.filter(|_| seen.side == Side::Primary) {
+        if let Some(origin) = newest
+            && seen.side == Side::Primary
+        {
             return Ok(origin);
         }
         if seen.receiver.is_some() || self.server().settings().upstream().is_some() {
@@ -198,7 +200,7 @@ async fn wait_for_promotion(server: &ManagedServer) -> Result<(), SessionError> 
 /// it reads the new timeline from the control file.
 async fn prepare_for_rejoins(server: Arc<ManagedServer>) {
     let Ok(session) = server.session().await else { return };
-    restore_access_at_once(&server, &session).await;
+    restore_access_now(&server, &session).await;
     // With that role, a member that cannot wait requests the checkpoint itself.
     if server.instance().installation.has_checkpoint_role() {
         sleep(CHECKPOINT_DELAY).await;

@@ -15,7 +15,7 @@ use crate::postgres::wal::control_file::ControlFile;
 use super::ManagedServer;
 
 /// The startup process needs a moment to notice that it may go on.
-const NOTICED_AFTER: Duration = Duration::from_millis(30);
+const RESUME_DELAY: Duration = Duration::from_millis(30);
 
 pub(super) async fn remove_replay_hold(
     server: &ManagedServer,
@@ -44,7 +44,7 @@ pub(super) async fn remove_replay_hold(
              alone"
         );
     }
-    sleep(NOTICED_AFTER).await;
+    sleep(RESUME_DELAY).await;
     Ok(())
 }
 

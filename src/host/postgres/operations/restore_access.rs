@@ -44,7 +44,7 @@ pub(super) async fn restore_access(
 
 /// For a server that has just become a primary: the standbys cannot wait for the next
 /// maintenance. A failure must not keep the server from starting.
-pub(super) async fn restore_access_at_once(server: &ManagedServer, client: &Session) {
+pub(super) async fn restore_access_now(server: &ManagedServer, client: &Session) {
     if let Err(why) = restore_access(server, client, LOCAL_TIMEOUT).await {
         tracing::warn!("cannot check the roles that the nodes need: {why}; retrying in 10 s");
     }
@@ -93,7 +93,7 @@ pub(super) async fn end_distrusted_sessions(
 }
 
 /// A role with REPLICATION can occupy a member's slot.
-pub(super) async fn end_false_standbys(client: &Session) -> Result<(), PostgresError> {
+pub(super) async fn evict_clients_from_member_slots(client: &Session) -> Result<(), PostgresError> {
     let query = format!(
         "select pid from pg_stat_get_activity(null) where backend_type = 'walsender' \
          and usesysid not in (to_regrole('{REPLICATION_ROLE}'), to_regrole(current_user)) \

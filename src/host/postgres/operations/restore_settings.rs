@@ -27,10 +27,12 @@ pub(super) async fn restore_settings(
     );
     let changed = client.rows(&changed, LOCAL_TIMEOUT).await?;
     for row in &changed {
-        let [name, value, file] = [0, 1, 2].map(|column| row.text(column).unwrap_or_default());
+        let name = row.text(0).unwrap_or_default();
+        let value = row.text(1).unwrap_or_default();
+        let file = row.text(2).unwrap_or_default();
         tracing::warn!(
             "ignoring `{name} = '{value}'` in {file}: pg_replica sets this parameter. {}",
-            supported_way(name)
+            hint_for(name)
         );
     }
     if !changed.is_empty() {
@@ -51,7 +53,7 @@ pub(super) async fn restore_settings(
 }
 
 /// How a user can change the parameter, or what it does.
-fn supported_way(name: &str) -> String {
+fn hint_for(name: &str) -> String {
     let way = match name {
         "synchronous_commit" => {
             "A session or a transaction can still choose another value with SET."
@@ -96,11 +98,12 @@ async fn remove_overrides(client: &Session) -> Result<(), SessionError> {
          and lower(split_part(setting, '=', 2)) not in ('on', 'true', 'yes', '1', 'remote_apply')";
     let overrides = client.rows(OVERRIDES, LOCAL_TIMEOUT).await?;
     for row in &overrides {
-        let [of, setting] = [0, 1].map(|column| row.text(column).unwrap_or_default());
+        let of = row.text(0).unwrap_or_default();
+        let setting = row.text(1).unwrap_or_default();
         tracing::warn!(
             "removing {setting} from the settings of {of}: commits would not wait until a standby \
              has flushed them. {}",
-            supported_way("synchronous_commit")
+            hint_for("synchronous_commit")
         );
         client.execute(&format!("alter {of} reset synchronous_commit"), LOCAL_TIMEOUT).await?;
     }
@@ -113,12 +116,15 @@ async fn remove_overrides(client: &Session) -> Result<(), SessionError> {
 /// `ALTER SUBSCRIPTION` changes only this column, but needs a login to the subscription's database,
 /// which its owner can refuse. The catalog is shared, and running workers notice the change.
 async fn make_subscriptions_wait(client: &Session) -> Result<(), SessionError> {
-    const HASTY: &str = "select oid, subname, subsynccommit, \
+    const ASYNCHRONOUS: &str = "select oid, subname, subsynccommit, \
          (select datname from pg_database where pg_database.oid = subdbid) \
          from pg_subscription where not pg_is_in_recovery() \
          and lower(subsynccommit) not in ('on', 'true', 'yes', '1', 'remote_apply')";
-    for row in &client.rows(HASTY, LOCAL_TIMEOUT).await? {
-        let [oid, name, value, database] = [0, 1, 2, 3].map(|at| row.text(at).unwrap_or_default());
+    for row in &client.rows(ASYNCHRONOUS, LOCAL_TIMEOUT).await? {
+        let oid = row.text(0).unwrap_or_default();
+        let name = row.text(1).unwrap_or_default();
+        let value = row.text(2).unwrap_or_default();
+        let database = row.text(3).unwrap_or_default();
         let change = format!("update pg_subscription set subsynccommit = 'on' where oid = {oid}");
         client.execute(&change, LOCAL_TIMEOUT).await?;
         tracing::warn!(

@@ -118,7 +118,8 @@ impl ParameterManager {
             let unproven: Vec<_> = risky.chain(&pending_restart).cloned().collect();
             parameters::save_proven(instance, values, &unproven).map_err(transient)?;
         }
-        let (values, pending_restart) = (values.clone(), Some(pending_restart));
+        let values = values.clone();
+        let pending_restart = Some(pending_restart);
         *self.parameters.lock() = ClusterParameters { values, pending_restart, refused: None };
         Ok(())
     }

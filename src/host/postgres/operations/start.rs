@@ -21,7 +21,7 @@ use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
 use super::adopted_unlogged::prepare_unlogged_for_start;
-use super::restore_access::restore_access_at_once;
+use super::restore_access::restore_access_now;
 use super::volume_ages::CountAt;
 use super::{ManagedServer, OsPostgres, stale_history};
 
@@ -121,7 +121,7 @@ impl OsPostgres {
         };
         let lease_file = self.server().create_lease_file(epoch).map_err(transient)?;
         let mut started = server::start(instance, &lease_file, &overrides, has_no_upstream).await;
-        if let Some(less) = started.as_ref().err().and_then(|why| less_memory(instance, why)) {
+        if let Some(less) = started.as_ref().err().and_then(|why| memory_fallback(instance, why)) {
             overrides.extend(less);
             started = server::start(instance, &lease_file, &overrides, has_no_upstream).await;
         }
@@ -150,7 +150,7 @@ async fn finish_start(
     }
     match server.session().await {
         Ok(session) => {
-            restore_access_at_once(server, &session).await;
+            restore_access_now(server, &session).await;
             note_memory(server.instance(), &session).await;
             Ok(())
         }
@@ -165,12 +165,14 @@ async fn finish_start(
 
 /// The memory of the last start, if the user's files ask for more than the host has. Only a real
 /// start shows that. New parameters of the cluster are taken back first.
-fn less_memory(
+fn memory_fallback(
     instance: &PostgresInstance,
     why: &ServerStartError,
 ) -> Option<[(&'static str, u64); 2]> {
-    let lacks_memory = why.to_string().contains("could not map anonymous shared memory");
-    if !lacks_memory || parameters::load(instance).ok() != parameters::load_proven(instance).ok() {
+    let is_out_of_memory = why.to_string().contains("could not map anonymous shared memory");
+    if !is_out_of_memory
+        || parameters::load(instance).ok() != parameters::load_proven(instance).ok()
+    {
         return None;
     }
     let buffers = instance.read_text(&instance.home.join(BUFFERS)).ok()?.parse().ok()?;

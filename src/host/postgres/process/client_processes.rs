@@ -24,12 +24,12 @@ pub(crate) async fn end_backends(data: &Path) -> Result<usize, PostgresError> {
     end(data, Title::is_client_backend).await
 }
 
-async fn end(data: &Path, is_meant: fn(&Title) -> bool) -> Result<usize, PostgresError> {
+async fn end(data: &Path, is_target: fn(&Title) -> bool) -> Result<usize, PostgresError> {
     let data = data.to_owned();
     let end = move || {
         let Some(server) = postmaster(&data) else { return Ok(0) };
         let all = children(server.pid)?.into_iter();
-        let clients = all.filter(|child| is_meant(&Title::of(*child)));
+        let clients = all.filter(|child| is_target(&Title::of(*child)));
         Ok(clients.filter(|client| kill_process(*client, Signal::TERM).is_ok()).count())
     };
     briefly_blocking(end).await.map_err(transient)

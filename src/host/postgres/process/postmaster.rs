@@ -32,11 +32,14 @@ pub(crate) struct Postmaster {
 pub(crate) fn postmaster(data: &Path) -> Option<Postmaster> {
     let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    let (process, started) = (lines.first()?, lines.get(2)?);
+    let process = lines.first()?;
+    let started = lines.get(2)?;
     // `postgres --single` writes a negative number.
     let pid = Pid::from_raw(process.parse().ok().filter(|number| *number > 0)?)?;
     // A killed server leaves the file behind, and another process may have its number by now.
-    is_server_process(pid, data).then_some(())?;
+    if !is_server_process(pid, data) {
+        return None;
+    }
     let status = match lines.get(7).copied().unwrap_or_default() {
         "ready" => PostmasterStatus::Ready,
         "stopping" => PostmasterStatus::Stopping,
@@ -69,14 +72,14 @@ pub(super) fn kill_orphaned_loggers(data: &Path) {
 /// Whether any process exists that may serve clients. Also `true` if that cannot be determined.
 /// `postgres --single`, which `pg_rewind` runs to recover a directory, serves nobody.
 pub(crate) fn may_serve_clients(data: &Path) -> bool {
-    const ALONE: [&[u8]; 3] = [b"--single", b"--check", b"--boot"];
+    const STANDALONE_MODES: [&[u8]; 3] = [b"--single", b"--check", b"--boot"];
     let Ok(processes) = server_processes(data) else { return true };
     processes.into_iter().any(|process| {
         let command = command_line(process);
         // The command line of a process that has ended is empty.
         let mut words = command.split(|byte| *byte == 0);
         words.next().is_some_and(|name| !name.is_empty())
-            && !words.next().is_some_and(|mode| ALONE.contains(&mode))
+            && !words.next().is_some_and(|mode| STANDALONE_MODES.contains(&mode))
             && !Title::of(process).is_logger()
     })
 }

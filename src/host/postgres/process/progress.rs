@@ -20,8 +20,11 @@ use super::title::Title;
 pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     let mut workers: Vec<(Pid, Title)> =
         children(postmaster(data)?.pid).ok()?.into_iter().map(|it| (it, Title::of(it))).collect();
-    let stopping = workers.iter().filter(|_| is_stopping);
-    let exit_ticks: u64 = stopping.filter_map(|(pid, _)| slow_exit_ticks(&stat_of(*pid))).sum();
+    let exit_ticks: u64 = if is_stopping {
+        workers.iter().filter_map(|(pid, _)| slow_exit_ticks(&stat_of(*pid))).sum()
+    } else {
+        0
+    };
     let ends_processes = exit_ticks > 0;
     workers.retain(|(_, title)| title.is_checkpointer() || title.is_startup());
     let bytes: Vec<u64> = workers.iter().filter_map(|(pid, _)| bytes_moved_by(*pid)).collect();
@@ -31,7 +34,7 @@ pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
         done_bytes: if only_replays { 0 } else { bytes.iter().sum() },
         total_bytes: None,
         waits_for_disk: ends_processes || workers.iter().any(|(pid, _)| waits_for_disk(*pid)),
-        open_tables: startup.filter(|_| !is_stopping).map_or(exit_ticks, open_tables),
+        open_tables: if is_stopping { exit_ticks } else { startup.map_or(0, open_tables) },
     })
 }
 
@@ -71,7 +74,9 @@ fn slow_exit_ticks(stat: &str) -> Option<u64> {
     const PF_EXITING: u64 = 4;
     const PAGE_FAULTS_MIN: u64 = 2_000;
     let field = |at| stat.split(' ').nth(at).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
-    let (flags, page_faults, system_ticks) = (field(6), field(7), field(12));
+    let flags = field(6);
+    let page_faults = field(7);
+    let system_ticks = field(12);
     let is_exiting = flags & PF_EXITING != 0 && !stat.starts_with('Z');
     (is_exiting && page_faults >= PAGE_FAULTS_MIN).then_some(system_ticks)
 }

@@ -56,7 +56,8 @@ fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
     let data = lines.next().map(PathBuf::from).unwrap_or_default();
     let is_alive = pid.is_some_and(|pid| test_kill_process(pid) != Err(rustix::io::Errno::SRCH));
     if is_alive && data != instance.data {
-        let (data, port) = (data.display(), instance.port);
+        let data = data.display();
+        let port = instance.port;
         let why = format!("another server (data directory {data}) has the socket of port {port}");
         return Err(io::Error::other(why));
     }

@@ -138,14 +138,15 @@ async fn wait_until_ready(
             break;
         }
         let is_undecided = has_no_upstream && consistent_since.is_none();
-        let said = if is_undecided { messages.read() } else { String::new() };
-        if consistent_since.is_some() || times_said(&said, CONSISTENT) > 0 {
+        let log = if is_undecided { messages.read() } else { String::new() };
+        if consistent_since.is_some() || count_messages(&log, CONSISTENT) > 0 {
             let since = consistent_since.get_or_insert_with(Instant::now);
             accepts_sessions = since.elapsed() < STUCK_AFTER;
             if !accepts_sessions {
                 break;
             }
-        } else if times_said(&said, OUT_OF_WAL) >= 2 && missing(&instance.data) == Missing::Nothing
+        } else if count_messages(&log, OUT_OF_WAL) >= 2
+            && missing(&instance.data) == Missing::Nothing
         {
             kill_server(&instance.data, KillReason::WalMissing).await;
             set_inconsistent(&instance.data).map_err(transient)?;
@@ -167,7 +168,7 @@ async fn wait_until_ready(
 }
 
 /// How many messages of the startup process in `log` begin with `text`.
-fn times_said(log: &str, text: &str) -> usize {
+fn count_messages(log: &str, text: &str) -> usize {
     let messages = log.lines().filter_map(|line| server_log::message_of("startup LOG", line));
     messages.filter(|message| message.starts_with(text)).count()
 }
@@ -200,7 +201,7 @@ mod tests {
     fn a_client_cannot_speak_for_the_startup_process() {
         let text = "consistent recovery state reached";
         let said =
-            |rest: &str| times_said(&format!("2026-12-22 02:00:00.123 UTC [8] {rest}"), text);
+            |rest: &str| count_messages(&format!("2026-12-22 02:00:00.123 UTC [8] {rest}"), text);
         assert_eq!(said(&format!("startup LOG:  {text} at 0/3000000")), 1);
         assert_eq!(said(&format!("client backend ::1 ERROR:  [8] startup LOG:  {text}")), 0);
         assert_eq!(said(&format!("client backend ::1 ERROR:  \n\t2 [8] startup LOG:  {text}")), 0);

@@ -16,7 +16,7 @@ use super::postmaster::{Postmaster, is_running};
 
 /// The other processes end a few milliseconds after the postmaster, and may serve clients until
 /// then.
-const OTHERS_END_WITHIN: Duration = Duration::from_secs(1);
+const CHILD_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Watches the server that was observed last.
 #[derive(Default)]
@@ -32,7 +32,9 @@ impl ServerEnd {
         let mut watched = self.watched_run.lock();
         if *watched != server.run_id {
             watched.clone_from(&server.run_id);
-            let (postmaster, data, ended) = (server.pid, data.to_owned(), self.ended.clone());
+            let postmaster = server.pid;
+            let data = data.to_owned();
+            let ended = self.ended.clone();
             let wait = move || {
                 wait_for_end(postmaster, data);
                 ended.notify_one();
@@ -52,7 +54,7 @@ fn wait_for_end(postmaster: Pid, data: PathBuf) {
     // An error means that it has ended already.
     let Ok(process) = pidfd_open(postmaster, PidfdFlags::empty()) else { return };
     while poll(&mut [PollFd::new(&process, PollFlags::IN)], None) == Err(Errno::INTR) {}
-    let limit = Instant::now() + OTHERS_END_WITHIN;
+    let limit = Instant::now() + CHILD_EXIT_TIMEOUT;
     while Instant::now() < limit && is_running(&data) {
         thread::sleep(POLL_INTERVAL);
     }

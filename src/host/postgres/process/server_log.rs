@@ -107,7 +107,9 @@ pub(crate) fn read_lines(log: &Path, from: u64) -> (String, u64) {
 /// At most `limit` bytes from the position `from`, and where the first line among them begins. What
 /// is before that may be from the middle of a client's query, and look like any line.
 fn read_at(log: &Path, from: u64, limit: u64) -> io::Result<(Vec<u8>, usize)> {
-    let (mut file, mut before, mut bytes) = (fs::File::open(log)?, [b'\n'], Vec::new());
+    let mut file = fs::File::open(log)?;
+    let mut before = [b'\n'];
+    let mut bytes = Vec::new();
     if from > 0 {
         file.seek(SeekFrom::Start(from - 1))?;
         file.read_exact(&mut before)?;
@@ -137,7 +139,10 @@ pub(crate) fn read_since(log: &Path, from: u64) -> String {
 /// the prefix has no text of theirs, and PostgreSQL indents the further lines of a message.
 pub(crate) fn message_of<'a>(author: &str, line: &'a str) -> Option<&'a str> {
     let has_time = line.starts_with(|first: char| first.is_ascii_digit());
-    let (_, rest) = line.split_once(" [").filter(|_| has_time)?;
+    if !has_time {
+        return None;
+    }
+    let (_, rest) = line.split_once(" [")?;
     rest.split_once("] ")?.1.strip_prefix(author)?.strip_prefix(":  ")
 }
 

@@ -56,7 +56,8 @@ pub(crate) fn flush_lsn(instance: &PostgresInstance, server: &Postmaster) -> Opt
         return None;
     }
     let stored = FILE.read(instance, &server.run_id).ok().flatten()?;
-    parse_lsn(&stored).filter(|_| ServerSettings::read(instance).upstream().is_none())
+    let flush_lsn = parse_lsn(&stored)?;
+    ServerSettings::read(instance).upstream().is_none().then_some(flush_lsn)
 }
 
 /// The server is not stuck any more, or is about to get an upstream.

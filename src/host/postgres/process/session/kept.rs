@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::postgres::configuration::instance::PostgresInstance;
 
 use super::unfinished_logins::UnfinishedLogins;
-use super::{HAS_RIGHTS, LOCAL_TIMEOUT, Session, SessionError, connect};
+use super::{HAS_PRIVILEGES, LOCAL_TIMEOUT, Session, SessionError, connect};
 
 /// How many idle sessions are kept. The maintenance uses two at a time.
 const IDLE: usize = 2;
@@ -55,7 +55,7 @@ impl KeptSessions {
         loop {
             let kept = self.shared.idle().pop();
             let Some(session) = kept else { return connect(instance).await };
-            match session.row(&format!("select {HAS_RIGHTS}"), LOCAL_TIMEOUT).await {
+            match session.row(&format!("select {HAS_PRIVILEGES}"), LOCAL_TIMEOUT).await {
                 Ok(row) if row.is_true(0) => return Ok(session),
                 Err(why @ SessionError::TimedOut(_)) => return Err(why),
                 // A client has locked a catalog of this session's database. A new login falls
@@ -85,14 +85,15 @@ impl KeptSessions {
         if !renewal.as_ref().is_none_or(is_due) {
             return;
         }
-        let (shared, instance) = (self.shared.clone(), instance.clone());
+        let shared = self.shared.clone();
+        let instance = instance.clone();
         let task = tokio::spawn(async move {
             shared.logins.end_slow_ones(&instance.data).await;
             let missing = IDLE.saturating_sub(shared.idle().len());
             for _ in 0..missing {
                 let Ok(session) = connect(&instance).await else { break };
                 // From now on the answer is in the session's cache, even while catalogs are locked.
-                let _ = session.execute(&format!("select {HAS_RIGHTS}"), LOCAL_TIMEOUT).await;
+                let _ = session.execute(&format!("select {HAS_PRIVILEGES}"), LOCAL_TIMEOUT).await;
                 shared.keep(session);
             }
         });

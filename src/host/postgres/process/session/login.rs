@@ -38,7 +38,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A local login that takes longer may be waiting for a lock on its database, which is being
 /// dropped or renamed. The node then tries the next database at the same time.
-const DATABASE_PATIENCE: Duration = Duration::from_millis(250);
+const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 
 /// The database of a login for streaming.
 const NO_DATABASE: &str = "";
@@ -80,7 +80,7 @@ pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, Sess
     // The node may have to restore its roles before the server has a lease.
     let options = &format!("{READ_WRITE} -c pg_replica.commit_fence=off");
     let login = |database| connect_locally(instance, database, options);
-    in_any_database(&DATABASES, LOCAL_TIMEOUT, DATABASE_PATIENCE, login).await
+    in_any_database(&DATABASES, LOCAL_TIMEOUT, FALLBACK_DELAY, login).await
 }
 
 /// Logs in to this host's server to check it. The session is read-only if those of clients are.
@@ -88,7 +88,7 @@ pub(crate) async fn connect_for_check(
     instance: &PostgresInstance,
 ) -> Result<Session, SessionError> {
     let login = |database| connect_locally(instance, database, "-c pg_replica.commit_fence=off");
-    in_any_database(&DATABASES, LOCAL_TIMEOUT, DATABASE_PATIENCE, login).await
+    in_any_database(&DATABASES, LOCAL_TIMEOUT, FALLBACK_DELAY, login).await
 }
 
 /// Logs in to a user's database on this host, for one statement that works only there.

@@ -50,7 +50,7 @@ pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Whether a session still has its rights. Without them, PostgreSQL hides what other processes do,
 /// and reports no error.
-const HAS_RIGHTS: &str = "pg_has_role('pg_read_all_stats', 'usage')";
+const HAS_PRIVILEGES: &str = "pg_has_role('pg_read_all_stats', 'usage')";
 
 /// How long a session with [`TEMPLATE`] is used again. `CREATE DATABASE` waits 5 s for its end.
 const TEMPLATE_USE_MAX: Duration = Duration::from_secs(1);
@@ -148,7 +148,8 @@ pub(crate) struct Row(SimpleQueryRow);
 
 impl Session {
     fn new(client: Client, connection: JoinHandle<()>, database: &'static str) -> Self {
-        let (began, unanswered) = (Instant::now(), AtomicU32::new(0));
+        let began = Instant::now();
+        let unanswered = AtomicU32::new(0);
         Self { client, connection, database, began, backend: None, unanswered }
     }
 
@@ -202,8 +203,9 @@ impl Session {
 
     /// Whether it may be kept for later queries.
     pub(crate) fn is_reusable(&self) -> bool {
-        let is_in_the_way = self.database == TEMPLATE && self.began.elapsed() > TEMPLATE_USE_MAX;
-        !self.is_closed() && self.unanswered.load(Ordering::Relaxed) == 0 && !is_in_the_way
+        let blocks_create_database =
+            self.database == TEMPLATE && self.began.elapsed() > TEMPLATE_USE_MAX;
+        !self.is_closed() && self.unanswered.load(Ordering::Relaxed) == 0 && !blocks_create_database
     }
 }
 
@@ -215,7 +217,7 @@ impl Drop for Session {
         if is_busy || self.backend.is_some() {
             self.connection.abort();
         }
-        if let Some(backend) = self.backend.as_ref().filter(|_| is_busy) {
+        if is_busy && let Some(backend) = &self.backend {
             // An error means that the process has ended already.
             let _ = pidfd_send_signal(backend, Signal::TERM);
         }

@@ -30,7 +30,7 @@ static QUEUES: Mutex<BTreeMap<Kind, Weak<Queue>>> = Mutex::new(BTreeMap::new());
 struct Queue {
     turn: Arc<AsyncMutex<()>>,
     /// Held by the one login that has passed its turn on, and still hangs.
-    aside: AsyncMutex<()>,
+    overdue: AsyncMutex<()>,
 }
 
 /// The right to begin a login.
@@ -56,13 +56,14 @@ impl Turn {
         self,
         login: impl Future<Output = Result<T, SessionError>> + Send + 'static,
     ) -> Result<T, SessionError> {
-        let (Self(queue, turn), mut login) = (self, Box::pin(login));
+        let Self(queue, turn) = self;
+        let mut login = Box::pin(login);
         let task = tokio::spawn(async move {
             if let Ok(result) = timeout(PATIENCE, &mut login).await {
                 return result;
             }
-            let aside = queue.aside.try_lock();
-            if aside.is_ok() {
+            let overdue = queue.overdue.try_lock();
+            if overdue.is_ok() {
                 drop(turn);
             }
             login.await

@@ -131,7 +131,8 @@ where
     type Future = BoxFuture<'static, Result<Self::Stream, T::Error>>;
 
     fn connect(self, stream: S) -> Self::Future {
-        let (connecting, replication) = (self.0.connect(stream), self.1);
+        let connecting = self.0.connect(stream);
+        let replication = self.1;
         Box::pin(async move { Ok(WalsenderStream::new(connecting.await?, replication)) })
     }
 }
