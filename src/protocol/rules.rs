@@ -72,6 +72,13 @@ impl Rules {
         self.broken_by.is_none()
     }
 
+    /// Always true, because mutants exist only in the simulator.
+    #[cfg(not(feature = "sim"))]
+    #[must_use]
+    pub const fn are_all_kept(self) -> bool {
+        true
+    }
+
     /// The same rules with limits so many times smaller, so that a short run reaches them.
     #[cfg(feature = "sim")]
     #[must_use]

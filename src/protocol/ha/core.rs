@@ -146,8 +146,7 @@ impl Core {
         self.coordinator.iter().for_each(|it| it.assert_consistent(self.cx.now));
         // A mutant has to be caught by the invariant that it violates, not by an assertion.
         if self.cx.rules.are_all_kept() {
-            self.agent.assert_consistent(&self.cx);
-            self.agent.assert_actions(unfinished, &self.cx);
+            self.agent.assert_consistent(unfinished, &self.cx);
         }
     }
 }

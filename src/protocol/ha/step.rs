@@ -34,6 +34,9 @@ impl Core {
         self.agent.review(&mut self.cx);
         self.review_coordinator();
         self.agent.update_role(&mut self.cx);
+        if self.cx.rules.are_all_kept() {
+            self.agent.assert_safe(&self.cx);
+        }
         #[cfg(feature = "sim")]
         self.assert_consistent(unfinished);
         actions.append(&mut self.cx.actions);

@@ -7,12 +7,15 @@ use std::time::Duration;
 use crate::ids::{ActionId, Epoch, Moment};
 
 use super::Agent;
-use super::decide::remedies::Stance;
+use super::role_state::{LeaderDowntime, RoleState};
 use crate::ha::action::Action;
 use crate::ha::context::Context;
 use crate::ha::event::{Ask, HeartbeatReply};
 use crate::ha::lease::Lease;
 use crate::ha::timers::Timer;
+
+/// How long, on top of the restart limit, a primary keeps its lease while it tries to step down.
+const STEP_DOWN_LIMIT: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// The regular round: reports, observes and checks.
@@ -56,9 +59,23 @@ impl Agent {
         }
     }
 
-    /// While this member has the lease, nobody else can serve.
+    /// A primary whose PostgreSQL is down normally keeps renewing its lease, so that it can restart
+    /// or step down without delay. However, a stalled disk can block the start, the stop, and even
+    /// this member's Raft writes. As a last resort, the member lets its lease expire, so that the
+    /// guard kills PostgreSQL and another member can take over.
     fn wants_lease(&self, cx: &Context) -> bool {
-        cx.is_elected() && self.symptom_for(Stance::GiveUpLease, cx).is_none()
+        let Some(primary) = self.state.primary() else { return false };
+        if self.postgres.why_unobservable(cx.now).is_some() {
+            return false;
+        }
+        let limit = self.restart_limit(cx);
+        if !self.is_down(cx) {
+            return !primary.is_down_longer_than(limit, cx.now);
+        }
+        // Until it is promoted, a primary keeps trying to start, and the Raft leader enforces the
+        // timeout.
+        let may_keep_trying = !cx.control.primary_is_promoted() && self.running.is_none();
+        may_keep_trying || !primary.is_down_longer_than(limit + STEP_DOWN_LIMIT, cx.now)
     }
 
     pub(crate) fn on_heartbeat_reply(
@@ -74,10 +91,15 @@ impl Agent {
             leader.unanswered = leader.unanswered.saturating_add(1);
             return;
         };
-        let is_first = reply.heard && self.primary.told_down.is_none();
-        if needs_renewal && (reply.down_ms > 0 || is_first) {
-            self.primary.told_down = Some((cx.now, Duration::from_millis(reply.down_ms)));
-            self.primary.told_after = cx.control.last_event();
+        if let RoleState::Primary(primary) = &mut self.state {
+            let is_first = reply.heard && primary.downtime_from_leader.is_none();
+            if reply.down_ms > 0 || is_first {
+                primary.downtime_from_leader = Some(LeaderDowntime {
+                    duration: Duration::from_millis(reply.down_ms),
+                    received_at: cx.now,
+                    last_event: cx.control.last_event(),
+                });
+            }
         }
         if reply.heard {
             leader.unheard_since = None;
@@ -140,6 +162,7 @@ impl Agent {
 }
 
 fn arm_guard(lease: Lease, cx: &mut Context) {
-    let (id, deadline) = (cx.next_action_id(), lease.guard_at(cx.timing()));
+    let id = cx.next_action_id();
+    let deadline = lease.guard_at(cx.timing());
     cx.actions.push(Action::ArmGuard { id, lease, deadline });
 }

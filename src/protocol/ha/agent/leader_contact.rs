@@ -46,7 +46,9 @@ impl LeaderContact {
     /// To whom the next heartbeat goes: the leader; or, if the leader does not answer, the other
     /// members in turn, because one of them may reach it.
     pub(super) fn next_target(&mut self, cx: &Context) -> Option<NodeId> {
-        let (me, control, leader) = (cx.me, &cx.control, cx.raft.leader);
+        let me = cx.me;
+        let control = &cx.control;
+        let leader = cx.raft.leader;
         if leader == Some(me) || (leader.is_some() && self.unanswered < RELAY_AFTER) {
             return leader;
         }

@@ -4,8 +4,6 @@
 //! elections and promotions come first.
 
 use super::Agent;
-use super::decide::remedies::Stance;
-use super::decide::symptoms::Symptom;
 use crate::ha::action::Operation;
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
@@ -29,8 +27,7 @@ impl Agent {
             self.member_requests.insert(request);
         }
         // A base backup that hangs begins again. One that makes progress is what was asked for.
-        let hangs = self.symptom_for(Stance::TellOperator, cx) == Some(Symptom::NoProgress);
-        if request == MemberRequest::Reinitialise && hangs {
+        if request == MemberRequest::Reinitialise && self.is_operation_stuck(cx) {
             self.member_requests.insert(MemberRequest::Restart);
         }
         Ok(answer)
@@ -66,17 +63,17 @@ impl Agent {
             return Err(format!("{me} is a witness and has no PostgreSQL"));
         }
         let primary = cx.control.elected.primary;
-        let aside = self.postgres.last().map_or(0, |seen| seen.details.retained_bytes);
+        let retained = self.postgres.last().map_or(0, |seen| seen.details.retained_bytes);
         let repair_fails = self.retry.failures > 0 && self.is_down(cx) && cx.should_stream();
         match request {
-            MemberRequest::Purge if aside == 0 && repair_fails => {
+            MemberRequest::Purge if retained == 0 && repair_fails => {
                 Ok(format!("{me} deletes its data directory if a base backup waits for that room"))
             }
-            MemberRequest::Purge if aside == 0 => {
+            MemberRequest::Purge if retained == 0 => {
                 Err(format!("{me} has no data directory or WAL that was retained"))
             }
             MemberRequest::Purge => {
-                Ok(format!("{me} deletes what was retained ({} MB)", aside.div_ceil(1 << 20)))
+                Ok(format!("{me} deletes what was retained ({} MB)", retained.div_ceil(1 << 20)))
             }
             _ if self.is_of_other_cluster(cx) => Err(format!(
                 "the data directory of {me} belongs to another cluster, so the node does not touch \

@@ -5,7 +5,6 @@
 //! starts operations and handles their outcomes, [`heartbeat`] renews the lease, and [`report`]
 //! tells the others.
 
-#[cfg(feature = "sim")]
 mod assertions;
 mod decide;
 mod heartbeat;
@@ -14,13 +13,14 @@ mod leader_contact;
 mod member_requests;
 mod operations;
 mod report;
+mod role_state;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::ControlState;
 use crate::diagnostic::Diagnostic;
-use crate::ids::{ActionId, Epoch, Lsn, Moment, WalPosition};
+use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Observation, Process, Side};
 
 use super::action::Operation;
@@ -31,7 +31,6 @@ use super::role::Role;
 
 pub use decide::fencing::FenceReason;
 pub use decide::stop::{Overdue, StopReason};
-use decide::symptoms::Waits;
 pub(super) use knowledge::checks::CheckPace;
 use knowledge::checks::Checks;
 use knowledge::continuity::Continuity;
@@ -40,6 +39,7 @@ use knowledge::instructions::{ConfiguredUpstream, Instructions};
 use knowledge::postgres_view::PostgresView;
 use leader_contact::LeaderContact;
 use operations::{Retry, RunningOperation};
+use role_state::RoleState;
 
 /// During a failover, clients wait for every operation. Checks and read replicas would compete with
 /// these operations for the processor and the disk, so they wait for up to this long.
@@ -51,6 +51,11 @@ const SIGN_OF_PRIMARY_LASTS: Duration = Duration::from_secs(3);
 /// What the agent remembers. None of it has to survive a restart of the node.
 #[derive(Debug, Default)]
 pub(crate) struct Agent {
+    /// The role that the control state assigns, with the state specific to that role.
+    pub(super) state: RoleState,
+    /// When this node learned of the latest election or end of an epoch.
+    epoch_since: Moment,
+
     // What is known of PostgreSQL.
     pub(super) postgres: PostgresView,
     checks: Checks,
@@ -62,6 +67,8 @@ pub(crate) struct Agent {
     /// The operation in progress. Only a stop may start before it has ended.
     pub(super) running: Option<RunningOperation>,
     retry: Retry,
+    /// When the checkpoint that precedes a planned shutdown was requested.
+    checkpoint_since: Option<Moment>,
     /// What an operator asked of this member's PostgreSQL, and was not done yet.
     pub(super) member_requests: BTreeSet<MemberRequest>,
     /// The parameters that PostgreSQL refused, and why.
@@ -70,6 +77,7 @@ pub(crate) struct Agent {
     problem: Option<Diagnostic>,
 
     // This member in the cluster.
+    /// The role that was last announced to users and hooks.
     pub(super) role: Role,
     standing: Standing,
     pub(super) leader: LeaderContact,
@@ -85,46 +93,6 @@ pub(crate) struct Agent {
     has_stood_for_election: bool,
     /// When a primary that needs no standby last wrote WAL, if it had missed a renewal by then.
     unheard_commit: Option<(Epoch, Moment)>,
-
-    // What an election, or the end of an epoch, replaces.
-    /// When this node learned of it.
-    epoch_since: Moment,
-    pub(super) primary: PrimaryMemory,
-    waits: Waits,
-    /// Set while this standby is detached for the next election.
-    detached: Option<Detached>,
-}
-
-/// What only the elected primary needs, and only for one epoch.
-#[derive(Debug, Default)]
-pub(super) struct PrimaryMemory {
-    /// Why PostgreSQL can never be promoted; `None` if it has not refused.
-    refused_promotion: Option<String>,
-    /// Where the WAL ended when PostgreSQL opened as primary. Clients may connect once the
-    /// synchronous standbys have it. `None` unless they wait for that.
-    pub(super) recovered_wal_end: Option<Lsn>,
-    /// Since when PostgreSQL has not been up.
-    down_since: Option<Moment>,
-    /// Whether this node has interrupted a start because it took too long.
-    start_was_too_slow: bool,
-    /// When PostgreSQL was last seen to accept clients, with a lease.
-    last_served: Option<Moment>,
-    /// When the Raft leader last said for how long the primary has not served, and what it said.
-    told_down: Option<(Moment, Duration)>,
-    /// The number of the last entry of the history at that time.
-    told_after: u64,
-    /// When the checkpoint before a planned shutdown was requested; `None` if it was not.
-    checkpoint_since: Option<Moment>,
-}
-
-/// The promise that an election relies on: until the next epoch this member receives no WAL and
-/// runs no primary, so its WAL position does not change.
-#[derive(Clone, Copy, Debug)]
-struct Detached {
-    /// The epoch that has ended.
-    epoch: Epoch,
-    /// Where its WAL ends. `None` if it has no database.
-    position: Option<WalPosition>,
 }
 
 impl Agent {
@@ -133,7 +101,7 @@ impl Agent {
         let is_promoted = cx.control.timelines.keys().last() != before.timelines.keys().last();
         let is_other_primary = cx.control.elected != before.elected;
         if cx.control.cascade_source(cx.me) != before.cascade_source(cx.me) {
-            self.directory.forget_refusal();
+            self.forget_refusal();
         }
         if cx.control.upgrade != before.upgrade {
             self.observe(cx);
@@ -146,7 +114,8 @@ impl Agent {
             self.postgres.outdated_before = cx.now;
         }
         if is_other_primary || is_promoted {
-            (self.retry.failures, self.retry.at) = (0, cx.now);
+            self.retry.failures = 0;
+            self.retry.at = cx.now;
             self.observe(cx);
         }
     }
@@ -154,10 +123,8 @@ impl Agent {
     /// A primary was elected, or an epoch has ended: what depended on the last primary is void.
     fn begin_epoch(&mut self, cx: &mut Context) {
         self.epoch_since = cx.now;
-        self.primary = PrimaryMemory::default();
-        self.waits = Waits::default();
-        self.detached = None;
-        self.directory.forget_refusal();
+        self.state = RoleState::assigned(cx);
+        self.checkpoint_since = None;
         // An operation may be about to change what the last observation shows.
         self.postgres.outdated_before = cx.now;
         if cx.is_elected() {
@@ -192,7 +159,13 @@ impl Agent {
         is_serving || is_streaming || cx.now.since(last_sign) < SIGN_OF_PRIMARY_LASTS
     }
 
-    /// The operation in progress.
+    /// Whether no PostgreSQL process is running, according to the last observation or to a stop
+    /// that has completed since. A node that has just restarted may have no observation at all.
+    fn is_down(&self, cx: &Context) -> bool {
+        (self.postgres.is_stopped && cx.rules.remember_stopped_postgres())
+            || self.postgres.last().is_some_and(|seen| seen.process.is_down())
+    }
+
     pub(super) fn operation(&self) -> Option<&Operation> {
         self.running.as_ref().map(|running| &running.operation)
     }

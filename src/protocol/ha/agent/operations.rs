@@ -9,9 +9,10 @@ use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Outcome, PostgresError, Process, Side, StartMode, UpgradeWork};
 
 use super::Agent;
-use super::decide::remedies::limits_of;
+use super::decide::limits::max_backoff;
 use super::decide::stop::StopReason;
 use super::knowledge::continuity::Continuity;
+use super::role_state::RoleState;
 use crate::ha::action::{Action, Operation};
 use crate::ha::context::Context;
 use crate::ha::core::{PROPOSAL_LIMIT, RETRY_MIN};
@@ -60,7 +61,9 @@ impl Agent {
         stop_reason: Option<StopReason>,
         cx: &mut Context,
     ) {
-        let (id, epoch, since) = (cx.next_action_id(), cx.epoch(), cx.now);
+        let id = cx.next_action_id();
+        let epoch = cx.epoch();
+        let since = cx.now;
         let restarts_crashed_primary =
             matches!(operation, Operation::Start(StartMode::Standby { .. }))
                 && cx.control.elected.end_reason == Some(EndReason::PostgresStopped)
@@ -106,12 +109,15 @@ impl Agent {
         self.instructions.succeed(&ended.operation);
         if ended.operation.replaces_data() {
             self.directory.note_replaced();
+            self.forget_refusal();
             self.continuity = Continuity::default();
         }
         match &ended.operation {
             Operation::BaseBackup(_) => {
                 self.directory.needs_base_backup = false;
-                self.waits.note_copy();
+                if let RoleState::Standby(standby) = &mut self.state {
+                    standby.stream.note_base_backup();
+                }
                 self.member_requests.remove(&MemberRequest::Reinitialise);
             }
             Operation::Start(how) => {
@@ -125,7 +131,7 @@ impl Agent {
             Operation::Purge => {
                 self.member_requests.remove(&MemberRequest::Purge);
             }
-            Operation::Checkpoint => self.primary.checkpoint_since = Some(ended.since),
+            Operation::Checkpoint => self.checkpoint_since = Some(ended.since),
             Operation::SetParameters(_) => {
                 self.rejected_parameters = None;
                 self.member_requests.remove(&MemberRequest::Reload);
@@ -140,30 +146,34 @@ impl Agent {
             | Operation::AcceptClients => {}
         }
         if let OperationResult::Rewound(report) = result {
-            let (from, to) = (report.diverged_from, report.diverged_to);
-            let aside = if from < to {
+            let from = report.diverged_from;
+            let to = report.diverged_to;
+            let retained = if from < to {
                 format!("; its own WAL from there to {to} was retained")
             } else {
                 String::new()
             };
-            cx.log(format!("rewound the data directory to {from}{aside}"));
+            cx.log(format!("rewound the data directory to {from}{retained}"));
         }
     }
 
     /// A stop has returned: no PostgreSQL process runs any more.
     fn note_stopped(&mut self, now: Moment) {
-        if self.postgres.is(Process::Hung) && self.primary.down_since.is_some() {
+        if self.postgres.is(Process::Hung)
+            && let RoleState::Primary(primary) = &mut self.state
+            && primary.down_since.is_some()
+        {
             // A hung server could not come back before it was stopped.
-            self.primary.down_since = Some(now);
+            primary.down_since = Some(now);
         }
         self.postgres.note_stopped();
         self.member_requests.remove(&MemberRequest::Restart);
         self.checks.forget();
-        self.primary.checkpoint_since = None;
+        self.checkpoint_since = None;
     }
 
     fn on_failure(&mut self, operation: &Operation, why: &PostgresError, cx: &mut Context) {
-        let (_, pause_max) = limits_of(operation, cx.timing());
+        let pause_max = max_backoff(operation);
         if matches!(operation, Operation::Stop(_)) {
             // Failed stops do not delay the operations after them.
             self.retry.stop_at = cx.now + pause_max;
@@ -176,17 +186,19 @@ impl Agent {
         cx.review_agent_at(self.retry.at);
         if *operation == Operation::Checkpoint {
             // The shutdown can do without it.
-            self.primary.checkpoint_since = Some(cx.now);
+            self.checkpoint_since = Some(cx.now);
         }
         let is_permanent = !why.is_transient();
-        if let (true, Operation::SetParameters(parameters)) = (is_permanent, operation) {
+        if is_permanent && let Operation::SetParameters(parameters) = operation {
             let why = diagnostic!("PostgreSQL rejected a parameter of the cluster: {}", why);
             self.member_requests.remove(&MemberRequest::Reload);
             self.rejected_parameters = Some((parameters.clone(), why));
         }
-        if is_permanent && matches!(operation, Operation::Promote(sync) if sync.epoch == cx.epoch())
+        if is_permanent
+            && matches!(operation, Operation::Promote(sync) if sync.epoch == cx.epoch())
+            && let RoleState::Primary(primary) = &mut self.state
         {
-            self.primary.refused_promotion = Some(why.to_diagnostic().to_string());
+            primary.refused_promotion = Some(why.to_diagnostic().to_string());
         }
         let is_standby =
             matches!(operation, Operation::Rewind(_) | Operation::Start(StartMode::Standby { .. }));
@@ -194,7 +206,7 @@ impl Agent {
             // For example, WAL is gone that the directory needs to become consistent.
             self.directory.needs_base_backup = true;
         }
-        if let (true, Operation::Upgrade(UpgradeWork::Relink(_, new))) = (is_permanent, operation) {
+        if is_permanent && let Operation::Upgrade(UpgradeWork::Relink(_, new)) = operation {
             self.directory.cannot_relink = Some(*new);
         }
         let retry_ms = self.retry.at.since(cx.now).as_millis();

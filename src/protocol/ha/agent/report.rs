@@ -11,8 +11,6 @@ use crate::ids::{Epoch, Moment, UnixTime, millis};
 use crate::postgres::{Observation, Process, Side};
 
 use super::Agent;
-use super::decide::remedies::Stance;
-use super::decide::symptoms::Symptom;
 use crate::ha::action::{Action, Operation};
 use crate::ha::context::Context;
 use crate::ha::report::{Activity, ReceiverReport, Report};
@@ -20,17 +18,24 @@ use crate::ha::role::Role;
 
 /// After so many failures in a row, trying again is unlikely to help by itself.
 const TRANSIENT_FAILURES_MAX: u32 = 3;
+/// How long an operation may go without progress before it fails a health check.
+const REPORT_STUCK_AFTER: Duration = Duration::from_mins(1);
+/// How long a standby may be stalled before it fails a health check.
+const REPORT_STALL_AFTER: Duration = Duration::from_secs(15);
+/// A stall that survives a restart is reported sooner, so that the restart does not hide it.
+const REPORT_REPEATED_STALL_AFTER: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// What this member reports to the Raft leader.
     pub(crate) fn report(&self, cx: &Context) -> Report {
-        let (now, seen) = (cx.now, self.postgres.last());
+        let now = cx.now;
+        let seen = self.postgres.last();
         // An old observation proves no WAL position, and not that the upstream is alive. A member
         // without a position is never elected.
         let trusted = self.postgres.trusted(now);
-        let counted = trusted.filter(|_| !self.has_former_version(cx));
+        let counted = if self.has_former_version(cx) { None } else { trusted };
         let position = counted.and_then(Observation::position);
-        let detached = self.detached.filter(|_| trusted.is_some());
+        let detached = if trusted.is_some() { self.state.detached() } else { None };
         // The observed standbys are in force, and no others can replace them by themselves.
         let sync = self.postgres.current().map(|seen| &seen.sync);
         let sync = sync.filter(|sync| self.instructions.sync_standbys.as_ref() == Some(sync));
@@ -62,7 +67,7 @@ impl Agent {
             failed_checks: self.checks.failed(now),
             primary_position: self.leader.primary_position,
             receiver,
-            detached: detached.map(|detached| detached.epoch),
+            detached: detached.is_some().then(|| cx.epoch()),
             attached_standbys: seen.map(|o| o.attached_standbys.clone()).unwrap_or_default(),
             sync: sync.cloned().unwrap_or_default(),
             accepts_clients: seen.is_some_and(|seen| seen.accepts_clients),
@@ -90,7 +95,7 @@ impl Agent {
     /// What the node does to its PostgreSQL.
     fn activity(&self, now: Moment) -> Option<Activity> {
         let seen = self.postgres.last();
-        let (what, since) = match (&self.running, self.primary.checkpoint_since) {
+        let (what, since) = match (&self.running, self.checkpoint_since) {
             (Some(running), _) => (running.operation.to_string(), running.since),
             (None, Some(since)) if seen?.checkpointing => {
                 ("writing a checkpoint before the shutdown".into(), since)
@@ -103,14 +108,15 @@ impl Agent {
 
     /// For how long the primary has not accepted clients, for the history.
     pub(super) fn down_ms(&self, now: Moment) -> u64 {
-        let told = self.primary.told_down.map_or(Duration::ZERO, |(at, down)| down + now.since(at));
-        millis(self.primary.last_served.map_or(told, |last| now.since(last)))
+        self.state.primary().map_or(0, |primary| primary.down_ms(now))
     }
 
     fn unrecorded_outage(&self, cx: &Context) -> Option<(u64, u64)> {
-        let (at, down) = self.primary.told_down?;
-        (self.primary.told_after == cx.control.last_event() && !down.is_zero())
-            .then(|| (millis(down), millis(cx.now.since(at))))
+        let downtime = self.state.primary()?.downtime_from_leader?;
+        if downtime.last_event != cx.control.last_event() || downtime.duration.is_zero() {
+            return None;
+        }
+        Some((millis(downtime.duration), millis(cx.now.since(downtime.received_at))))
     }
 
     /// Why this member cannot do what the control state requires.
@@ -133,18 +139,28 @@ impl Agent {
             return Some(HealthCode::RepairFailing.quoting(cx.me, detail));
         }
         if let Some(why) = &self.problem {
-            let persists =
-                self.retry.failures >= TRANSIENT_FAILURES_MAX || self.waits.has_copied_enough();
+            let persists = self.retry.failures >= TRANSIENT_FAILURES_MAX
+                || self.state.standby().is_some_and(|it| it.stream.has_exhausted_base_backups());
             let code = if persists { HealthCode::RepairFailing } else { HealthCode::MemberBlocked };
             return Some(code.quoting(cx.me, why.clone()));
         }
         self.stalled(cx).or_else(|| Some(HealthCode::MemberBlocked.on(cx.me, self.went_back(cx)?)))
     }
 
+    pub(super) fn is_operation_stuck(&self, cx: &Context) -> bool {
+        self.operation_progressed_at().is_some_and(|at| cx.now.since(at) > REPORT_STUCK_AFTER)
+    }
+
     fn stalled(&self, cx: &Context) -> Option<Finding> {
-        if self.symptom_for(Stance::TellOperator, cx)? == Symptom::NoProgress {
+        if self.is_operation_stuck(cx) {
             let what = format!("{} has shown no progress for a minute", self.operation()?);
             return Some(HealthCode::RepairFailing.on(cx.me, what));
+        }
+        let watch = &self.state.standby()?.stream;
+        let limit =
+            if watch.restarts > 0 { REPORT_REPEATED_STALL_AFTER } else { REPORT_STALL_AFTER };
+        if cx.now.since(watch.stall?.since) <= limit {
+            return None;
         }
         let what = format!("PostgreSQL does not stream from {}", cx.control.elected.primary?);
         Some(match self.checks.disk_failure() {
@@ -158,8 +174,10 @@ impl Agent {
     pub(super) fn went_back(&self, cx: &Context) -> Option<String> {
         // A running primary is ahead of its last observation, and its standbys may be, too.
         let position = self.postgres.last().filter(|seen| !seen.may_write())?.position()?;
-        let known = cx.control.went_back_from(cx.me, position);
-        let known = known.filter(|_| !self.has_other_system_id(cx))?;
+        if self.has_other_system_id(cx) {
+            return None;
+        }
+        let known = cx.control.went_back_from(cx.me, position)?;
         Some(format!(
             "the data directory is older than it was, as after a restored snapshot or lost writes: \
              it had WAL to {known}. It gets the rest from the primary, and until then no election \
@@ -169,7 +187,8 @@ impl Agent {
 
     /// Computes the role from the facts, and logs a change.
     pub(crate) fn update_role(&mut self, cx: &mut Context) {
-        let (from, to) = (self.role, self.current_role(cx));
+        let from = self.role;
+        let to = self.current_role(cx);
         if from != to {
             assert!(from.may_become(to), "a {from} may not become {to}");
             cx.actions.push(Action::AnnounceRole { from, to, epoch: cx.epoch() });

@@ -413,7 +413,7 @@ fn a_stopped_primary_does_not_say_which_wal_clients_wait_for() {
     down.flush_lsn = Some(Lsn(9_000));
     down.accepts_clients = false;
     bench.sees(120, down);
-    assert_eq!(bench.core.agent.primary.recovered_wal_end, None);
+    assert_eq!(bench.core.agent.state.primary().unwrap().recovered_wal_end, None);
 }
 
 /// I3: an operation with an unknown outcome may still change the synchronous standbys.

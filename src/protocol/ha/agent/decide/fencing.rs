@@ -39,7 +39,10 @@ pub enum FenceReason {
 impl Agent {
     /// Why PostgreSQL must be stopped now, if it must.
     pub(crate) fn must_fence(&self, cx: &Context) -> Option<FenceReason> {
-        let epoch = self.writable_epoch(cx).filter(|_| cx.rules.node_fences())?;
+        if !cx.rules.node_fences() {
+            return None;
+        }
+        let epoch = self.writable_epoch(cx)?;
         let lease_end = self.lease.filter(|lease| lease.epoch == epoch).map(|lease| lease.until);
         Some(match (cx.control.elected.primary, lease_end) {
             _ if epoch != cx.epoch() => FenceReason::OtherEpoch(epoch, cx.epoch()),
@@ -88,7 +91,7 @@ impl Agent {
     /// Whether the data directory and the control state name different databases.
     pub(crate) fn has_other_system_id(&self, cx: &Context) -> bool {
         let own = self.postgres.last().and_then(|seen| seen.system_id);
-        let own = own.filter(|_| cx.rules.discount_former_version());
         own.zip(cx.control.system_id).is_some_and(|(own, of_cluster)| own != of_cluster)
+            && cx.rules.discount_former_version()
     }
 }

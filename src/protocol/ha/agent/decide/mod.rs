@@ -15,15 +15,15 @@
 //! * A node that is shutting down, if the server's shutdown stalls (`src/cli/service/shutdown.rs`).
 
 pub(super) mod fencing;
+pub(super) mod limits;
 mod primary;
 mod reconcile;
 mod rejoin;
-pub(super) mod remedies;
+mod remedies;
 mod standby;
 mod standing;
 pub(super) mod stop;
 mod switchover;
-pub(super) mod symptoms;
 mod upgrade;
 
 use super::Agent;
@@ -34,7 +34,9 @@ impl Agent {
     /// Decides what to do with PostgreSQL. This follows every event, so a plan of several steps
     /// needs no memory: each step follows from the state that the last one has reached.
     pub(crate) fn review(&mut self, cx: &mut Context) {
-        self.note_waits(cx);
+        self.note_primary_down(cx);
+        self.note_stall(cx);
+        self.forget_unneeded_checkpoint(cx);
         if let Some(why) = self.must_fence(cx) {
             // I5, self-fencing: it may no longer accept writes, whatever else is in progress.
             self.kill(StopReason::Fenced(why), cx);

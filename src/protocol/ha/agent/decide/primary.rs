@@ -4,16 +4,18 @@
 use crate::control::{Command, EndReason, UpgradeStep};
 use crate::diagnostic::Audience;
 use crate::ids::CommandId;
-use crate::postgres::{CheckFailure, Process, Side, StartMode, SyncStandbys};
+use crate::postgres::{CheckFailure, Process, Side, StartMode, StopMode, SyncStandbys};
 
+use super::limits::SLOW_FSYNC;
 use super::reconcile::{
     NextStep, OBSERVE_AT_ONCE, OBSERVE_LATER, OBSERVE_SOON, START_DETACHED, Situation,
 };
-use super::remedies::Stance;
 use super::stop::StopReason;
 use crate::ha::action::Operation;
+use crate::ha::agent::role_state::{PrimaryState, RoleState};
 use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
+use crate::ha::event::MemberRequest;
 
 /// How the elected primary's PostgreSQL, which is down, last ran in this epoch.
 enum LastRun {
@@ -30,15 +32,15 @@ enum LastRun {
 impl Situation<'_> {
     /// I1, I5: with a lease, step by step towards a primary. Without one, a standby is at most
     /// detached, and stays a standby.
-    pub(super) fn as_elected_primary(&self) -> NextStep {
+    pub(super) fn as_elected_primary(&self, state: &PrimaryState) -> NextStep {
         let Self { agent, cx, seen } = *self;
         // It no longer asks for a lease then, and needs none to step down.
-        let has_given_up = self.is_down_too_long() && seen.process.is_down();
+        let has_given_up = self.is_down_too_long(state) && seen.process.is_down();
         if !agent.has_lease(cx) && !has_given_up && cx.rules.require_lease_to_write() {
             return self.detach_if_attached();
         }
         if seen.system_id.is_none() {
-            return match (&agent.primary.refused_promotion, cx.control.system_id) {
+            return match (&state.refused_promotion, cx.control.system_id) {
                 (Some(why), _) => self.step_down(why),
                 (None, Some(_)) => self.step_down("its data directory is empty"),
                 (None, None) => NextStep::Run(Operation::Initdb(cx.control.id)),
@@ -58,25 +60,25 @@ impl Situation<'_> {
         }
         match (seen.process, seen.side) {
             (Process::Hung | Process::Starting | Process::Stopping, _) => OBSERVE_LATER,
-            (Process::Down { .. }, _) => self.start_primary(),
+            (Process::Down { .. }, _) => self.start_primary(state),
             (Process::Up, Side::Standby) if self.may_receive() => NextStep::Run(Operation::Detach),
-            (Process::Up, Side::Standby) => self.promote(),
-            (Process::Up, Side::Primary) => self.keep_primary(),
+            (Process::Up, Side::Standby) => self.promote(state),
+            (Process::Up, Side::Primary) => self.keep_primary(state),
         }
     }
 
     /// L6: a primary that has stopped may have lost WAL that its standbys have. It would write
     /// other WAL at the same LSNs, and they would confirm that without having received it. So it
     /// goes on in its epoch only after a clean shutdown that this node has watched.
-    fn start_primary(&self) -> NextStep {
+    fn start_primary(&self, state: &PrimaryState) -> NextStep {
         if let Some(step) = self.step_down_for_switchover() {
             return step;
         }
         if let (Some(id), Some(old_end)) = (stopping_upgrade(self.cx), self.seen.position())
             && matches!(self.last_run(), LastRun::StoppedCleanly)
         {
-            let (step, down_ms) =
-                (UpgradeStep::Converting { old_end }, self.agent.down_ms(self.cx.now));
+            let step = UpgradeStep::Converting { old_end };
+            let down_ms = self.agent.down_ms(self.cx.now);
             return NextStep::Propose(Command::AdvanceUpgrade { id, step, down_ms });
         }
         match self.last_run() {
@@ -84,17 +86,17 @@ impl Situation<'_> {
             LastRun::CrashedBeforePromotion => {
                 self.step_down("PostgreSQL stopped before it was promoted")
             }
-            LastRun::StoppedCleanly if self.is_down_too_long() => {
+            LastRun::StoppedCleanly if self.is_down_too_long(state) => {
                 self.step_down("PostgreSQL did not come back in time")
             }
             LastRun::StoppedCleanly => self.sync_standbys().map_or(NextStep::Nothing, |sync| {
                 NextStep::Run(Operation::Start(StartMode::Primary { epoch: sync.epoch, sync }))
             }),
             // The election must not wait for a second slow start, as it would after a crash.
-            LastRun::Crashed if self.agent.primary.start_was_too_slow => {
+            LastRun::Crashed if state.start_was_too_slow => {
                 self.step_down("PostgreSQL did not start in time")
             }
-            LastRun::Crashed if self.awaits_start_of_outage() => OBSERVE_SOON,
+            LastRun::Crashed if self.awaits_start_of_outage(state) => OBSERVE_SOON,
             LastRun::Crashed => match self.agent.checks.disk_failure() {
                 Some(why) => self.step_down(&format!("its disk has failed: {why}")),
                 None if self.agent.retry.keeps_crashing(self.cx.now) => {
@@ -108,9 +110,10 @@ impl Situation<'_> {
 
     /// A restarted node learns from the Raft leader since when clients have waited. Voters may
     /// have promised it a lease before that.
-    fn awaits_start_of_outage(&self) -> bool {
-        let memory = &self.agent.primary;
-        memory.last_served.is_none() && memory.told_down.is_none() && !self.is_down_too_long()
+    fn awaits_start_of_outage(&self, state: &PrimaryState) -> bool {
+        state.last_served.is_none()
+            && state.downtime_from_leader.is_none()
+            && !self.is_down_too_long(state)
     }
 
     fn last_run(&self) -> LastRun {
@@ -130,8 +133,8 @@ impl Situation<'_> {
         }
     }
 
-    fn promote(&self) -> NextStep {
-        if let Some(why) = &self.agent.primary.refused_promotion {
+    fn promote(&self, state: &PrimaryState) -> NextStep {
+        if let Some(why) = &state.refused_promotion {
             return self.step_down(why);
         }
         if self.cx.control.primary_is_promoted() && self.cx.rules.elect_after_crash() {
@@ -158,10 +161,11 @@ impl Situation<'_> {
             && self.cx.rules.promote_only_reported_wal()
     }
 
-    fn keep_primary(&self) -> NextStep {
+    fn keep_primary(&self, state: &PrimaryState) -> NextStep {
         if !self.cx.control.primary_is_promoted() {
             let Some(system_id) = self.seen.system_id else { return NextStep::Nothing };
-            let (epoch, history) = (self.cx.epoch(), self.seen.history.clone());
+            let epoch = self.cx.epoch();
+            let history = self.seen.history.clone();
             return NextStep::Propose(Command::Promoted { epoch, system_id, history });
         }
         let Some(target) = self.sync_standbys() else { return NextStep::Nothing };
@@ -172,7 +176,7 @@ impl Situation<'_> {
             return NextStep::Run(Operation::SetSyncStandbys(target));
         }
         if !self.seen.accepts_clients {
-            return if self.is_recovered_wal_confirmed(&target) {
+            return if self.is_recovered_wal_confirmed(state, &target) {
                 NextStep::Run(Operation::AcceptClients)
             } else if self.cx.now.since(self.agent.epoch_since) < FAILOVER_POSTPONES {
                 OBSERVE_AT_ONCE
@@ -197,10 +201,13 @@ impl Situation<'_> {
         // shutdown ends their sessions first, which gives their WAL time to reach the standbys.
         let is_full = matches!(agent.checks.disk_failure(), Some(CheckFailure::Full { .. }));
         if seen.side != Side::Primary || is_full || !cx.rules.checkpoint_before_shutdown() {
-            NextStep::ShutDown(why)
-        } else if agent.primary.checkpoint_since.is_none() {
-            NextStep::Run(Operation::Checkpoint)
-        } else if seen.checkpointing && agent.symptom_for(Stance::SkipCheckpoint, cx).is_none() {
+            return NextStep::ShutDown(why);
+        }
+        let Some(requested_at) = agent.checkpoint_since else {
+            return NextStep::Run(Operation::Checkpoint);
+        };
+        let progressed_at = requested_at.max(agent.postgres.progressed_at);
+        if seen.checkpointing && cx.now.since(progressed_at) <= SLOW_FSYNC {
             OBSERVE_LATER
         } else {
             NextStep::ShutDown(why)
@@ -209,11 +216,11 @@ impl Situation<'_> {
 
     /// I3: no client reads a row that the next failover would lose. So the WAL that a promotion or
     /// crash recovery left is on enough synchronous standbys before the first client connects.
-    fn is_recovered_wal_confirmed(&self, target: &SyncStandbys) -> bool {
+    fn is_recovered_wal_confirmed(&self, state: &PrimaryState, target: &SyncStandbys) -> bool {
         if target.confirmations == 0 || !self.cx.rules.confirm_recovered_wal_first() {
             return true;
         }
-        let end = self.agent.primary.recovered_wal_end.or(self.seen.flush_lsn);
+        let end = state.recovered_wal_end.or(self.seen.flush_lsn);
         let Some(end) = end else { return false };
         let confirmed = self.seen.attached_standbys.iter().filter(|standby| {
             standby.epoch == target.epoch
@@ -224,9 +231,8 @@ impl Situation<'_> {
     }
 
     /// Whether PostgreSQL has been down for longer than the cluster waits for it.
-    fn is_down_too_long(&self) -> bool {
-        let down_for = self.agent.primary.down_since.map(|since| self.cx.now.since(since));
-        down_for > Some(self.cx.control.restart_limit())
+    fn is_down_too_long(&self, state: &PrimaryState) -> bool {
+        state.is_down_longer_than(self.cx.control.restart_limit(), self.cx.now)
     }
 
     fn step_down(&self, why: &str) -> NextStep {
@@ -244,6 +250,33 @@ impl Situation<'_> {
 }
 
 impl Agent {
+    /// Times how long the primary's PostgreSQL has been down. The clock keeps running during
+    /// attempts to bring the server back, but not during a planned shutdown, which has its own
+    /// timeout.
+    pub(super) fn note_primary_down(&mut self, cx: &Context) {
+        let is_up = self.postgres.is(Process::Up)
+            || self.operation() == Some(&Operation::Stop(StopMode::Fast));
+        let has_lease = self.has_lease(cx);
+        let RoleState::Primary(state) = &mut self.state else { return };
+        // The first primary of a new cluster does not have a server yet.
+        if is_up || !cx.control.has_had_primary() {
+            state.down_since = None;
+        } else if has_lease {
+            // Losing and regaining the lease does not reset the clock.
+            state.down_since.get_or_insert(cx.now);
+        }
+    }
+
+    /// If a planned shutdown is called off, the next one needs a new checkpoint.
+    pub(super) fn forget_unneeded_checkpoint(&mut self, cx: &Context) {
+        let is_shutdown_planned = cx.control.planned_switchover().is_some()
+            || cx.control.upgrade.is_some()
+            || self.is_requested(MemberRequest::Restart);
+        if self.is_free(cx) && !is_shutdown_planned {
+            self.checkpoint_since = None;
+        }
+    }
+
     /// The command with which the elected primary ends its epoch.
     pub(super) fn end_epoch(&self, why: EndReason, cx: &Context) -> Command {
         Command::StepDown { epoch: cx.epoch(), why, down_ms: self.down_ms(cx.now) }

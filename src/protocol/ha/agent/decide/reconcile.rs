@@ -17,6 +17,7 @@ use super::stop::StopReason;
 use super::switchover::RESTART_POSTPONED;
 use crate::ha::action::Operation;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
+use crate::ha::agent::role_state::RoleState;
 use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
@@ -112,7 +113,10 @@ impl Agent {
         if self.is_requested(MemberRequest::Purge) {
             return Some(NextStep::Run(Operation::Purge));
         }
-        let primary = primary_as_upstream(cx).filter(|_| self.is_reinitialise_due(cx))?;
+        if !self.is_reinitialise_due(cx) {
+            return None;
+        }
+        let primary = primary_as_upstream(cx)?;
         if !self.leader.is_current(cx) {
             return Some(NextStep::ConfirmControlState);
         }
@@ -144,7 +148,9 @@ impl Situation<'_> {
         if next.only_waits() && self.must_release_replay() {
             return NextStep::Run(Operation::ReleaseReplay);
         }
-        if let Some(step) = self.check_or_clean_up().filter(|_| next.only_waits()) {
+        if next.only_waits()
+            && let Some(step) = self.check_or_clean_up()
+        {
             return step;
         }
         // Parameters and restarts come after all other steps, but before a start, so that it uses
@@ -155,7 +161,7 @@ impl Situation<'_> {
 
     fn step_for_role(&self) -> NextStep {
         let Some(member) = self.cx.control.members.get(&self.cx.me) else {
-            return self.as_stranger();
+            return self.as_non_member();
         };
         if member.kind == MemberKind::Witness {
             return NextStep::Nothing;
@@ -163,22 +169,23 @@ impl Situation<'_> {
         if let Some(step) = self.step_for_upgrade() {
             return step;
         }
-        let elected = &self.cx.control.elected;
-        match elected.primary {
-            _ if elected.epoch == Epoch::default() => self.before_bootstrap(),
-            Some(primary) if primary == self.cx.me => self.as_elected_primary(),
+        if self.cx.epoch() == Epoch::default() {
+            return self.before_bootstrap();
+        }
+        match &self.agent.state {
+            RoleState::Primary(state) => self.as_elected_primary(state),
             _ if self.agent.is_of_other_cluster(self.cx) => NextStep::NeedsOperator(
                 "the data directory belongs to another cluster; move it away, and this member gets \
                  a base backup"
                     .into(),
             ),
-            Some(_) => self.as_standby(),
-            None => self.during_election(),
+            RoleState::Standby(state) => self.as_standby(state),
+            RoleState::Electing(_) => self.during_election(),
         }
     }
 
     /// This node is not a member: not any more, or not yet.
-    fn as_stranger(&self) -> NextStep {
+    fn as_non_member(&self) -> NextStep {
         let was_removed = self.cx.control.removed_members.contains(&self.cx.me);
         let is_running = !self.seen.process.is_down();
         match (was_removed, is_running) {

@@ -98,8 +98,8 @@ impl Agent {
             let next = "taking a base backup; the old data directory is retained";
             actions.push(Action::Log(format!("{}: {next}", why.reveal())));
         }
-        if let Some(newest) = seen.history.last().filter(|_| is_base_backup) {
-            let refusal = self.directory.refusal.as_ref();
+        if is_base_backup && let Some(newest) = seen.history.last() {
+            let refusal = self.permanent_refusal();
             let why = refusal.map(|refusal| format!(" because the primary says: {refusal}"));
             actions.push(Action::Log(format!(
                 "taking a base backup{}; the old data directory, on timeline {} of epoch {}, is \

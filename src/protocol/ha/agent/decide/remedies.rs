@@ -1,180 +1,371 @@
-//! The table of waits and remedies: what the node does, and when, if PostgreSQL hangs or stalls.
+//! I9: what the agent does when PostgreSQL hangs or stalls.
 //!
-//! The remedies are always the same, and each costs more than the last: connect again, restart
-//! PostgreSQL, take a base backup or step down, and tell the operator. [`super::symptoms`] says
-//! since when each symptom has lasted. `docs/reference/failure-detection.md` describes the same for
-//! operators.
+//! Each role has a short list of rules, and the first rule that fires decides. Most rules kill the
+//! server, after which `reconcile` starts it again or steps down.
+//! `docs/reference/failure-detection.md` describes the same rules for operators.
 
 use std::time::Duration;
 
-use crate::control::{EndReason, Timing};
-use crate::postgres::{Process, StartMode, StopMode, UpgradeWork};
+use crate::control::EndReason;
+use crate::ids::Moment;
+use crate::postgres::{Observation, Process, Side, StartMode, StopMode};
 
-use super::stop::{Overdue, StopReason};
-use super::symptoms::Symptom;
+use super::limits::ANSWER_LIMIT;
+use super::standby::upstream_to_follow;
+use super::stop::{Overdue, StopReason, Symptom};
 use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
+use crate::ha::agent::role_state::RoleState;
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
 
-/// The limit of a symptom that does not go away by itself.
-const AT_ONCE: Duration = Duration::ZERO;
-/// How long PostgreSQL may fail to answer: longer than a moment of high load, and short enough for
-/// a failover within seconds.
-pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// The pause between restarts doubles this often, which makes it most of an hour.
+type Rule = fn(&Agent, &Context) -> Option<Remedy>;
+
+const PRIMARY: &[Rule] = &[
+    interrupt_stuck_operation,
+    interrupt_obsolete_operation,
+    interrupt_slow_primary_start,
+    kill_unobservable_primary,
+    kill_if_logins_hang,
+    step_down_if_unobservable,
+    kill_clone_with_upstream,
+    kill_hung_server,
+    kill_slow_primary,
+];
+
+const STANDBY: &[Rule] = &[
+    interrupt_stuck_operation,
+    interrupt_obsolete_operation,
+    kill_if_logins_hang,
+    kill_clone_with_upstream,
+    restart_unobservable_standby,
+    kill_hung_server,
+    kill_start_with_stale_upstream,
+    restore_streaming,
+];
+
+const ELECTING: &[Rule] = &[
+    interrupt_stuck_operation,
+    interrupt_obsolete_operation,
+    interrupt_base_backup_for_election,
+    kill_if_logins_hang,
+    kill_clone_with_upstream,
+    restart_unobservable_standby,
+    kill_hung_server,
+    kill_start_with_stale_upstream,
+];
+
+/// How long a standby may be stalled before it is reconnected. This is longer than a restart of the
+/// primary takes.
+const RECONNECT_AFTER: Duration = Duration::from_secs(15);
+/// The initial restart backoff of a standby that may still be serving reads or confirming commits.
+const SLOW_BACKOFF: Duration = Duration::from_secs(45);
+/// The initial restart backoff of a standby that is certainly not confirming commits.
+const FAST_BACKOFF: Duration = Duration::from_secs(3);
+/// Maximum number of doublings of the restart backoff, which caps it at 48 minutes.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// What the node does about a symptom.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Remedy {
-    /// Stop PostgreSQL immediately. `reconcile` goes on from there.
-    Kill,
-    /// Stop PostgreSQL, and wait twice as long before the next restart.
-    Restart(StopMode),
-    /// Tell the standby its upstream again. That creates a lost replication slot, or fails with the
-    /// reason why the primary cannot be reached.
+#[derive(Debug)]
+pub(super) enum Remedy {
+    Kill(Overdue),
+    /// Stop PostgreSQL, and double the backoff before the next restart.
+    Restart(StopMode, Overdue),
+    /// Configure the upstream again. This recreates a lost replication slot, or else fails with an
+    /// error that explains why the primary is unreachable.
     Reconnect,
-    /// Have the data directory replaced. If the primary is at fault instead, the copy fails, too,
-    /// and replaces nothing.
+    /// Replace the data directory. If the fault is really the primary's, the base backup fails as
+    /// well, and nothing is replaced.
     BaseBackup,
-    /// End this member's epoch.
-    StepDown,
-    /// No step of its own: other decisions ask for it with [`Agent::symptom_for`].
-    Meanwhile(Stance),
+    StepDown(Overdue),
 }
 
-/// What holds for as long as a symptom is overdue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stance {
-    /// Ask for no renewal, so that the lease expires and the guard kills PostgreSQL.
-    GiveUpLease,
-    /// Shut down without waiting for the checkpoint.
-    SkipCheckpoint,
-    /// Believe the upstream that only a base backup helps.
-    AcceptRefusal,
-    /// Report a finding, which fails a health check.
-    TellOperator,
+/// Operations run one at a time, so a stuck operation would block the member forever.
+fn interrupt_stuck_operation(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    let limit = agent.operation_limit(agent.operation()?, cx);
+    let since = agent.operation_progressed_at()?;
+    agent.overdue(Symptom::NoProgress, since, limit, cx).map(Remedy::Kill)
 }
 
-/// A row of the table: the symptom, whether the row applies, the limit, and the remedy.
-type RemedyRow = (Symptom, bool, Duration, Remedy);
+/// An operation can take hours, so we do not wait for one whose result is no longer wanted.
+fn interrupt_obsolete_operation(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    let symptom = if agent.is_overruled(cx) {
+        Symptom::Overruled
+    } else if agent.works_for_aborted_upgrade(cx) {
+        Symptom::UpgradeAborted
+    } else if agent.has_lost_upstream(cx) {
+        Symptom::UpstreamLost
+    } else {
+        return None;
+    };
+    Some(agent.kill_now(symptom, cx))
+}
+
+/// The election may need the WAL position of the old data directory, which an interrupted base
+/// backup leaves intact. A member with no usable directory has nothing to report, so its base
+/// backup can continue.
+fn interrupt_base_backup_for_election(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    let is_copying = matches!(agent.operation(), Some(Operation::BaseBackup(_)));
+    if is_copying && agent.postgres.last().is_none_or(Observation::is_usable) {
+        return Some(agent.kill_now(Symptom::BlocksElection, cx));
+    }
+    None
+}
+
+/// Crash recovery can take hours, whereas another member can take over within seconds.
+fn interrupt_slow_primary_start(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    if !agent.is_starting_primary() {
+        return None;
+    }
+    agent.primary_overdue(cx).map(Remedy::Kill)
+}
+
+/// Covers a start or shutdown of the primary that is not one of our operations, for example because
+/// the node has restarted in the middle of it.
+fn kill_slow_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    let is_in_transition =
+        agent.postgres.is(Process::Starting) || agent.postgres.is(Process::Stopping);
+    if !is_in_transition || !agent.is_supervising(cx) {
+        return None;
+    }
+    agent.primary_overdue(cx).map(Remedy::Kill)
+}
+
+/// I5: a primary that cannot be observed may be dead, or may still be writing. Killing it removes
+/// the doubt.
+fn kill_unobservable_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    if agent.running.is_some() || agent.is_down(cx) {
+        return None;
+    }
+    agent.unobservable_for(ANSWER_LIMIT, cx).map(Remedy::Kill)
+}
+
+/// If observations still fail after the kill, even the server's files are unreadable.
+fn step_down_if_unobservable(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    if !agent.is_free(cx) {
+        return None;
+    }
+    agent.unobservable_for(ANSWER_LIMIT, cx).map(Remedy::StepDown)
+}
+
+/// Stopping the server lets the node inspect its files, which will either reveal damage or allow a
+/// fresh start.
+fn restart_unobservable_standby(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    if !agent.may_intervene(cx) || agent.postgres.is_stopped {
+        return None;
+    }
+    if agent.is_reinitialise_due(cx) {
+        // The base backup cannot start until the control state is confirmed (I7).
+        if !agent.leader.is_current(cx) {
+            return None;
+        }
+        return agent.unobservable_for(ANSWER_LIMIT, cx).map(Remedy::Kill);
+    }
+    let limit = if agent.is_requested(MemberRequest::Restart) {
+        ANSWER_LIMIT
+    } else if !agent.may_restart_unobserved(cx) {
+        return None;
+    } else if agent.may_confirm_commits(cx) {
+        agent.restart_backoff(SLOW_BACKOFF)
+    } else {
+        agent.restart_backoff(FAST_BACKOFF)
+    };
+    Some(Remedy::Restart(StopMode::Immediate, agent.unobservable_for(limit, cx)?))
+}
+
+/// A server can look healthy to existing sessions while every new login hangs.
+fn kill_if_logins_hang(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    let (since, _) = agent.checks.dead_login()?;
+    if !agent.postgres.is(Process::Up) || matches!(agent.operation(), Some(Operation::Stop(_))) {
+        return None;
+    }
+    let blocks_failover = !cx.control.primary_is_promoted() && agent.retry.failures > 0;
+    if blocks_failover {
+        return Some(agent.kill_now(Symptom::NoLogin, cx));
+    }
+    let unresponsive = Duration::from_millis(cx.timing().unresponsive_ms);
+    // A primary gets twice as long, so that the Raft leader has time to fail over first.
+    let limit = if cx.is_elected() { unresponsive * 2 } else { unresponsive };
+    agent.overdue(Symptom::NoLogin, since, limit, cx).map(Remedy::Kill)
+}
+
+/// I3: a cloned host must not confirm commits. If its server is up, `reconcile` detaches it
+/// instead.
+fn kill_clone_with_upstream(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    if agent.is_free(cx) && agent.receives_as_clone(cx) && !agent.postgres.is(Process::Up) {
+        return Some(agent.kill_now(Symptom::CloneHasUpstream, cx));
+    }
+    None
+}
+
+/// Kills a server that has stopped responding, or that is stuck in a shutdown which is not one of
+/// our operations.
+fn kill_hung_server(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    if !agent.is_supervising(cx) {
+        return None;
+    }
+    if let Some(since) = agent.postgres.since(Process::Hung) {
+        let limit = agent.extend_for_slow_fsync(ANSWER_LIMIT);
+        return agent.overdue(Symptom::Hung, since, limit, cx).map(Remedy::Kill);
+    }
+    let since = agent.postgres.since(Process::Stopping)?.max(agent.postgres.progressed_at);
+    let limit = Duration::from_millis(cx.timing().stop_ms);
+    agent.overdue(Symptom::StuckShutdown, since, limit, cx).map(Remedy::Kill)
+}
+
+/// A standby that needs WAL in order to finish starting accepts no sessions until its upstream
+/// delivers that WAL. If the upstream is a former primary, the only way to change it is to kill the
+/// server.
+fn kill_start_with_stale_upstream(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    let seen = agent.postgres.last()?;
+    if seen.process != Process::Starting || !agent.is_supervising(cx) {
+        return None;
+    }
+    let has_other_upstream = match &agent.instructions.upstream {
+        ConfiguredUpstream::Primary(upstream) => Some(upstream) != upstream_to_follow(cx).as_ref(),
+        ConfiguredUpstream::Unknown => seen.awaits_upstream,
+        ConfiguredUpstream::None => false,
+    };
+    let is_stale = has_other_upstream
+        && (cx.control.has_no_primary() || cx.control.primary_is_promoted())
+        && seen.side == Side::Standby
+        && cx.rules.restart_standby_of_former_primary();
+    // If WAL is missing while no `Start` is running, the upstream was chosen some time ago and may
+    // be wrong by now.
+    if is_stale || !seen.complete {
+        return Some(agent.kill_now(Symptom::OldUpstream, cx));
+    }
+    None
+}
+
+/// Escalates from the cheapest remedy to the most expensive one. A standby that stops streaming is
+/// reconnected after 15 s and restarted after 45 s. If it is still not streaming 90 s after the
+/// restart, it takes a base backup.
+///
+/// A standby that cannot reach the primary never gets past the first step, because it keeps
+/// retrying the connection and so is never idle. It continues to serve reads in the meantime.
+fn restore_streaming(agent: &Agent, cx: &Context) -> Option<Remedy> {
+    let watch = &agent.state.standby()?.stream;
+    let stall = watch.stall?;
+    if !agent.is_idle(cx) {
+        return None;
+    }
+    if !stall.has_reconnected && cx.now.since(stall.since) > RECONNECT_AFTER {
+        return Some(Remedy::Reconnect);
+    }
+    if stall.awaits_disk {
+        return None;
+    }
+    let limit = agent.restart_backoff(SLOW_BACKOFF);
+    let overdue = agent.overdue(Symptom::NoStream, stall.since, limit, cx)?;
+    if watch.restarts > 0 && !watch.has_exhausted_base_backups() {
+        return Some(Remedy::BaseBackup);
+    }
+    Some(Remedy::Restart(StopMode::Fast, overdue))
+}
 
 impl Agent {
-    /// The table. Of the rows that apply and whose symptom has outlasted its limit, the first one
-    /// wins. `is_idle` says that `reconcile` has nothing to do for a server that is up.
-    #[rustfmt::skip]
-    fn table(&self, is_idle: bool, cx: &Context) -> [RemedyRow; 31] {
-        use {Process::{Starting, Stopping}, Remedy::*, Stance::*, StopMode::*, Symptom::*};
-        let (waits, secs, millis) = (&self.waits, Duration::from_secs, Duration::from_millis);
-        let doubling_s = |first| secs(first) * (1 << waits.restarts.min(DOUBLINGS_MAX));
-        let (stop, restart) = (millis(cx.timing().stop_ms), cx.control.restart_limit());
-        let unresponsive = millis(cx.timing().unresponsive_ms);
-        let of_operation = self.or_pause_of_upgrade(self.operation_limit(cx), cx);
-        let restart = self.or_pause_of_upgrade(restart, cx);
-        let (of_answer, restart) = (self.or_one_sync(ANSWER_LIMIT), self.or_one_sync(restart));
-
-        let (elected, free, down) = (cx.is_elected(), self.is_free(cx), self.is_down(cx));
-        let (operation, promoted) = (self.operation(), cx.control.primary_is_promoted());
-        let may_run = operation.is_none() && !down;
-        let blocks_failover = !promoted && self.retry.failures > 0;
-        // A requested purge goes first, because the next base backup may need the space.
-        let has_turn = free && !self.is_requested(MemberRequest::Purge);
-        let may_stop = has_turn && !self.postgres.is_stopped;
-        let reinit = self.is_reinitialise_due(cx);
-        let reinit_waits = may_stop && reinit && self.leader.is_current(cx);
-        let restart_waits = may_stop && !reinit && self.is_requested(MemberRequest::Restart);
-        let may_restart = may_stop && !reinit && self.may_restart_unobserved(cx);
-        let confirms_nothing = may_restart && !self.may_confirm_commits(cx);
-        let managed = has_turn && self.manages_server(cx);
-        let in_transition = self.postgres.is(Starting) || self.postgres.is(Stopping);
-        let (reconnected, has_restarted) = (waits.has_reconnected(), waits.restarts > 0);
-        let may_escalate = is_idle && !waits.awaits_disk();
-        let may_copy = may_escalate && has_restarted && !waits.has_copied_enough();
-        // Before its promotion, a primary keeps trying to start: the Raft leader limits that time.
-        let should_step_down = promoted || operation.is_some();
-        [
-            // An operation must not block the member: only a stop may start before it has ended.
-            (NoProgress,      true,                     of_operation,     Kill),
-            (Overruled,       true,                     AT_ONCE,          Kill),
-            (BlocksElection,  true,                     AT_ONCE,          Kill),
-            (UpgradeAborted,  true,                     AT_ONCE,          Kill),
-            (UpstreamLost,    true,                     AT_ONCE,          Kill),
-            // Crash recovery may take hours, and another member can take over within seconds.
-            (PrimaryDown,     self.starts_primary(),    restart,          Kill),
-            // I5: a primary that cannot be observed may write, or may be dead.
-            (Unobservable,    elected && may_run,       ANSWER_LIMIT,     Kill),
-            // A primary gets twice the time, so that a failover can come before the kill.
-            (NoLogin,         blocks_failover,          AT_ONCE,          Kill),
-            (NoLogin,         elected,                  unresponsive * 2, Kill),
-            (NoLogin,         !elected,                 unresponsive,     Kill),
-            (Unobservable,    elected && free,          ANSWER_LIMIT,     StepDown),
-            (CloneHasUpstream, free,                     AT_ONCE,          Kill),
-            // Once the server is stopped, its files are observed: they show damage, or allow a
-            // start. A standby that may still confirm commits gets more time.
-            (Unobservable,    reinit_waits,             ANSWER_LIMIT,     Kill),
-            (Unobservable,    restart_waits,            ANSWER_LIMIT,     Restart(Immediate)),
-            (Unobservable,    confirms_nothing,         doubling_s(3),    Restart(Immediate)),
-            (Unobservable,    may_restart,              doubling_s(45),   Restart(Immediate)),
-            // Without an operation in progress, the first row does not cover these.
-            (Hung,            managed,                  of_answer,        Kill),
-            (StuckShutdown,   managed,                  stop,             Kill),
-            (PrimaryDown,     managed && in_transition, restart,          Kill),
-            (OldUpstream,     managed && !elected,      AT_ONCE,          Kill),
-            // The first limit is longer than a restart of the primary. A standby that cannot reach
-            // the primary is not idle, so it is not restarted, and keeps serving its clients.
-            (NoStream,        is_idle && !reconnected,  secs(15),         Reconnect),
-            (NoStream,        may_copy,                 doubling_s(45),   BaseBackup),
-            (NoStream,        may_escalate,             doubling_s(45),   Restart(Fast)),
-            // A primary that is down keeps its lease, to restart or step down at once. But a
-            // stalled disk can block the start, the stop, or this member's part in Raft.
-            (Unobservable,    true,             ANSWER_LIMIT,      Meanwhile(GiveUpLease)),
-            (PrimaryDown,     !down,            restart,           Meanwhile(GiveUpLease)),
-            (PrimaryDown,     should_step_down, restart + secs(2), Meanwhile(GiveUpLease)),
-            // One sync may take seconds.
-            (StuckCheckpoint, true,             secs(5),           Meanwhile(SkipCheckpoint)),
-            // An upstream that is starting or being promoted may refuse at first.
-            (StreamRefused,   true,             secs(5),           Meanwhile(AcceptRefusal)),
-            (NoProgress,      true,             secs(60),          Meanwhile(TellOperator)),
-            (NoStream,        true,             secs(15),          Meanwhile(TellOperator)),
-            (NoStream,        has_restarted,    secs(2),           Meanwhile(TellOperator)),
-        ]
+    pub(super) fn due_remedy(&self, cx: &Context) -> Option<Remedy> {
+        let rules = match self.state {
+            RoleState::Primary(_) => PRIMARY,
+            RoleState::Standby(_) => STANDBY,
+            RoleState::Electing(_) => ELECTING,
+        };
+        rules.iter().find_map(|rule| rule(self, cx))
     }
 
-    fn starts_primary(&self) -> bool {
+    pub(super) fn apply(&mut self, remedy: Remedy, cx: &mut Context) {
+        match remedy {
+            Remedy::Kill(why) => {
+                if why.symptom == Symptom::PrimaryDown
+                    && self.is_starting_primary()
+                    && let RoleState::Primary(primary) = &mut self.state
+                {
+                    primary.start_was_too_slow = true;
+                }
+                self.kill(StopReason::Overdue(why), cx);
+            }
+            Remedy::Restart(how, why) => {
+                self.state.note_restart();
+                self.stop(how, StopReason::Overdue(why), cx);
+            }
+            Remedy::Reconnect => {
+                if let RoleState::Standby(standby) = &mut self.state {
+                    standby.stream.note_reconnect();
+                }
+                self.instructions.upstream = ConfiguredUpstream::Unknown;
+            }
+            Remedy::BaseBackup => {
+                cx.log("a restart did not make PostgreSQL stream");
+                self.directory.needs_base_backup = true;
+            }
+            Remedy::StepDown(why) => {
+                let why = format!("{}: {}", why.symptom, why.details.unwrap_or_default());
+                self.propose(self.end_epoch(EndReason::PostgresFailed(why), cx), cx);
+            }
+        }
+    }
+
+    /// Describes the symptom if it has outlasted its limit.
+    fn overdue(
+        &self,
+        symptom: Symptom,
+        since: Moment,
+        limit: Duration,
+        cx: &Context,
+    ) -> Option<Overdue> {
+        if !limit.is_zero() && cx.now.since(since) <= limit {
+            return None;
+        }
+        Some(Overdue { symptom, limit, details: self.details_of(symptom, cx) })
+    }
+
+    /// The remedy for a symptom that will not go away with time.
+    fn kill_now(&self, symptom: Symptom, cx: &Context) -> Remedy {
+        let details = self.details_of(symptom, cx);
+        Remedy::Kill(Overdue { symptom, limit: Duration::ZERO, details })
+    }
+
+    fn unobservable_for(&self, limit: Duration, cx: &Context) -> Option<Overdue> {
+        self.overdue(Symptom::Unobservable, self.postgres.failing_since()?, limit, cx)
+    }
+
+    fn primary_overdue(&self, cx: &Context) -> Option<Overdue> {
+        let since = self.state.primary()?.down_since?;
+        self.overdue(Symptom::PrimaryDown, since, self.restart_limit(cx), cx)
+    }
+
+    /// The error behind a symptom, or else the operation that the remedy interrupts.
+    fn details_of(&self, symptom: Symptom, cx: &Context) -> Option<String> {
+        if symptom == Symptom::Unobservable {
+            self.postgres.why_unobservable(cx.now).map(ToString::to_string)
+        } else if symptom == Symptom::NoLogin {
+            self.checks.dead_login().map(|(_, why)| why.into())
+        } else {
+            self.operation().map(Operation::to_string)
+        }
+    }
+
+    fn restart_backoff(&self, initial: Duration) -> Duration {
+        initial * (1 << self.state.restarts().min(DOUBLINGS_MAX))
+    }
+
+    fn is_starting_primary(&self) -> bool {
         matches!(self.operation(), Some(Operation::Start(StartMode::Primary { .. })))
     }
 
-    /// The limit of the operation in progress. One sync may take seconds on a busy host, and
-    /// killing the server would only add a recovery.
-    fn operation_limit(&self, cx: &Context) -> Duration {
-        let limit = self.operation().map_or(Duration::MAX, |it| limits_of(it, cx.timing()).0);
-        let progress = self.postgres.last().and_then(|seen| seen.progress);
-        let waits_for_disk = progress.is_some_and(|progress| progress.waits_for_disk);
-        if waits_for_disk { limit.max(Duration::from_secs(10)) } else { limit }
+    /// A requested purge goes first, because the next base backup may need the disk space.
+    fn may_intervene(&self, cx: &Context) -> bool {
+        self.is_free(cx) && !self.is_requested(MemberRequest::Purge)
     }
 
-    /// A longer limit for a server that does not answer while it waits for its disk. A new session
-    /// needs the disk, so one slow sync looks like a hang if the node has just lost its sessions.
-    fn or_one_sync(&self, limit: Duration) -> Duration {
-        let hung = self.postgres.last().filter(|seen| seen.process == Process::Hung);
-        let waits = hung.and_then(|seen| seen.progress).is_some_and(|it| it.waits_for_disk);
-        if waits { limit.max(Duration::from_secs(5)) } else { limit }
-    }
-
-    /// Whether no PostgreSQL process runs: by the last observation, or because a stop has returned
-    /// since. After a restart of the node there may never have been an observation.
-    pub(crate) fn is_down(&self, cx: &Context) -> bool {
-        (self.postgres.is_stopped && cx.rules.remember_stopped_postgres())
-            || self.postgres.last().is_some_and(|seen| seen.process.is_down())
-    }
-
-    /// Whether a current observation shows a server that this node is to run.
-    fn manages_server(&self, cx: &Context) -> bool {
-        let Some(seen) = self.postgres.trusted(cx.now).and(self.postgres.current()) else {
+    /// Whether the agent is free to act, and a current observation shows a server that it is
+    /// responsible for running.
+    fn is_supervising(&self, cx: &Context) -> bool {
+        let Some(seen) = self.postgres.current() else { return false };
+        if !self.may_intervene(cx) || self.postgres.trusted(cx.now).is_none() {
             return false;
-        };
+        }
         if cx.is_elected() {
             let has_lease = self.has_lease(cx) || !cx.rules.require_lease_to_write();
             return has_lease && seen.is_usable() && !self.has_other_system_id(cx);
@@ -182,7 +373,7 @@ impl Agent {
         cx.control.keeps_data(cx.me) && cx.epoch().0 > 0 && !self.is_of_other_cluster(cx)
     }
 
-    /// The directory of a new member may hold somebody else's database, which is never stopped.
+    /// A new member's data directory may hold an unrelated database, which we must never stop.
     fn may_restart_unobserved(&self, cx: &Context) -> bool {
         (self.postgres.last().is_some() || !cx.control.joining.contains(&cx.me))
             && cx.control.keeps_data(cx.me)
@@ -191,98 +382,35 @@ impl Agent {
             && cx.rules.stop_unobservable_standby()
     }
 
-    /// Whether the standby may be following the present primary, with files that are not damaged.
+    /// Whether this may be an undamaged standby of the current primary.
     fn may_confirm_commits(&self, cx: &Context) -> bool {
+        let Some(standby) = self.state.standby() else { return false };
         let may_follow = match &self.instructions.upstream {
             ConfiguredUpstream::Primary(upstream) => {
-                (Some(upstream.node), upstream.epoch) == (cx.control.elected.primary, cx.epoch())
+                Some(upstream.node) == cx.control.elected.primary && upstream.epoch == cx.epoch()
             }
-            ConfiguredUpstream::Unknown => !cx.control.has_no_primary(),
+            ConfiguredUpstream::Unknown => true,
             ConfiguredUpstream::None => false,
         };
-        may_follow && !self.waits.sees_damage
+        may_follow && !standby.stream.sees_damage
     }
 
-    /// The first row that is due, of those whose remedy is wanted.
-    fn first_due(
-        &self,
-        is_wanted: impl Fn(Remedy) -> bool,
-        is_idle: bool,
-        cx: &Context,
-    ) -> Option<RemedyRow> {
-        self.table(is_idle, cx).into_iter().find(|&(symptom, applies, limit, remedy)| {
-            let is_overdue = |since| limit == AT_ONCE || cx.now.since(since) > limit;
-            applies && is_wanted(remedy) && self.since(symptom, cx).is_some_and(is_overdue)
-        })
+    /// Whether an operator's reinit or restart supersedes the running operation.
+    fn is_overruled(&self, cx: &Context) -> bool {
+        let Some(operation) = self.operation() else { return false };
+        let starts_standby = matches!(operation, Operation::Start(StartMode::Standby { .. }));
+        let yields_to_reinit = starts_standby || matches!(operation, Operation::Rewind(_));
+        let yields_to_restart = starts_standby || matches!(operation, Operation::BaseBackup(_));
+        (yields_to_reinit && self.is_reinitialise_due(cx))
+            || (yields_to_restart && self.is_requested(MemberRequest::Restart))
     }
 
-    /// The symptom because of which this stance is due, if it is.
-    pub(crate) fn symptom_for(&self, stance: Stance, cx: &Context) -> Option<Symptom> {
-        let row = self.first_due(|remedy| remedy == Remedy::Meanwhile(stance), false, cx);
-        row.map(|(symptom, ..)| symptom)
-    }
-
-    /// The row whose remedy is the next step, if there is one.
-    pub(super) fn due_remedy(&self, cx: &Context) -> Option<RemedyRow> {
-        let is_idle = self.waits.stall.is_some() && self.is_idle(cx);
-        self.first_due(|remedy| !matches!(remedy, Remedy::Meanwhile(_)), is_idle, cx)
-    }
-
-    pub(super) fn apply(&mut self, (symptom, _, limit, remedy): RemedyRow, cx: &mut Context) {
-        let why = Overdue { symptom, limit, details: self.details_of(symptom, cx) };
-        self.primary.start_was_too_slow |= symptom == Symptom::PrimaryDown && self.starts_primary();
-        match remedy {
-            Remedy::Kill => self.kill(StopReason::Overdue(why), cx),
-            Remedy::Restart(how) => {
-                self.waits.note_restart();
-                self.stop(how, StopReason::Overdue(why), cx);
-            }
-            Remedy::Reconnect => {
-                self.waits.note_reconnect();
-                self.instructions.upstream = ConfiguredUpstream::Unknown;
-            }
-            Remedy::BaseBackup => {
-                cx.log("a restart did not make PostgreSQL stream");
-                self.directory.needs_base_backup = true;
-            }
-            Remedy::StepDown => {
-                let why = format!("{symptom}: {}", why.details.unwrap_or_default());
-                self.propose(self.end_epoch(EndReason::PostgresFailed(why), cx), cx);
-            }
-            Remedy::Meanwhile(_) => {}
-        }
-    }
-}
-
-/// The table's part for operations: how long one may make no progress that can be observed, and the
-/// longest pause after it has failed.
-pub(crate) fn limits_of(operation: &Operation, timing: &Timing) -> (Duration, Duration) {
-    let (millis, secs) = (Duration::from_millis, Duration::from_secs);
-    match operation {
-        // The server may still accept writes. The pause only lets other events be handled.
-        Operation::Stop(StopMode::Fast) => (millis(timing.stop_ms), millis(50)),
-        // It waits for the operating system only.
-        Operation::Stop(StopMode::Immediate) => (secs(10), millis(50)),
-        // It costs little, and commits may wait for it.
-        Operation::SetSyncStandbys(_) => (secs(60), secs(1)),
-        Operation::Initdb(_)
-        | Operation::Follow(_)
-        | Operation::Detach
-        | Operation::Checkpoint
-        | Operation::ReleaseReplay
-        | Operation::AcceptClients
-        | Operation::SetParameters(_)
-        | Operation::Purge => (secs(60), secs(3)),
-        // Crash recovery, of the WAL of a busy day on a slow disk. `pg_rewind` begins with one, and
-        // needs a base backup if it is interrupted.
-        Operation::Start(_) | Operation::Promote(_) | Operation::Rewind(_) => {
-            (Duration::from_hours(12), secs(3))
-        }
-        // Its source may be writing a checkpoint, or the disk here may be syncing the copy.
-        Operation::BaseBackup(_) | Operation::Upgrade(UpgradeWork::Relink(..)) => {
-            (Duration::from_hours(1), secs(3))
-        }
-        // The Raft leader limits an upgrade.
-        Operation::Upgrade(_) => (Duration::from_hours(24), secs(1)),
+    /// Whether the running start needs WAL from an upstream that is no longer the primary, or that
+    /// refuses to send it.
+    fn has_lost_upstream(&self, cx: &Context) -> bool {
+        let Some(running) = &self.running else { return false };
+        let has_changed = cx.control.has_no_primary() || cx.epoch() != running.epoch;
+        matches!(running.operation, Operation::Start(StartMode::Standby { upstream: Some(_) }))
+            && (has_changed || self.permanent_refusal().is_some())
     }
 }

@@ -11,11 +11,12 @@ use super::rejoin::{Relation, Repair, compare};
 use super::stop::StopReason;
 use crate::ha::action::Operation;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
+use crate::ha::agent::role_state::StandbyState;
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
 
 impl Situation<'_> {
-    pub(super) fn as_standby(&self) -> NextStep {
+    pub(super) fn as_standby(&self, state: &StandbyState) -> NextStep {
         let Self { agent, cx, seen } = *self;
         if seen.process == Process::Hung {
             return OBSERVE_LATER;
@@ -45,7 +46,7 @@ impl Situation<'_> {
             agent.directory.shutdown_interrupted || seen.unusable == Some(Unusable::AwaitsRewind);
         let repair = match self.relation() {
             _ if needs_base_backup => Repair::BaseBackup,
-            Relation::CanFollow | Relation::Unknown if agent.directory.refusal.is_some() => {
+            Relation::CanFollow | Relation::Unknown if state.refusal.permanent.is_some() => {
                 Repair::BaseBackup
             }
             Relation::CanFollow => return self.follow(upstream_to_follow(cx).unwrap_or(primary)),
@@ -58,7 +59,7 @@ impl Situation<'_> {
             Relation::Unknown if rewinds_unseen => Repair::Rewind,
             Relation::Unknown => return self.start_standby(primary),
         };
-        self.replace_directory(repair, primary)
+        self.replace_directory(state, repair, primary)
     }
 
     /// The elected member is not promoted yet, and its WAL does not change until then. If it has
@@ -71,11 +72,11 @@ impl Situation<'_> {
             return NextStep::Nothing;
         }
         let is_standby = self.seen.process == Process::Up && self.seen.side == Side::Standby;
-        let own = self.seen.position().filter(|_| is_standby && !self.may_receive());
+        let own = self.seen.position();
         let has_no_more = own.zip(self.cx.control.elected.wal_end).is_some_and(|(own, end)| {
             (own.epoch, own.timeline) == (end.epoch, end.timeline) && own.flush_lsn <= end.flush_lsn
         });
-        if has_no_more {
+        if is_standby && !self.may_receive() && has_no_more {
             return NextStep::Run(Operation::Follow(upstream));
         }
         self.detach_or_recover()
@@ -116,12 +117,17 @@ impl Situation<'_> {
     /// I7: the control state tells which WAL exists only in this directory. This member's copy of
     /// the state may be outdated: the primary that it names may have another history by now. So a
     /// leader with a quorum confirms it first.
-    fn replace_directory(&self, repair: Repair, primary: Upstream) -> NextStep {
+    fn replace_directory(
+        &self,
+        state: &StandbyState,
+        repair: Repair,
+        primary: Upstream,
+    ) -> NextStep {
         let is_futile = repair == Repair::BaseBackup
-            && self.agent.waits.has_copied_enough()
+            && state.stream.has_exhausted_base_backups()
             && !self.agent.is_requested(MemberRequest::Reinitialise);
         if is_futile {
-            let refusal = self.agent.directory.refusal.as_ref().map(Diagnostic::public);
+            let refusal = state.refusal.permanent.as_ref().map(Diagnostic::public);
             let why = self.seen.damage().cloned().or(refusal);
             return NextStep::NeedsOperator(diagnostic!(
                 "base backups did not make this member stream ({}), and more of them would fill \
@@ -157,7 +163,8 @@ pub(super) fn upstream_to_follow(cx: &Context) -> Option<Upstream> {
 /// A base backup of one of the other standbys, or of the primary. A copy is large, so the own zone
 /// comes first, even if that means the primary.
 pub(super) fn base_backup(primary: Upstream, cx: &Context) -> Operation {
-    let (control, me) = (&cx.control, cx.me);
+    let control = &cx.control;
+    let me = cx.me;
     let is_near = |node: &NodeId| control.share_zone(me, *node);
     let has_copy = |node: &NodeId| {
         !control.joining.contains(node) && control.members[node].tags.delay_seconds == 0

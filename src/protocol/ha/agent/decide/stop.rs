@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::postgres::{Process, StopMode};
 
 use super::fencing::FenceReason;
-use super::symptoms::Symptom;
 use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
+use crate::ha::agent::role_state::RoleState;
 use crate::ha::context::Context;
 
 /// Why the node stops its PostgreSQL.
@@ -33,6 +33,37 @@ pub enum StopReason {
     /// I6: a removed member serves nobody.
     #[display("this member was removed from the cluster")]
     Removed,
+}
+
+/// What is wrong. The log continues each sentence with the limit: "… for 1 s".
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+pub(crate) enum Symptom {
+    #[display("an operation has made no progress")]
+    NoProgress,
+    #[display("an operator's request cannot wait for the operation in progress")]
+    Overruled,
+    #[display("the election needs this member's WAL position")]
+    BlocksElection,
+    #[display("the upgrade was given up")]
+    UpgradeAborted,
+    #[display("the upstream sends no WAL any more")]
+    UpstreamLost,
+    #[display("another member can take over sooner, because this primary has not been up")]
+    PrimaryDown,
+    #[display("cannot observe PostgreSQL")]
+    Unobservable,
+    #[display("it has taken no new sessions")]
+    NoLogin,
+    #[display("this host is a clone of the member's host, and must receive no WAL")]
+    CloneHasUpstream,
+    #[display("it has not answered")]
+    Hung,
+    #[display("its shutdown has made no progress")]
+    StuckShutdown,
+    #[display("it is starting, and waits for WAL from an upstream that may be outdated")]
+    OldUpstream,
+    #[display("it has not streamed from the primary")]
+    NoStream,
 }
 
 /// A symptom that has lasted longer than its limit.
@@ -76,8 +107,10 @@ impl Agent {
         } else {
             self.directory.shutdown_interrupted |= self.postgres.is(Process::Stopping)
                 || self.operation() == Some(&Operation::Stop(StopMode::Fast));
-            if matches!(self.operation(), Some(Operation::Initdb(_))) {
-                self.primary.refused_promotion = Some("initdb made no progress".into());
+            if matches!(self.operation(), Some(Operation::Initdb(_)))
+                && let RoleState::Primary(primary) = &mut self.state
+            {
+                primary.refused_promotion = Some("initdb made no progress".into());
             }
         }
         self.begin(Operation::Stop(how), Some(why), cx);

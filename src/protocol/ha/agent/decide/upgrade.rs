@@ -28,12 +28,14 @@ impl Situation<'_> {
     /// The steps that come before those of any role.
     pub(super) fn step_for_upgrade(&self) -> Option<NextStep> {
         let Self { agent, cx, seen } = *self;
-        let pausing = cx.control.upgrade.as_ref().filter(|_| cx.control.has_no_primary());
+        let pausing = if cx.control.has_no_primary() { cx.control.upgrade.as_ref() } else { None };
         if seen.second_directory == Some(SecondDirectory::Old) {
             let is_undecided = pausing.is_some() && agent.newest_epoch() == Some(cx.epoch());
             return if is_undecided { Some(self.show_new_version()) } else { self.keep_one() };
         }
-        if let Some(upgrade) = pausing.filter(|_| cx.control.elected.last_primary == Some(cx.me)) {
+        if let Some(upgrade) = pausing
+            && cx.control.elected.last_primary == Some(cx.me)
+        {
             return Some(self.convert(upgrade));
         }
         if seen.unusable == Some(Unusable::InUpgrade) {
@@ -44,7 +46,7 @@ impl Situation<'_> {
                 self.relink(cx.control.version_to_replace()?, system_id)
             }
             // Its shutdown then has little to write. Clients can read until then.
-            Some(_) if seen.process == Process::Up && agent.primary.checkpoint_since.is_none() => {
+            Some(_) if seen.process == Process::Up && agent.checkpoint_since.is_none() => {
                 Some(NextStep::Run(Operation::Checkpoint))
             }
             Some(_) => None,
@@ -175,13 +177,15 @@ impl Agent {
 
     /// A longer limit during the primary's shutdown for an upgrade. That shutdown waits for the
     /// archiver, because no later server could complete the old version's archive.
-    pub(super) fn or_pause_of_upgrade(&self, limit: Duration, cx: &Context) -> Duration {
+    pub(super) fn extend_for_upgrade(&self, limit: Duration, cx: &Context) -> Duration {
         let shuts_down =
             self.operation() == Some(&Operation::Stop(StopMode::Fast)) && cx.is_elected();
-        let upgrade = cx.control.upgrade.as_ref().filter(|it| it.step == UpgradeStep::Stopping);
-        let pause_seconds =
-            upgrade.filter(|_| shuts_down).map_or(0, |it| it.plan.max_pause_seconds);
-        limit.max(Duration::from_secs(pause_seconds))
+        match &cx.control.upgrade {
+            Some(upgrade) if shuts_down && upgrade.step == UpgradeStep::Stopping => {
+                limit.max(Duration::from_secs(upgrade.plan.max_pause_seconds))
+            }
+            _ => limit,
+        }
     }
 
     /// Whether the operation in progress makes a database that the cluster will never use.

@@ -82,7 +82,8 @@ impl Checks {
     /// The checks whose last attempt has failed.
     pub(crate) fn failed(&self, now: Moment) -> Vec<FailedCheck> {
         let failed = self.0.iter().filter_map(|(check, state)| {
-            let (failure, silent_ms) = (state.failure.clone()?, millis(now.since(state.alive_at)));
+            let failure = state.failure.clone()?;
+            let silent_ms = millis(now.since(state.alive_at));
             Some(FailedCheck { check: check.clone(), failure, silent_ms })
         });
         failed.collect()
@@ -93,7 +94,8 @@ impl Agent {
     /// Starts the checks that are due, and forgets those that are not needed any more.
     pub(crate) fn start_checks(&mut self, cx: &mut Context) {
         let wanted = self.wanted_checks(cx);
-        let (now, limit) = (cx.now, CheckPace::of(cx.timing()).limit);
+        let now = cx.now;
+        let limit = CheckPace::of(cx.timing()).limit;
         let is_failover = !cx.control.primary_is_promoted();
         let postponed = if is_failover { FAILOVER_POSTPONES } else { Duration::ZERO };
         let checks = &mut self.checks.0;
@@ -116,10 +118,13 @@ impl Agent {
         }
         // A failover needs no login to or from a member without a vote.
         let matters = |node| cx.control.keeps_data(node) && !cx.control.has_no_vote(node);
-        let members = cx.control.members.iter().filter(|_| matters(cx.me));
-        let others = members.filter(|(node, _)| **node != cx.me && matters(**node));
-        let logins = others.map(|(node, member)| Check::Login(*node, member.postgres.clone()));
-        [Check::Disk, Check::OwnLogin].into_iter().chain(logins).collect()
+        let mut checks = vec![Check::Disk, Check::OwnLogin];
+        for (&node, member) in &cx.control.members {
+            if node != cx.me && matters(cx.me) && matters(node) {
+                checks.push(Check::Login(node, member.postgres.clone()));
+            }
+        }
+        checks
     }
 
     pub(crate) fn on_checked(

@@ -124,7 +124,8 @@ mod tests {
 
     fn standby(flush: u64) -> Observation {
         let origin = TimelineOrigin { timeline: Timeline(1), epoch: Epoch(1), start_lsn: Lsn(0) };
-        let (history, flush_lsn) = (vec![origin], Some(Lsn(flush)));
+        let history = vec![origin];
+        let flush_lsn = Some(Lsn(flush));
         Observation {
             process: Process::Up,
             history,

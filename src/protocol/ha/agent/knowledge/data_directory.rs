@@ -2,7 +2,7 @@
 //! directory can follow the primary as it is, or has to be replaced.
 
 use crate::ha::action::Action;
-use crate::ids::{Lsn, Moment, SystemId};
+use crate::ids::{Lsn, SystemId};
 use crate::postgres::Observation;
 
 /// Facts about the data directory that outlive an observation.
@@ -18,23 +18,14 @@ pub(crate) struct DataDirectory {
     pub(crate) needs_base_backup: bool,
     /// The upgraded database that cannot be made from this directory.
     pub(crate) cannot_relink: Option<SystemId>,
-    /// Since when the upstream says that it cannot stream to this server.
-    pub(crate) refused_since: Option<Moment>,
-    /// What the upstream said, once it has said so for long enough: only a base backup helps.
-    pub(crate) refusal: Option<String>,
     /// What the node announced before a rewind or base backup that has not succeeded yet.
     pub(crate) announced: Option<Vec<Action>>,
 }
 
 impl DataDirectory {
     /// Takes what an observation says of the directory.
-    pub(crate) fn update(&mut self, observation: &Observation, now: Moment) {
-        // An upstream that is silent or out of reach refuses nothing: the directory is as good as
-        // before, however long that lasts.
-        let refusal = observation.stream_refusal.as_ref();
-        self.refused_since = refusal.map(|_| self.refused_since.unwrap_or(now));
+    pub(crate) fn update(&mut self, observation: &Observation) {
         if observation.receiver.is_some() {
-            self.refusal = None;
             self.needs_base_backup = false;
         }
         if !observation.process.is_down() {
@@ -43,15 +34,8 @@ impl DataDirectory {
         self.last_flush_lsn = observation.flush_lsn.or(self.last_flush_lsn);
     }
 
-    /// There is another upstream now: what the last one refused says nothing about it.
-    pub(crate) fn forget_refusal(&mut self) {
-        self.refusal = None;
-        self.refused_since = None;
-    }
-
     /// A base backup or a rewind has replaced the directory.
     pub(crate) fn note_replaced(&mut self) {
-        self.forget_refusal();
         self.announced = None;
         self.last_flush_lsn = None;
         self.shutdown_interrupted = false;

@@ -11,3 +11,4 @@ pub(super) mod data_directory;
 pub(super) mod instructions;
 mod observe;
 pub(super) mod postgres_view;
+pub(super) mod streaming;

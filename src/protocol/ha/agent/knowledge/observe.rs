@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::ids::{ActionId, Epoch, Moment};
-use crate::postgres::{Observation, Outcome, Process, SecondDirectory, Side};
+use crate::postgres::{Observation, Outcome, SecondDirectory};
 
+use super::continuity::Continuity;
+use super::data_directory::DataDirectory;
 use crate::ha::action::{Action, Operation};
-use crate::ha::agent::decide::remedies::Stance;
-use crate::ha::agent::{Agent, Detached};
+use crate::ha::agent::Agent;
+use crate::ha::agent::role_state::{Detached, RoleState};
 use crate::ha::context::Context;
 use crate::ha::core::RETRY_MIN;
 use crate::ha::timers::Timer;
@@ -55,7 +57,10 @@ impl Agent {
             return self.observe(cx);
         }
         let was_closed = self.postgres.last().is_some() && !self.postgres.serves_clients();
-        self.waits.sees_damage = matches!(&outcome, Outcome::Failed(why) if !why.is_transient());
+        if let RoleState::Standby(standby) = &mut self.state {
+            standby.stream.sees_damage =
+                matches!(&outcome, Outcome::Failed(why) if !why.is_transient());
+        }
         match outcome {
             Outcome::Done(observation) => self.on_observation(*observation, requested, cx),
             Outcome::Failed(why) => self.on_failed_observation(&why.to_diagnostic(), cx),
@@ -93,17 +98,13 @@ impl Agent {
         if !cx.rules.pending_promotion_counts_as_primary() {
             observation.promoting = None;
         }
-        // Only a running primary tells this: a data directory at rest may be replaced before the
-        // next start.
-        let is_closed_primary = observation.process == Process::Up
-            && observation.side == Side::Primary
-            && !observation.accepts_clients;
-        let known = self.primary.recovered_wal_end.or(observation.flush_lsn);
-        self.primary.recovered_wal_end = known.filter(|_| is_closed_primary);
+        if let RoleState::Primary(primary) = &mut self.state {
+            primary.note_recovered_wal(&observation);
+        }
         let is_harmless = !observation.may_write() && self.postgres.is_current(requested);
         let was_back = self.went_back(cx).is_some();
         self.remember(observation, requested, cx);
-        if let Some(why) = self.went_back(cx).filter(|_| !was_back) {
+        if !was_back && let Some(why) = self.went_back(cx) {
             cx.log(why);
         }
         if is_harmless && self.writable_epoch(cx).is_none() {
@@ -122,11 +123,13 @@ impl Agent {
             && (is_upgraded(last) || is_upgraded(&observation))
         {
             // An upgrade has exchanged the data directory.
-            (self.directory, self.continuity) = Default::default();
+            self.directory = DataDirectory::default();
+            self.continuity = Continuity::default();
+            self.forget_refusal();
         }
-        self.directory.update(&observation, cx.now);
-        if observation.receiver.is_none() && self.symptom_for(Stance::AcceptRefusal, cx).is_some() {
-            self.directory.refusal.clone_from(&observation.stream_refusal);
+        self.directory.update(&observation);
+        if let RoleState::Standby(standby) = &mut self.state {
+            standby.refusal.update(&observation, cx.now);
         }
         if let Some(receiver) = observation.receiver {
             self.leader.stream_heard_at = requested.before(receiver.silent_for);
@@ -136,8 +139,11 @@ impl Agent {
         self.continuity.update(&observation, is_starting, cx.now);
         self.postgres.update(observation, requested, cx.now);
         // Without a lease, the commit fence refuses the commits of a server that is still up.
-        if self.postgres.serves_clients() && self.has_lease(cx) {
-            self.primary.last_served = Some(requested);
+        if self.postgres.serves_clients()
+            && self.has_lease(cx)
+            && let RoleState::Primary(primary) = &mut self.state
+        {
+            primary.last_served = Some(requested);
         }
     }
 
@@ -170,43 +176,42 @@ impl Agent {
     /// WAL and cannot write. The observation that shows it was requested after the last operation,
     /// so the WAL position in the report does not change any more.
     pub(crate) fn note_detached(&mut self, cx: &mut Context) {
-        let epoch = cx.epoch();
-        let is_electing = cx.control.has_no_primary() && epoch > Epoch::default();
-        let is_reported = self.detached.is_some_and(|detached| detached.position.is_some());
-        // A first base backup may go on during the election: it changes nothing in this server.
+        let Some(detached) = self.newly_detached(cx) else { return };
+        if let RoleState::Electing(electing) = &mut self.state {
+            electing.detached = Some(detached);
+            self.has_stood_for_election = true;
+            self.send_heartbeat(cx);
+        }
+    }
+
+    fn newly_detached(&self, cx: &Context) -> Option<Detached> {
+        let RoleState::Electing(electing) = &self.state else { return None };
+        let is_reported = electing.detached.is_some_and(|detached| detached.position.is_some());
+        // An initial base backup can continue during the election, since there is no server yet.
         let is_copying = matches!(self.operation(), Some(Operation::BaseBackup(_)));
-        if !is_electing || is_reported || (self.running.is_some() && !is_copying) {
-            return;
+        if cx.epoch() == Epoch::default() || is_reported || (self.running.is_some() && !is_copying)
+        {
+            return None;
         }
         let keeps_rules = cx.rules.detach_before_election() && cx.rules.report_after_detaching();
         let postgres = &self.postgres;
-        let seen = if keeps_rules { postgres.current() } else { postgres.last() };
-        let Some(seen) = seen else { return };
+        let seen = if keeps_rules { postgres.current()? } else { postgres.last()? };
         if (is_copying && seen.is_usable()) || self.is_between_versions(cx) {
-            return;
+            return None;
         }
         if seen.may_write() || (keeps_rules && self.may_receive(seen, cx)) {
-            return;
+            return None;
         }
-        let position = seen.position();
         // I3: an unmanaged directory has lost the epochs of its timelines. It would rank last, and
         // so look as if every other member had all of its commits.
         let has_lost_epochs = self.is_unmanaged() && cx.control.has_had_primary();
         // A rewound directory that lacks WAL cannot start without an upstream. It says so, or the
         // election would wait for its position.
         let cannot_start = !seen.complete && seen.process.is_down();
-        let counts =
-            seen.is_usable() && !has_lost_epochs && !cannot_start && !self.has_former_version(cx);
-        if counts && position.is_none() {
-            // Only crash recovery can tell where the WAL of this database ends.
-            return;
+        if !seen.is_usable() || has_lost_epochs || cannot_start || self.has_former_version(cx) {
+            return electing.detached.is_none().then_some(Detached { position: None });
         }
-        let position = position.filter(|_| counts);
-        if self.detached.is_some() && position.is_none() {
-            return;
-        }
-        self.detached = Some(Detached { epoch, position });
-        self.has_stood_for_election = true;
-        self.send_heartbeat(cx);
+        // The position is unknown until crash recovery has finished.
+        Some(Detached { position: Some(seen.position()?) })
     }
 }

@@ -6,7 +6,7 @@ use crate::diagnostic::Diagnostic;
 use crate::ids::{ActionId, Lsn, Moment, millis};
 use crate::postgres::{Observation, Process, Side};
 
-use crate::ha::agent::decide::remedies::ANSWER_LIMIT;
+use crate::ha::agent::decide::limits::ANSWER_LIMIT;
 
 /// One record can take seconds to replay, but a failover would have to wait for that, too.
 const REPLAY_STALL_LIMIT: Duration = Duration::from_secs(3);
@@ -56,7 +56,10 @@ pub(crate) struct WalSpeed {
 
 impl WalSpeed {
     fn update(&mut self, lsn: Option<Lsn>, now: Moment) {
-        let Some(lsn) = lsn else { return *self = Self::default() };
+        let Some(lsn) = lsn else {
+            *self = Self::default();
+            return;
+        };
         let (from, since) = *self.start.get_or_insert((lsn, now));
         if now.since(since) >= SPEED_INTERVAL {
             let speed = lsn.ahead_of(from).saturating_mul(1_000) / millis(now.since(since));
@@ -80,7 +83,7 @@ impl PostgresView {
 
     /// The last observation, unless later ones have failed for longer than a moment.
     pub(crate) fn trusted(&self, now: Moment) -> Option<&Observation> {
-        self.last().filter(|_| self.why_unobservable(now).is_none())
+        if self.why_unobservable(now).is_some() { None } else { self.last() }
     }
 
     /// Since when every observation has failed.

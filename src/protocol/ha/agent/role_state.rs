@@ -1,0 +1,145 @@
+//! The state that belongs to one role, and lasts only as long as the member holds that role.
+//!
+//! The control state assigns the role. Whenever a primary is elected or an epoch ends, the agent
+//! replaces its [`RoleState`] with a fresh one, so nothing that it recorded under one primary can
+//! leak into its decisions under the next. The [`Role`](crate::ha::Role) that users see is more
+//! detailed, because it also reflects the state of PostgreSQL.
+
+use std::time::Duration;
+
+use crate::ids::{Lsn, Moment, WalPosition, millis};
+use crate::postgres::{Observation, Process, Side};
+
+use super::knowledge::streaming::{StreamRefusal, StreamWatch};
+use crate::ha::context::Context;
+
+#[derive(Debug)]
+pub(crate) enum RoleState {
+    /// This member is the elected primary, although it may not have been promoted yet.
+    Primary(PrimaryState),
+    /// Another member is the elected primary.
+    Standby(StandbyState),
+    /// The cluster has no elected primary.
+    Electing(ElectingState),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct PrimaryState {
+    /// Why PostgreSQL cannot be promoted, if the failure is permanent.
+    pub(super) refused_promotion: Option<String>,
+    /// Where the WAL ended when PostgreSQL left recovery. This is set while clients are being kept
+    /// out, which lasts until the synchronous standbys have confirmed that LSN (I3).
+    pub(crate) recovered_wal_end: Option<Lsn>,
+    /// When PostgreSQL stopped being up.
+    pub(super) down_since: Option<Moment>,
+    /// Whether the agent has killed PostgreSQL for taking too long to start.
+    pub(super) start_was_too_slow: bool,
+    /// When PostgreSQL was last seen accepting clients under a valid lease.
+    pub(super) last_served: Option<Moment>,
+    pub(super) downtime_from_leader: Option<LeaderDowntime>,
+}
+
+/// How long the primary has been out of service according to the Raft leader. A node that has
+/// restarted has no other way to find out.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeaderDowntime {
+    pub(super) duration: Duration,
+    pub(super) received_at: Moment,
+    /// The number of the latest history entry at that time.
+    pub(super) last_event: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct StandbyState {
+    pub(super) stream: StreamWatch,
+    pub(super) refusal: StreamRefusal,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ElectingState {
+    pub(super) detached: Option<Detached>,
+    /// How many times PostgreSQL has been restarted because it could not be observed.
+    restarts: u32,
+}
+
+/// The promise that an election relies on (L3). Until the next epoch, this member will neither
+/// receive WAL nor run a primary, so its WAL position is final.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Detached {
+    /// Where the WAL ends, or `None` if the member has no usable database.
+    pub(super) position: Option<WalPosition>,
+}
+
+impl Default for RoleState {
+    fn default() -> Self {
+        Self::Electing(ElectingState::default())
+    }
+}
+
+impl RoleState {
+    /// Fresh state for the role that the control state assigns to this member.
+    pub(super) fn assigned(cx: &Context) -> Self {
+        match cx.control.elected.primary {
+            Some(primary) if primary == cx.me => Self::Primary(PrimaryState::default()),
+            Some(_) => Self::Standby(StandbyState::default()),
+            None => Self::Electing(ElectingState::default()),
+        }
+    }
+
+    pub(crate) fn primary(&self) -> Option<&PrimaryState> {
+        if let Self::Primary(primary) = self { Some(primary) } else { None }
+    }
+
+    pub(super) fn standby(&self) -> Option<&StandbyState> {
+        if let Self::Standby(standby) = self { Some(standby) } else { None }
+    }
+
+    pub(super) fn detached(&self) -> Option<Detached> {
+        if let Self::Electing(electing) = self { electing.detached } else { None }
+    }
+
+    /// How many times a restart has been tried as a remedy. A primary steps down instead.
+    pub(super) fn restarts(&self) -> u32 {
+        match self {
+            Self::Primary(_) => 0,
+            Self::Standby(standby) => standby.stream.restarts,
+            Self::Electing(electing) => electing.restarts,
+        }
+    }
+
+    pub(super) fn note_restart(&mut self) {
+        match self {
+            Self::Primary(_) => {}
+            Self::Standby(standby) => standby.stream.note_restart(),
+            Self::Electing(electing) => electing.restarts = electing.restarts.saturating_add(1),
+        }
+    }
+}
+
+impl PrimaryState {
+    /// Records the end of WAL when the server is first seen running as a primary that is still
+    /// closed to clients. The position of a stopped server is of no use here, because its data
+    /// directory could be replaced before the next start.
+    pub(super) fn note_recovered_wal(&mut self, seen: &Observation) {
+        let is_closed_primary =
+            seen.process == Process::Up && seen.side == Side::Primary && !seen.accepts_clients;
+        if !is_closed_primary {
+            self.recovered_wal_end = None;
+        } else if self.recovered_wal_end.is_none() {
+            self.recovered_wal_end = seen.flush_lsn;
+        }
+    }
+
+    pub(super) fn is_down_longer_than(&self, limit: Duration, now: Moment) -> bool {
+        self.down_since.is_some_and(|since| now.since(since) > limit)
+    }
+
+    /// How long clients have been without service, for the outage history.
+    pub(super) fn down_ms(&self, now: Moment) -> u64 {
+        match (self.last_served, self.downtime_from_leader) {
+            (Some(last_served), _) => millis(now.since(last_served)),
+            (None, Some(downtime)) => millis(downtime.duration + now.since(downtime.received_at)),
+            (None, None) => 0,
+        }
+    }
+}
