@@ -108,7 +108,7 @@ wait_for() { within 60 "$@"; }
 
 # ---- Questions to a cluster. The script defines `ask`, which runs a command of pg_replica against it.
 
-primary() { ask status --json | jq --raw-output '.members[] | select(.is_primary) | .node'; }
+primary() { ask status --json | jq --raw-output '.members[] | select(.is_primary) | .member'; }
 epoch() { ask status --json | jq .epoch; }
 has_standbys() { [[ $(ask status --json | jq '[.members[] | select((.role | test("standby")) and .state == "streaming")] | length') == 2 ]]; }
 await_standbys() { wait_for "two standbys stream" has_standbys; }

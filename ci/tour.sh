@@ -350,7 +350,7 @@ task_remove_member() {
     lose_host 5
     db4=
     list_members
-    expect "the members" "$(ask status --json | jq --raw-output '[.members[].node] | sort | join(" ")')" "db1 db2 db3"
+    expect "the members" "$(ask status --json | jq --raw-output '[.members[].member] | sort | join(" ")')" "db1 db2 db3"
 }
 
 task_reinit() {

@@ -107,7 +107,7 @@ hand_over(void)
 		"--config-dir", pstrdup(GetConfigOption("config_file", false, false)),
 		"--listen", ListenAddresses,
 		"--port", psprintf("%d", PostPortNumber),
-		"--node", psprintf("%d", node_id),
+		"--member", psprintf("%d", node_id),
 		"--peers", peers,
 		"--secret-file", secret_file,
 		"--raft-port", psprintf("%d", raft_port),

@@ -27,12 +27,12 @@ COMMENT ON FUNCTION lease IS
     'whether this server may commit now, and for how long; NULL if it has no commit fence';
 
 CREATE FUNCTION status(
-    OUT node text, OUT cluster text, OUT role text, OUT epoch bigint, OUT primary_node text,
+    OUT member text, OUT cluster text, OUT role text, OUT epoch bigint, OUT primary_member text,
     OUT mode text, OUT accepts_writes boolean, OUT no_writes_reason text, OUT lease_left interval,
     OUT raft_leader text, OUT raft_term bigint, OUT raft_voters text[], OUT paused boolean,
     OUT verdict text)
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT s->>'node', s->>'cluster', s->>'role', (s->>'epoch')::bigint, s->>'primary',
+    SELECT s->>'member', s->>'cluster', s->>'role', (s->>'epoch')::bigint, s->>'primary',
         s->>'mode', (s->>'accepts_writes')::boolean, s->>'no_writes_reason',
         make_interval(secs => (s->>'lease_left_ms')::double precision / 1000),
         s->>'raft_leader', (s->>'raft_term')::bigint,
@@ -57,13 +57,13 @@ $$;
 COMMENT ON FUNCTION health_checks IS 'the failing health checks, the most urgent first';
 
 CREATE FUNCTION members(
-    OUT node text, OUT role text, OUT state text, OUT is_primary boolean, OUT timeline integer,
+    OUT member text, OUT role text, OUT state text, OUT is_primary boolean, OUT timeline integer,
     OUT epoch bigint, OUT flush_lsn pg_lsn, OUT flush_lag_bytes bigint, OUT replay_lag_bytes bigint,
     OUT can_take_over boolean, OUT waiting_for text[], OUT report_age interval,
     OUT address text, OUT postgres text)
 RETURNS SETOF record
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT m->>'node', m->>'role', m->>'state', (m->>'is_primary')::boolean,
+    SELECT m->>'member', m->>'role', m->>'state', (m->>'is_primary')::boolean,
         (m->>'timeline')::integer, (m->>'timeline_epoch')::bigint, (m->>'flush_lsn')::pg_lsn,
         (m->>'flush_lag_bytes')::bigint, (m->>'replay_lag_bytes')::bigint,
         (m->>'can_take_over')::boolean,
@@ -136,18 +136,18 @@ $$;
 COMMENT ON FUNCTION failover IS 'replaces a failed primary by hand';
 
 CREATE FUNCTION add_node(
-    node text, address text, postgres text DEFAULT NULL, witness boolean DEFAULT false,
+    member text, address text, postgres text DEFAULT NULL, witness boolean DEFAULT false,
     id bigint DEFAULT NULL)
 RETURNS bigint
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
     SELECT replica.send_request('POST'::text, '/members'::text, jsonb_build_object(
-        'node', node, 'address', address, 'postgres', postgres, 'witness', witness), id)
+        'member', member, 'address', address, 'postgres', postgres, 'witness', witness), id)
 $$;
 COMMENT ON FUNCTION add_node IS 'adds a member whose node is running already';
 
-CREATE FUNCTION remove_node(node text, id bigint DEFAULT NULL) RETURNS bigint
+CREATE FUNCTION remove_node(member text, id bigint DEFAULT NULL) RETURNS bigint
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT replica.send_request('DELETE'::text, '/members/' || node, '{}'::jsonb, id)
+    SELECT replica.send_request('DELETE'::text, '/members/' || member, '{}'::jsonb, id)
 $$;
 COMMENT ON FUNCTION remove_node IS 'removes a member for good';
 

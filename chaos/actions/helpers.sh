@@ -334,7 +334,7 @@ derive_key() {
     key=$home/state/home/tls/member.pem
     install -d -o "$(stat -c %U "$STATE")" "$home"
     unshare --net sh -c 'ip link set lo up && exec "$@"' - "$PROGRAM" run --config /dev/null --set=cluster=chaos \
-        --set={node="$1",join=true,state_dir="$home/state",postgres.data_dir="$home/data"} \
+        --set={member="$1",join=true,state_dir="$home/state",postgres.data_dir="$home/data"} \
         --set={tls.secret_file="${HOST%/*}/secret",members."$1".{peers=127.0.0.1:7400,postgres=127.0.0.1:5432}} \
         --set=members.99.{kind=witness,peers=127.0.0.1:7401} 2>"$home/log" &
     until [[ -s $key ]]; do kill -0 $! || fail "$(cat "$home/log")"; sleep 0.1; done

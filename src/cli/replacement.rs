@@ -62,7 +62,7 @@ impl Replacement {
         let postgres = self.postgres.as_ref().map(ToString::to_string);
         let has_same_address = old.address == address || Some(&old.postgres) == postgres.as_ref();
         let name = name_before(old);
-        if name == old.node || has_same_address {
+        if name == old.member || has_same_address {
             let lost = |at: &Address| format!("{}:{}", placeholder_host(old, at.host()), at.port());
             let mut release = MemberChange {
                 name: Some(name_after(name, old.number)),
@@ -75,7 +75,7 @@ impl Replacement {
             return change(old, release);
         }
         let new = AddMember {
-            node: self.new.to_string(),
+            member: self.new.to_string(),
             name: Some(name.to_owned()).filter(|name| name.parse::<NodeId>().is_err()),
             witness: postgres.is_none(),
             priority: Some(old.priority),
@@ -89,7 +89,7 @@ impl Replacement {
 }
 
 fn change(member: &MemberStatus, change: MemberChange) -> ApiRequest {
-    ChangeMember { node: member.number.to_string(), change, force: true }.into()
+    ChangeMember { member: member.number.to_string(), change, force: true }.into()
 }
 
 /// Whether its node runs.
@@ -104,7 +104,7 @@ pub(crate) fn name_after(name: &str, number: NodeId) -> String {
 
 /// The name that a member had before its replacement began.
 pub(crate) fn name_before(member: &MemberStatus) -> &str {
-    member.node.strip_suffix(&name_after("", member.number)).unwrap_or(&member.node)
+    member.member.strip_suffix(&name_after("", member.number)).unwrap_or(&member.member)
 }
 
 /// The host of a member, also after it has given up its addresses.
@@ -129,9 +129,9 @@ mod tests {
 
     fn member(number: u64, name: &str, host: &str) -> MemberStatus {
         let [address, postgres] = [7400, 5432].map(|port| format!("{host}:{port}"));
-        let node = name.to_owned();
+        let member = name.to_owned();
         let number = NodeId(number);
-        MemberStatus { node, number, address, postgres, priority: 7, ..MemberStatus::default() }
+        MemberStatus { member, number, address, postgres, priority: 7, ..MemberStatus::default() }
     }
 
     /// The next request for a new member 4 on `host`, without its empty fields.

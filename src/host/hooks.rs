@@ -83,14 +83,22 @@ async fn run_hook(hook: &Hook, change: &RoleChange) {
     let RoleChange { name: node, to, .. } = change;
     match run_with_limit(hook, change).await {
         Ok(Some((status, stderr))) if !status.success() => {
-            tracing::warn!(%node, "hook `{name}` for role {to} failed ({status}): {stderr}");
+            tracing::warn!(
+                member = %node,
+                "hook `{name}` for role {to} failed ({status}): {stderr}"
+            );
         }
-        Ok(Some(_)) => tracing::debug!(%node, "hook `{name}` for role {to} succeeded"),
+        Ok(Some(_)) => tracing::debug!(member = %node, "hook `{name}` for role {to} succeeded"),
         Ok(None) => {
             let limit = hook.limit.as_millis();
-            tracing::warn!(%node, "hook `{name}` for role {to} was killed after {limit} ms");
+            tracing::warn!(
+                member = %node,
+                "hook `{name}` for role {to} was killed after {limit} ms"
+            );
         }
-        Err(error) => tracing::warn!(%node, "cannot run hook `{name}` for role {to}: {error}"),
+        Err(error) => {
+            tracing::warn!(member = %node, "cannot run hook `{name}` for role {to}: {error}")
+        }
     }
 }
 
@@ -140,7 +148,7 @@ fn command_for(hook: &Hook, change: &RoleChange) -> Option<Command> {
     command
         .args(arguments)
         .args(["on_role_change", role, cluster, reason])
-        .env("PG_REPLICA_HOOK_NODE", node)
+        .env("PG_REPLICA_HOOK_MEMBER", node)
         .env("PG_REPLICA_HOOK_CLUSTER", cluster)
         .env("PG_REPLICA_HOOK_ROLE", to.to_string())
         .env("PG_REPLICA_HOOK_PREVIOUS_ROLE", from.to_string())

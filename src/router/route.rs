@@ -80,7 +80,7 @@ impl KnownMembers {
     #[must_use]
     pub fn believes(&self, at: &str, names: &[String], page: &RoutePage, now: Duration) -> bool {
         let is_certified = |cluster: &str| {
-            names.contains(&member_name(page.node, cluster))
+            names.contains(&member_name(page.member, cluster))
                 || names.contains(&wildcard_name(cluster))
         };
         if self.is_silent_for(WAIT_LIMIT, now) && self.named.iter().any(|named| named == at) {
@@ -88,7 +88,7 @@ impl KnownMembers {
         }
         is_certified(&self.page.cluster)
             && page.cluster_id == self.page.cluster_id
-            && self.page.postgres.contains_key(&page.node)
+            && self.page.postgres.contains_key(&page.member)
     }
 
     /// Takes an answer that it believes. Returns whether the route has changed.
@@ -117,7 +117,7 @@ impl KnownMembers {
             primary: page.primary.and_then(server),
             ..*route
         };
-        let is_of_primary = (answer.epoch, Some(answer.node)) == (page.epoch, page.primary);
+        let is_of_primary = (answer.epoch, Some(answer.member)) == (page.epoch, page.primary);
         if is_of_primary || !new.continues(route) {
             (new.is_open, new.is_unreachable) = (is_of_primary && answer.is_open, false);
             self.primary_heard_at = now;
@@ -136,7 +136,7 @@ impl KnownMembers {
         let needed = self.positions.front().map(|(_, lsn)| *lsn);
         if answer.is_open && answer.replay_lsn >= needed && (needed.is_some() || now > SILENCE_MAX)
         {
-            self.standbys.insert(at.to_owned(), answer.node);
+            self.standbys.insert(at.to_owned(), answer.member);
         } else {
             self.miss(at);
         }
@@ -179,7 +179,7 @@ mod tests {
     /// n1 is the primary, n2 a standby, and n3 a witness.
     fn page(node: u64, lsn: u64) -> RoutePage {
         RoutePage {
-            node: NodeId(node),
+            member: NodeId(node),
             cluster: "c".into(),
             primary: Some(NodeId(1)),
             postgres: [(NodeId(1), "one".into()), (NodeId(2), "two".into())].into(),

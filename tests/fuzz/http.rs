@@ -15,7 +15,7 @@ const BODIES: [&str; 5] = [
     r#"{"leader":"n1","candidate":"n2","scheduled_at":"2030-01-01T00:00:00+00:00"}"#,
     r#"{"pause":true,"lease_ms":3000,"postgresql":{"parameters":{"work_mem":"8MB"}}}"#,
     r#"{"name":"a.example.org","role":"operator"}"#,
-    r#"{"node":4,"kind":"data","peers":"db4:7400","postgres":"db4:5432"}"#,
+    r#"{"member":4,"kind":"data","peers":"db4:7400","postgres":"db4:5432"}"#,
 ];
 
 /// Each request that the documentation names, with each of the bodies.

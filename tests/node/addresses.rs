@@ -67,7 +67,7 @@ fn a_replaced_member_keeps_its_name_and_its_tags() {
     }
     let members = cluster.status(1).expect("it answers").members;
     let new = members.last().expect("there are members");
-    assert_eq!((members.len(), &*new.node, new.number.0), (3, "db3", 4));
+    assert_eq!((members.len(), &*new.member, new.number.0), (3, "db3", 4));
     assert_eq!((new.priority, new.tags.no_load_balance), (7, true));
     let log = cluster.log(1);
     assert!(log.contains("remove member db3.old-3") && !log.contains(" n1 "), "{log}");

@@ -85,7 +85,7 @@ fn an_unknown_subcommand_is_refused() {
 fn init_writes_a_valid_configuration_and_does_not_overwrite_it() {
     let directory = Directory::on_disk();
     let file = directory.path("node.toml");
-    run(0, &["init", "--cluster", "shop", "--node", "2", "--output", &file]);
+    run(0, &["init", "--cluster", "shop", "--member", "2", "--output", &file]);
     let text = read(&file);
     assert_contains(&run(2, &["init", "--output", &file]), "exists already and was not changed");
     assert_eq!(read(&file), text);
@@ -109,7 +109,7 @@ fn init_gives_a_member_that_joins_a_new_number_and_the_settings_of_the_others() 
     replace_in(&file, "# shared_buffers = \"256MB\"", "pg_replica.drain_timeout = 9");
     for number in [4, 5] {
         init(0, "--join --hosts db3=10.0.0.4");
-        let own = [format!("\nnode = {number}\n"), format!("/tls/n{number}.key")];
+        let own = [format!("\nmember = {number}\n"), format!("/tls/n{number}.key")];
         let others =
             ["\njoin = true", "\"shop\"", "10.0.0.0/8", "drain_timeout\" = 9", "\"10.0.0.4:7400"];
         for part in own.iter().map(String::as_str).chain(others) {
@@ -128,8 +128,8 @@ fn init_writes_nothing_for_invalid_arguments() {
     let invalid: [&[&str]; 4] = [
         &["--cluster", "My Shop"],
         &["--hosts", "db1,db2"],
-        &["--node", "0"],
-        &["--node", "4", "--hosts", "db1,db2,db3"],
+        &["--member", "0"],
+        &["--member", "4", "--hosts", "db1,db2,db3"],
     ];
     for arguments in invalid {
         run(2, &[&["init", "--output", &file], arguments].concat());
@@ -142,10 +142,10 @@ fn check_names_the_line_of_an_error() {
     let directory = Directory::on_disk();
     let file = directory.path("node.toml");
     run(0, &["init", "--output", &file]);
-    let line = read(&file).lines().position(|line| line == "node = 1").expect("its line") + 1;
-    replace_in(&file, "node = 1", "node = \"one\"");
+    let line = read(&file).lines().position(|line| line == "member = 1").expect("its line") + 1;
+    replace_in(&file, "member = 1", "member = \"one\"");
     let text = run(2, &["check", "--config", &file]);
-    assert!(text.starts_with(&format!("{file}:{line}:1: `node`")), "{text}");
+    assert!(text.starts_with(&format!("{file}:{line}:1: `member`")), "{text}");
     assert_contains(&run(2, &["check", "--config", "/nowhere/node.toml"]), "pg_replica init");
 }
 
@@ -179,15 +179,15 @@ fn the_certificates_of_certs_are_accepted_by_check() {
         let mut command = program(["certs", "--cluster", "main", "--dir", &certs]);
         exits_with(code, command.args(words.split(' ')))
     };
-    make(0, "--nodes 1,2 --hosts 1=db1.example.org,10.0.0.9");
+    make(0, "--members 1,2 --hosts 1=db1.example.org,10.0.0.9");
     give_to_nodes(certs.as_ref());
     run(0, &["check", "--config", &file]);
-    let later = make(0, "--nodes 1,3");
+    let later = make(0, "--members 1,3");
     assert!(later.contains("kept  ") && later.contains("created  "), "{later}");
     let mode =
         fs::metadata(directory.path("tls/n3.key")).expect("the key exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o640);
-    make(2, "--nodes 1 --hosts 7=db7");
+    make(2, "--members 1 --hosts 7=db7");
 }
 
 #[test]

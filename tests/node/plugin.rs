@@ -61,11 +61,11 @@ fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
     }
 
     // Every member gives the same answers.
-    let members = "select string_agg(node || ' ' || is_primary, ', ' order by node) \
+    let members = "select string_agg(member || ' ' || is_primary, ', ' order by member) \
                    from replica.members()";
     for number in 1..=3 {
         cluster.await_psql(number, members, "n1 true, n2 false, n3 false");
-        let status = "select node, cluster, primary_node, mode from replica.status()";
+        let status = "select member, cluster, primary_member, mode from replica.status()";
         assert_eq!(cluster.psql(number, status), format!("n{number}|main|n1|async"));
     }
     assert_eq!(cluster.psql(1, "select valid, epoch from replica.lease()"), "t|1");
@@ -136,7 +136,7 @@ fn check_rights(cluster: &Cluster) {
         let monitor = as_user("grant pg_monitor to someone", &call);
         assert!(monitor.contains("permission denied for function"), "{call}: {monitor}");
     }
-    let status = "select node from replica.status()";
+    let status = "select member from replica.status()";
     assert!(as_user("select", status).contains("permission denied for function status"));
     assert!(as_user("grant pg_monitor to someone", status).contains("n1"));
     let granted = "grant execute on function replica.remove_node to someone";

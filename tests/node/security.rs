@@ -62,7 +62,8 @@ impl SecureCluster {
 
     fn create_authority(&self, name: &str) {
         let out = self.directory.path(name);
-        let certs = ["certs", "--cluster", "c", "--nodes", "1,2,3,4,5", "--users", "alice,printer"];
+        let certs =
+            ["certs", "--cluster", "c", "--members", "1,2,3,4,5", "--users", "alice,printer"];
         let hosts = "2=db.example.org,2=192.0.2.7,2=2001:db8::7";
         exits_with(0, program(certs).args(["--dir", &out, "--hosts", hosts]));
         give_to_nodes(out.as_ref());
@@ -104,7 +105,7 @@ impl SecureCluster {
                     && status
                         .members
                         .iter()
-                        .all(|member| status.health.blocker_of(&member.node).is_none())
+                        .all(|member| status.health.blocker_of(&member.member).is_none())
             })
         });
         healthy.expect("it is healthy")
@@ -169,7 +170,7 @@ fn a_program_that_a_file_of_another_user_names_does_not_get_the_terminal_of_root
         for it in initdb pg_basebackup pg_controldata pg_rewind pg_waldump pg_ctl
         do cp bin/postgres bin/$it; done
         echo "cluster = 'c'
-        node = 1
+        member = 1
         state_dir = '{root}/state'
         members.1 = {{ peers = '127.0.0.1:1', postgres = '127.0.0.1:2' }}
         tls.secret_file = '{root}/secret'

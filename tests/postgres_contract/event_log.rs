@@ -28,7 +28,7 @@ pub(crate) fn history(numbers: impl IntoIterator<Item = u64>) -> RecentHistory {
             number,
             previous: before,
             at: UnixTime(1_800_000_000_000 + number),
-            event: ClusterEvent::MemberAdded { node: format!("n{number}") },
+            event: ClusterEvent::MemberAdded { member: format!("n{number}") },
         }
     };
     RecentHistory { id: 7, entries: numbers.into_iter().map(entry).collect() }

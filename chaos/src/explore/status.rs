@@ -76,7 +76,7 @@ pub fn is_busy(status: &Value) -> bool {
 
 fn work_in_progress(status: &Value) -> impl Iterator<Item = String> {
     status["members"].as_array().into_iter().flatten().filter_map(|member| {
-        Some(format!("{}: {}", member["node"].as_str()?, member["in_progress"].as_str()?))
+        Some(format!("{}: {}", member["member"].as_str()?, member["in_progress"].as_str()?))
     })
 }
 

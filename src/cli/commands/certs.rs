@@ -23,7 +23,7 @@ pub(super) struct CertsArgs {
     /// Numbers of the members that need a certificate. Existing certificates are kept.
     #[arg(long, value_delimiter = ',', required_unless_present = "users", value_name = "N,N,...",
           value_parser = clap::value_parser!(u64).range(1..=999_999))]
-    nodes: Vec<u64>,
+    members: Vec<u64>,
     /// Directory to write the files to.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -52,7 +52,7 @@ impl CertsArgs {
         }
         let wanted = CertificatePlan {
             cluster: self.cluster,
-            nodes: self.nodes.into_iter().map(NodeId).collect(),
+            nodes: self.members.into_iter().map(NodeId).collect(),
             hosts,
             directory: self.dir,
             users: self.users,
@@ -82,10 +82,10 @@ impl CertsArgs {
         let Some((number, host)) = host.split_once('=') else {
             return Ok((None, host.to_owned()));
         };
-        let number = number.parse().ok().filter(|number| self.nodes.contains(number));
+        let number = number.parse().ok().filter(|number| self.members.contains(number));
         let number = number.ok_or_else(|| {
             CliError::usage(format!(
-                "--hosts assigns {host} to a member that is not in --nodes; correct its number"
+                "--hosts assigns {host} to a member that is not in --members; correct its number"
             ))
         })?;
         Ok((Some(NodeId(number)), host.to_owned()))

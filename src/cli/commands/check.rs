@@ -33,7 +33,7 @@ fn summary(loaded: &LoadedConfig) -> String {
         let _ = writeln!(text, "  {name:<15}  {value}");
     };
     line("cluster", cluster(config));
-    line("this member", format!("{}, {}", config.node, kind(config.me().kind)));
+    line("this member", format!("{}, {}", config.member, kind(config.me().kind)));
     line("state directory", config.state_dir.display().to_string());
     let peers = &config.me().peers;
     line("Raft", format!("at {peers}, listens on {}", config.peers_listen()));

@@ -57,7 +57,7 @@ impl DrillArgs {
             let primary = status.primary.clone().unwrap_or_default();
             let question = format!("Crash PostgreSQL on {primary}, then switch over and back?");
             let is_here = |status: &Status| {
-                status.members.iter().any(|it| it.is_primary && it.number == loaded.config.node)
+                status.members.iter().any(|it| it.is_primary && it.number == loaded.config.member)
             };
             let elsewhere =
                 || CliError::usage(format!("run this on the primary's host, {primary}"));
@@ -79,8 +79,8 @@ async fn healthy(client: &ApiClient) -> Result<Status, CliError> {
     let unwell = status
         .members
         .iter()
-        .find(|it| status.health.blocker_of(&it.node).is_some() || !runs(it.state));
-    let unwell = unwell.map(|it| format!("See `pg_replica explain {}`", it.node));
+        .find(|it| status.health.blocker_of(&it.member).is_some() || !runs(it.state));
+    let unwell = unwell.map(|it| format!("See `pg_replica explain {}`", it.member));
     let forecast = status.failover.as_ref().filter(|it| !it.writes_continue);
     let why = unwell.or(forecast.map(|it| format!("{}; `pg_replica status` says why", it.summary)));
     why.map_or(Ok(status), |why| Err(refuse(why)))

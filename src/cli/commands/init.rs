@@ -27,7 +27,7 @@ pub(super) struct InitArgs {
     cluster: String,
     /// Number of this member: its position in --hosts, or a number that the cluster never used.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=999_999))]
-    node: u64,
+    member: u64,
     /// Hosts of the initial members, in the order of their numbers. For a member that joins later,
     /// only its own host. A member is called after its host; to name one that has an IP address,
     /// write `db1=10.0.0.1`. Without this option, the file describes three members on this host.
@@ -50,7 +50,7 @@ pub(super) struct InitArgs {
     output: PathBuf,
     /// Instead of one file, write a directory with the configuration files and certificates of all
     /// members.
-    #[arg(long, value_name = "DIR", requires = "hosts", conflicts_with_all = ["node", "output"])]
+    #[arg(long, value_name = "DIR", requires = "hosts", conflicts_with_all = ["member", "output"])]
     dir: Option<PathBuf>,
     /// Add the files of one more member to that directory, for `pg_replica members add` or
     /// `members replace`. It gets the configuration of the member that was written last.
@@ -73,7 +73,7 @@ impl InitArgs {
             };
         }
         self.check_hosts()?;
-        let text = template(&self.outline(self.node));
+        let text = template(&self.outline(self.member));
         let output = self.output.display().to_string();
         // Write the file only if the arguments lead to a valid configuration.
         let config = read(&output, &text, &Overrides::default())
@@ -91,7 +91,7 @@ impl InitArgs {
             None => {
                 let (cluster, nodes) =
                     (&config.cluster, config.members.keys().map(|node| node.0).join(","));
-                format!("pg_replica certs --cluster {cluster} --nodes {nodes} --dir DIR")
+                format!("pg_replica certs --cluster {cluster} --members {nodes} --dir DIR")
             }
         };
         print(&format!(
@@ -104,11 +104,11 @@ impl InitArgs {
         Ok(())
     }
 
-    fn outline(&self, node: u64) -> TemplateInput {
+    fn outline(&self, member: u64) -> TemplateInput {
         let Self { cluster, hosts, clients, mode, .. } = self;
         let (cluster, hosts, clients) = (cluster.clone(), hosts.clone(), clients.clone());
-        let present = self.members.iter().filter(|(it, _)| *it != node).cloned().collect();
-        TemplateInput { cluster, node, hosts, present, clients, mode: *mode }
+        let present = self.members.iter().filter(|(it, _)| *it != member).cloned().collect();
+        TemplateInput { cluster, member, hosts, present, clients, mode: *mode }
     }
 
     /// Writes a directory for each member, with the files for `/etc/pg_replica`, and the directory
@@ -144,8 +144,10 @@ impl InitArgs {
             Some((read("pg_replica.toml", &text, &Overrides::default()).ok()?, text))
         };
         let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
-        let written =
-            entries(directory).filter_map(config_of).sorted_by_key(|(it, _)| it.node).collect_vec();
+        let written = entries(directory)
+            .filter_map(config_of)
+            .sorted_by_key(|(it, _)| it.member)
+            .collect_vec();
         let Some((last, model)) = written.last().filter(|_| directory.join("tls/ca.key").exists())
         else {
             return Err(CliError::usage(format!(
@@ -155,19 +157,19 @@ impl InitArgs {
         };
         let number = |it: fs::DirEntry| it.path().file_stem()?.to_str()?.parse::<NodeId>().ok();
         let highest =
-            entries(&directory.join("tls")).filter_map(number).fold(last.node, NodeId::max);
+            entries(&directory.join("tls")).filter_map(number).fold(last.member, NodeId::max);
         let mut outline = self.outline(highest.0 + 1);
         // A later member with the same name or host has replaced the earlier one.
         let mut taken: Vec<&str> = self.hosts[0].split('=').collect();
         for (config, _) in written.iter().rev() {
             let (host, name) = (config.me().peers.host(), config.me().name.as_deref());
             if !taken.iter().any(|it| *it == host || Some(*it) == name) {
-                outline.present.insert(config.node.0, host.to_owned());
+                outline.present.insert(config.member.0, host.to_owned());
             }
             taken.extend([host].into_iter().chain(name));
         }
         if outline.present.is_empty() {
-            outline.present.insert(last.node.0, last.me().peers.host().to_owned());
+            outline.present.insert(last.member.0, last.me().peers.host().to_owned());
         }
         let text = for_new_member(model, &outline);
         let copy = write_members(directory, &[text])?;
@@ -182,14 +184,14 @@ impl InitArgs {
 
     /// Other members connect to the host that this file names for this member, so it must be there.
     fn check_hosts(&self) -> Result<(), CliError> {
-        let Self { node, hosts, .. } = self;
+        let Self { member, hosts, .. } = self;
         let named = hosts.len() as u64;
-        if named == 0 || *node <= named || (named == 1 && !self.members.is_empty()) {
+        if named == 0 || *member <= named || (named == 1 && !self.members.is_empty()) {
             return Ok(());
         }
         Err(CliError::usage(format!(
-            "--hosts has no host for member {node}; if the member joins later, name only its own \
-             host, and present members: --node {node} --hosts 10.0.0.9 --members 1=10.0.0.1"
+            "--hosts has no host for member {member}; if the member joins later, name only its own \
+             host, and present members: --member {member} --hosts 10.0.0.9 --members 1=10.0.0.1"
         )))
     }
 }
@@ -207,11 +209,11 @@ fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError>
         ));
     }
     let local = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned()));
-    let own = configs.iter().map(|it| (Some(it.node), it.me().peers.host().to_owned()));
+    let own = configs.iter().map(|it| (Some(it.member), it.me().peers.host().to_owned()));
     let tls = directory.join("tls");
     let certificates = CertificatePlan {
         cluster: configs.first().map(|config| config.cluster.clone()).unwrap_or_default(),
-        nodes: configs.iter().map(|config| config.node).collect(),
+        nodes: configs.iter().map(|config| config.member).collect(),
         hosts: local.chain(own).collect(),
         directory: tls.clone(),
         users: Vec::new(),
@@ -219,12 +221,12 @@ fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError>
     provide(&certificates).map_err(|why| CliError::failed(why.to_string()))?;
     let mut copies = String::new();
     for (config, text) in configs.iter().zip(texts) {
-        let member = directory.join(config.names().of(config.node));
+        let member = directory.join(config.names().of(config.member));
         let (shown, host) = (member.display(), config.me().peers.host());
         // The directory of the member that is being replaced.
-        let old = sibling(&member, &format!("before-{}", config.node.0));
+        let old = sibling(&member, &format!("before-{}", config.member.0));
         let moved = if member.exists() { fs::rename(&member, old) } else { Ok(()) };
-        let written = moved.and_then(|()| write_member(&member, &tls, config.node.0, text));
+        let written = moved.and_then(|()| write_member(&member, &tls, config.member.0, text));
         written.map_err(|why| CliError::failed(format!("cannot write {shown}: {why}")))?;
         // `scp -r` would clear the setgid bit of the host's `tls` directory, and keys that are
         // copied there later would be unreadable for `postgres`.

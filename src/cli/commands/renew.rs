@@ -93,7 +93,7 @@ impl RenewArgs {
                     "cannot read the current certificate of {name}\n\
                      DETAIL: {why:#}\n\
                      HINT: Start {name}. If it is permanently lost, add --skip {name}.",
-                    name = member.node
+                    name = member.member
                 )
             })?;
             renewals.push(renewal);
@@ -139,9 +139,12 @@ async fn plan_member(client: &ApiClient, cluster: &str, member: &MemberStatus) -
     valid_for.insert(host.clone());
     // Another CA may have signed a name that ours refuses, such as a wildcard.
     for name in valid_for.extract_if(.., |name| !is_certifiable(name)) {
-        print_error(&format!("WARNING: the certificate of {} cannot contain {name}", member.node));
+        print_error(&format!(
+            "WARNING: the certificate of {} cannot contain {name}",
+            member.member
+        ));
     }
-    Ok(Renewal { member: member.node.clone(), number: member.number, host, valid_for })
+    Ok(Renewal { member: member.member.clone(), number: member.number, host, valid_for })
 }
 
 fn host_of(address: &str) -> Option<String> {

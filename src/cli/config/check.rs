@@ -39,10 +39,10 @@ pub(super) fn members(config: &Config) -> Checked {
             MemberKind::Witness => {}
         }
     }
-    if config.members.contains_key(&config.node) {
+    if config.members.contains_key(&config.member) {
         return Ok(());
     }
-    let number = config.node.0;
+    let number = config.member.0;
     if config.join {
         let why = format!(
             "the addresses of this node are missing; add `[members.{number}]` with `peers` and \
@@ -59,11 +59,11 @@ pub(super) fn members(config: &Config) -> Checked {
         ));
     }
     let why = format!(
-        "node {number} is not in the list of members, which has {}; correct the number, or set \
+        "member {number} is not in the list of members, which has {}; correct the number, or set \
          `join = true` to join an existing cluster",
         config.members.keys().map(|node| node.0).join(", ")
     );
-    Err(config.error("node", why))
+    Err(config.error("member", why))
 }
 
 /// Every other check of this module.
@@ -185,7 +185,7 @@ fn addresses(config: &Config) -> Checked {
         }
     }
     let [own_peers, own_postgres] =
-        ["peers", "postgres"].map(|key| format!("members.{}.{key}", config.node.0));
+        ["peers", "postgres"].map(|key| format!("members.{}.{key}", config.member.0));
     let postgres = config.me().postgres.as_ref();
     let peers_listen = &config.peers_listen();
     let api_listen = &config.api_listen();

@@ -43,7 +43,7 @@ impl Config {
             waits_for_first_standby: self.wait_for_first_standby,
             raft_heartbeat_ms: self.raft.heartbeat_ms,
             raft_election_ms: (self.raft.election_min_ms, self.raft.election_max_ms),
-            ..NodeConfig::joining(self.node, &self.cluster)
+            ..NodeConfig::joining(self.member, &self.cluster)
         }
     }
 
@@ -75,7 +75,7 @@ impl Config {
     /// How this member identifies itself to the others.
     #[must_use]
     pub fn identity(&self) -> Identity {
-        Identity { node: self.node, cluster: self.cluster.clone() }
+        Identity { node: self.member, cluster: self.cluster.clone() }
     }
 
     /// The directory of the Raft store.

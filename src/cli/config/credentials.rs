@@ -29,7 +29,7 @@ pub struct Credentials {
 impl Credentials {
     /// Reads and checks them. If the secret is that of `before`, its certificate is kept.
     pub fn read(config: &Config, before: Option<&Self>) -> Result<Self, ConfigError> {
-        let node = config.node;
+        let node = config.member;
         let cluster = &config.cluster;
         let (member, secret) = match &config.tls_files() {
             Some(files) => {
@@ -114,8 +114,8 @@ fn from_files(
         let remedy = if path.exists() && fs::File::open(path).is_err() {
             format!("run `chgrp {user} {shown} && chmod 640 {shown}`")
         } else {
-            let node = config.node.0;
-            format!("`pg_replica certs --cluster {cluster} --nodes {node}` creates certificates")
+            let node = config.member.0;
+            format!("`pg_replica certs --cluster {cluster} --members {node}` creates certificates")
         };
         config.error(&format!("{prefix}{key}"), format!("{error}; {remedy}"))
     };
@@ -150,7 +150,8 @@ fn derive(config: &Config, secret: &SharedSecret) -> Result<Certificates, Config
     let own = me.postgres.iter().chain([&me.peers]).map(|address| address.host());
     let more = config.api.hosts.iter().map(String::as_str);
     let hosts: Vec<&str> = own.chain(more).chain(["localhost"]).collect();
-    let issued = secret.issue(&config.cluster, &member_name(config.node, &config.cluster), &hosts);
+    let issued =
+        secret.issue(&config.cluster, &member_name(config.member, &config.cluster), &hosts);
     issued.map_err(|why| config.error("tls.secret_file", why.to_string()))
 }
 

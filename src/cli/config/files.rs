@@ -82,7 +82,7 @@ impl LoadedConfig {
         let keep_retained = postgres.keep_retained_days;
         let keep_retained = keep_retained.map(|days| Duration::from_hours(24 * days));
         Ok(Some(PostgresInstance {
-            node: config.node,
+            node: config.member,
             cluster: config.cluster.clone(),
             installation,
             data: data_dir.clone(),
@@ -301,7 +301,7 @@ mod tests {
             let secret =
                 if lines.starts_with("tls") { "" } else { "tls.secret_file = \"@/secret\"" };
             let text = format!(
-                "cluster = \"main\"\nnode = 1\nstate_dir = \"@/state\"\n\
+                "cluster = \"main\"\nmember = 1\nstate_dir = \"@/state\"\n\
                  members.1 = {{ peers = \"127.0.0.1:1\", postgres = \"127.0.0.1:2\" }}\n\
                  postgres.data_dir = \"@/data\"\n{secret}\n{lines}\n"
             );
@@ -361,7 +361,7 @@ mod tests {
         directory.assert_refused(
             TLS,
             7,
-            &["ca.crt", "`pg_replica certs --cluster main --nodes 1`"],
+            &["ca.crt", "`pg_replica certs --cluster main --members 1`"],
         );
         certificates_for(&directory, "main");
         assert!(directory.load(TLS).is_ok());

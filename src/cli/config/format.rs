@@ -18,13 +18,13 @@ use super::Address;
 use super::error::quoted;
 
 /// The keys that every file has to set. Each member also needs `peers`.
-pub(super) const REQUIRED: [&str; 3] = ["cluster", "node", "state_dir"];
+pub(super) const REQUIRED: [&str; 3] = ["cluster", "member", "state_dir"];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConfigFile {
     pub cluster: String,
-    pub node: NodeId,
+    pub member: NodeId,
     pub state_dir: PathBuf,
     pub zone: Option<String>,
     pub join: bool,

@@ -93,7 +93,7 @@ impl Config {
     /// This member's own entry in `members`.
     #[must_use]
     pub fn me(&self) -> &MemberConfig {
-        self.members.get(&self.node).expect("a configuration without its own member is refused")
+        self.members.get(&self.member).expect("a configuration without its own member is refused")
     }
 
     /// The address at which the node listens for the other members.
@@ -115,7 +115,7 @@ impl Config {
         let listen = self.api_listen();
         let at = |member: &MemberConfig| member.peers.at_port(listen.port());
         let own = if listen.is_unspecified() { at(self.me()) } else { listen.clone() };
-        let others = self.members.iter().filter(|(node, _)| **node != self.node);
+        let others = self.members.iter().filter(|(node, _)| **node != self.member);
         let all = std::iter::once(own).chain(others.map(|(_, member)| at(member)));
         let scheme = if self.tls.allow_cleartext { "http" } else { "https" };
         all.map(|address| format!("{scheme}://{address}")).collect()

@@ -19,7 +19,7 @@ pub struct TemplateInput {
     pub cluster: String,
     /// The member's number. If it is higher than the number of first members, the node joins an
     /// existing cluster.
-    pub node: u64,
+    pub member: u64,
     /// The hosts of the first members in the order of their numbers, or only the own host of a node
     /// that joins. If it is empty, the file lists three members on one host. `NAME=HOST` also names
     /// the member.
@@ -38,14 +38,16 @@ impl TemplateInput {
     }
 
     fn joins(&self) -> bool {
-        self.node > self.initial_member_count() || !self.present.is_empty()
+        self.member > self.initial_member_count() || !self.present.is_empty()
     }
 
     fn listed_members(&self) -> Vec<u64> {
         match (self.joins(), self.hosts.is_empty()) {
             (false, _) => (1..=self.initial_member_count()).collect(),
-            (true, true) => (1..=MEMBERS).chain([self.node]).collect(),
-            (true, false) => [self.node].into_iter().chain(self.present.keys().copied()).collect(),
+            (true, true) => (1..=MEMBERS).chain([self.member]).collect(),
+            (true, false) => {
+                [self.member].into_iter().chain(self.present.keys().copied()).collect()
+            }
         }
     }
 
@@ -75,16 +77,16 @@ impl TemplateInput {
 
     /// The keys that the file sets, with their values as TOML.
     fn values(&self) -> BTreeMap<String, String> {
-        let Self { cluster, node, .. } = self;
+        let Self { cluster, member, .. } = self;
         // Several members on one host each need their own directories.
         let [state, data] = if self.hosts.is_empty() {
-            [format!("/{cluster}-n{node}"), format!("{cluster}-n{node}")]
+            [format!("/{cluster}-n{member}"), format!("{cluster}-n{member}")]
         } else {
             [String::new(), cluster.clone()]
         };
         let mut values = BTreeMap::from([
             ("cluster".to_owned(), format!("\"{cluster}\"")),
-            ("node".to_owned(), node.to_string()),
+            ("member".to_owned(), member.to_string()),
             ("state_dir".to_owned(), format!("\"/var/lib/pg_replica{state}\"")),
             ("postgres.data_dir".to_owned(), format!("\"/var/lib/postgresql/{data}\"")),
         ]);
@@ -95,13 +97,13 @@ impl TemplateInput {
             values.insert("join".into(), "true".into());
         }
         if self.hosts.is_empty() {
-            values.insert("api.listen".into(), self.address(*node, API_PORT));
+            values.insert("api.listen".into(), self.address(*member, API_PORT));
             values.insert("tls.secret_file".into(), "\"/etc/pg_replica/tls/secret\"".into());
         } else {
-            for (key, file) in [("ca", "ca.crt".into()), ("cert", format!("n{node}.crt"))] {
+            for (key, file) in [("ca", "ca.crt".into()), ("cert", format!("n{member}.crt"))] {
                 values.insert(format!("tls.{key}"), format!("\"/etc/pg_replica/tls/{file}\""));
             }
-            values.insert("tls.key".into(), format!("\"/etc/pg_replica/tls/n{node}.key\""));
+            values.insert("tls.key".into(), format!("\"/etc/pg_replica/tls/n{member}.key\""));
             values.insert("postgres.socket_dir".into(), "\"/var/run/postgresql\"".into());
             // A member that joins gets the rules from the cluster.
             if !self.joins() {
@@ -130,7 +132,7 @@ pub fn template(input: &TemplateInput) -> String {
 /// that member, its host or the first start of the cluster.
 pub(crate) fn for_new_member(model: &str, input: &TemplateInput) -> String {
     const OWN: [&str; 10] = [
-        "node",
+        "member",
         "zone",
         "join",
         "members.",

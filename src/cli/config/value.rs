@@ -47,7 +47,7 @@ impl ValueKind {
             ("mode", _) => Self::Choice(&Mode::NAMES),
             ("format", _) => Self::Choice(&["text", "json"]),
             ("level", _) => Self::Choice(&["error", "warn", "info", "debug", "trace"]),
-            ("node", _) => Self::Integer(1, 999_999),
+            ("member", _) => Self::Integer(1, 999_999),
             ("priority", _) => Self::Integer(0, 1_000_000),
             ("keep_retained_days", _) => Self::Integer(1, 36_500),
             ("clock_rate_ppm", _) => Self::Integer(0, 200_000),

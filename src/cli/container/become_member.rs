@@ -59,7 +59,7 @@ pub(crate) struct BecomeMemberArgs {
     pub(super) port: u16,
     /// Number of this member.
     #[arg(long, value_name = "N")]
-    pub(super) node: u64,
+    pub(super) member: u64,
     /// Hosts of the first members, in the order of their numbers.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(super) peers: Vec<String>,
@@ -112,10 +112,10 @@ impl BecomeMemberArgs {
     fn create_member(&self, state: &Path, file: &Path) -> Result<(), CliError> {
         let in_settings =
             |why: anyhow::Error| CliError::usage(format!("{}: {why:#}", self.source()));
-        if !(1..=self.peers.len() as u64).contains(&self.node) {
+        if !(1..=self.peers.len() as u64).contains(&self.member) {
             return Err(in_settings(anyhow!(
                 "pg_replica.node_id is {}, but pg_replica.peers has {} hosts",
-                self.node,
+                self.member,
                 self.peers.iter().filter(|host| !host.is_empty()).count()
             )));
         }
@@ -167,7 +167,7 @@ impl BecomeMemberArgs {
 
     fn own_host(&self) -> &str {
         self.peers
-            .get(usize::try_from(self.node - 1).unwrap_or(usize::MAX))
+            .get(usize::try_from(self.member - 1).unwrap_or(usize::MAX))
             .map_or("", String::as_str)
     }
 
@@ -178,7 +178,7 @@ impl BecomeMemberArgs {
             None => ConfigFile::default(),
         };
         config.cluster = CLUSTER.into();
-        config.node = NodeId(self.joins_as().unwrap_or(self.node));
+        config.member = NodeId(self.joins_as().unwrap_or(self.member));
         config.state_dir = state.join("state");
         config.join = self.joins_as().is_some();
         config.adopt = adopt;
@@ -289,7 +289,7 @@ mod tests {
             config_dir: "/v/main".into(),
             listen: vec!["localhost".into()],
             port: 5433,
-            node: 2,
+            member: 2,
             peers: ["db1", "db2", "fd00::3"].map(str::to_owned).into(),
             secret_file: "/secret".into(),
             raft_port: 7401,
@@ -313,7 +313,7 @@ mod tests {
         settings = { mode = "quorum-sync", lease_ms = 3000 }
     "#;
     const INITIAL_MEMBER: &str = r#"
-        node = 2
+        member = 2
         adopt = "18446744073709551615"
         members.1 = { peers = "db1:7401", postgres = "db1:5433" }
         members.2 = { peers = "db2:7401", postgres = "db2:5433" }
@@ -345,7 +345,7 @@ mod tests {
         let initial = format!("{own}{INITIAL_MEMBER}wait_for_first_standby = true");
         assert_eq!(written(container(None), Some(SystemId(u64::MAX))), parse(SHARED, &initial));
         let joining = format!(
-            "{own}node = 5\njoin = true\n\
+            "{own}member = 5\njoin = true\n\
              members.1 = {{ peers = 'db1:7401', postgres = 'db1:5433' }}\n\
              members.5 = {{ peers = 'db2:7401', postgres = 'db2:5433' }}"
         );

@@ -60,7 +60,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         config_dir: server.data.clone(),
         listen: vec!["*".into()],
         port: POSTGRES_PORT,
-        node,
+        member: node,
         peers: members,
         secret_file: String::new(),
         raft_port: PEERS_PORT,
@@ -133,12 +133,13 @@ fn wait_until_listed(environment: &Environment) -> Result<(Vec<String>, u64), Cl
 
 /// The number of this member: its place in the list of members.
 fn own_number(members: &[String], environment: &Environment) -> Result<u64, CliError> {
-    if let Some(number) = environment.text("CLUSTER_NODE")? {
+    if let Some(number) = environment.text("CLUSTER_MEMBER")? {
         let known =
             number.parse().ok().filter(|number| (1..=members.len() as u64).contains(number));
         return known.ok_or_else(|| {
             CliError::usage(format!(
-                "CLUSTER_NODE={number} is not the number of a member: CLUSTER_MEMBERS has {} hosts",
+                "CLUSTER_MEMBER={number} is not the number of a member: CLUSTER_MEMBERS has {} \
+                 hosts",
                 members.len()
             ))
         });
@@ -149,7 +150,7 @@ fn own_number(members: &[String], environment: &Environment) -> Result<u64, CliE
     number_of(&name, members).ok_or_else(|| {
         CliError::usage(format!(
             "CLUSTER_MEMBERS={} does not contain this container's host name, {name}: set the host \
-             name, or CLUSTER_NODE to the number of this member",
+             name, or CLUSTER_MEMBER to the number of this member",
             members.join(",")
         ))
     })
@@ -230,7 +231,7 @@ mod tests {
         assert_eq!(number_of("db-1", &members), Some(2));
         assert_eq!(number_of("db-0.db", &members), Some(1));
         assert_eq!(number_of("db", &members), None);
-        let set = |number| own_number(&members, &Environment::with(&[("CLUSTER_NODE", number)]));
+        let set = |number| own_number(&members, &Environment::with(&[("CLUSTER_MEMBER", number)]));
         assert_eq!(set("3").map_err(|error| error.message), Ok(3));
         assert!(set("4").unwrap_err().message.contains("has 3 hosts"));
     }

@@ -243,20 +243,20 @@ fn status_of_leader(responses: &[Option<ProbeResponse>]) -> Option<&Status> {
         ProbeResponse::Node(status) => Some(&**status),
         ProbeResponse::Waiting { .. } => None,
     });
-    let leaders = statuses.filter(|status| status.raft_leader.as_ref() == Some(&status.node));
+    let leaders = statuses.filter(|status| status.raft_leader.as_ref() == Some(&status.member));
     leaders.max_by_key(|status| status.raft_term)
 }
 
 /// Before the cluster has begun, its members have no names.
 fn is_first(status: &Status) -> bool {
-    status.node == status.member("n1").map_or("n1", |member| &member.node)
+    status.member == status.member("n1").map_or("n1", |member| &member.member)
 }
 
 fn join(hosts: &Hosts, status: &Status) -> anyhow::Result<FirstStart> {
     let is_at = |member: &MemberStatus, host: &str| host_before(member).eq_ignore_ascii_case(host);
     let own: Vec<_> = status.members.iter().filter(|it| is_at(it, hosts.own())).collect();
     if let Some(alive) = own.iter().find(|member| is_alive(member)) {
-        bail!("another container runs as {} at {}", alive.node, alive.address);
+        bail!("another container runs as {} at {}", alive.member, alive.address);
     }
     // Otherwise a wrong name for the own host would add a member.
     let is_listed = |member: &&MemberStatus| hosts.all.iter().any(|host| is_at(member, host));
@@ -297,14 +297,14 @@ mod tests {
         next_number: u64,
     ) -> Option<ProbeResponse> {
         let member = |number: u64| MemberStatus {
-            node: format!("n{number}"),
+            member: format!("n{number}"),
             address: format!("db{number}:7400"),
             number: NodeId(number),
             report_age_ms: (number == 1).then_some(100),
             ..MemberStatus::default()
         };
         Some(ProbeResponse::Node(Box::new(Status {
-            node: format!("n{number}"),
+            member: format!("n{number}"),
             raft_leader: leader.map(|leader| format!("n{leader}")),
             members: (1..=5).map(member).collect(),
             epoch,

@@ -85,7 +85,7 @@ Environment variables (a name with _FILE reads the value from a file):
   POSTGRES_PASSWORD, POSTGRES_USER, POSTGRES_DB, POSTGRES_INITDB_ARGS, POSTGRES_HOST_AUTH_METHOD,
   POSTGRES_INITDB_WALDIR, PGDATA
                   as in the official image of PostgreSQL
-  CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_NODE, CLUSTER_MODE, CLUSTER_LEASE_MS
+  CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_MEMBER, CLUSTER_MODE, CLUSTER_LEASE_MS
                   a cluster with automatic failover
   CLUSTER_RESTORE, CLUSTER_RESTORE_FROM, CLUSTER_RESTORE_STANZA, CLUSTER_RESTORE_NO_BACKUPS
                   a new cluster that begins with a backup

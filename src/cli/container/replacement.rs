@@ -98,9 +98,9 @@ fn next_step(status: &Status, address: &Address, new: NodeId) -> ReplacementStep
     if status.member(&new.to_string()).is_some() {
         return ReplacementStep::Done;
     }
-    let node = new.to_string();
+    let member = new.to_string();
     let address = address.to_string();
     let postgres = postgres.to_string();
-    let request = AddMember { node, address, postgres: Some(postgres), ..AddMember::default() };
+    let request = AddMember { member, address, postgres: Some(postgres), ..AddMember::default() };
     ReplacementStep::Send(request.into())
 }

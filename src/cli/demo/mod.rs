@@ -279,7 +279,7 @@ async fn create_database(cluster: &DemoCluster, status: Option<&Status>) -> Opti
     if members.iter().any(|member| !member.is_primary && member.state != PostgresState::Streaming) {
         return None;
     }
-    let (socket, port) = cluster.socket_of(&primary.node)?;
+    let (socket, port) = cluster.socket_of(&primary.member)?;
     let (superuser, user) = ((NODE_ROLE, cluster.account()), cluster.user());
     create_demo_database(&socket, port, superuser, (&user.role, &user.password)).await.ok()
 }

@@ -152,7 +152,7 @@ impl DemoCluster {
     fn configuration(&self, number: usize, ports: &[u16]) -> Result<String, String> {
         let (node, state_dir) = (NodeId(number as u64), self.directory_of(number).join("state"));
         let mut config =
-            ConfigFile { cluster: "demo".into(), node, state_dir, ..Default::default() };
+            ConfigFile { cluster: "demo".into(), member: node, state_dir, ..Default::default() };
         for member in 1..=MEMBERS {
             let (peers, postgres) = (ports[member - 1], ports[2 * MEMBERS + member - 1]);
             let addresses = MemberConfig::on_host(&self.host(member), peers, postgres)

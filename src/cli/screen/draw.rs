@@ -108,23 +108,23 @@ fn members_table(status: &Status, width: u16) -> Table<'static> {
         2
     };
     let widths = [
-        Constraint::Length(5),
+        Constraint::Length(6),
         Constraint::Length(20),
         Constraint::Length(11),
         Constraint::Length(9),
         Constraint::Length(6),
         Constraint::Fill(1),
     ];
-    let heading = ["NODE", "ROLE", "POSTGRESQL", "LAG", "LEASE", "CAN TAKE OVER"];
+    let heading = ["MEMBER", "ROLE", "POSTGRESQL", "LAG", "LEASE", "CAN TAKE OVER"];
     let rows = status.members.iter().map(|member| {
-        let style = match (member.is_primary, status.health.blocker_of(&member.node).is_some()) {
+        let style = match (member.is_primary, status.health.blocker_of(&member.member).is_some()) {
             (true, _) => GOOD,
             (false, true) => BAD,
             (false, false) => Style::new(),
         };
         let lag = member.flush_lag_bytes.filter(|_| !member.is_primary);
         let cells = [
-            member.node.clone(),
+            member.member.clone(),
             member.role.to_string(),
             member.state.to_string(),
             lag.map_or_else(|| "-".into(), bytes_text),

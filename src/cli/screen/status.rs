@@ -26,12 +26,12 @@ pub(crate) fn status_text(status: &Status, palette: Palette) -> String {
 }
 
 fn summary(status: &Status) -> String {
-    let Status { cluster, node, epoch, .. } = status;
+    let Status { cluster, member, epoch, .. } = status;
     let leader = match &status.raft_leader {
         Some(leader) if status.raft_leader_unreachable.is_none() => leader,
         _ => {
             return format!(
-                "cluster {cluster}: primary and Raft leader unknown; as seen by {node}"
+                "cluster {cluster}: primary and Raft leader unknown; as seen by {member}"
             );
         }
     };
@@ -40,7 +40,7 @@ fn summary(status: &Status) -> String {
         None if *epoch == 0 => "no primary has been elected yet".into(),
         None => format!("no primary (epoch {epoch} has ended)"),
     };
-    format!("cluster {cluster}: {primary}; Raft leader {leader}; as seen by {node}")
+    format!("cluster {cluster}: {primary}; Raft leader {leader}; as seen by {member}")
 }
 
 fn mode(status: &Status) -> String {
@@ -62,7 +62,7 @@ fn row(member: &MemberStatus) -> [String; 9] {
     let fullest_disk = member.disks.values().filter_map(percent_used).max();
     [
         if member.is_primary { "*".into() } else { String::new() },
-        member.node.clone(),
+        member.member.clone(),
         if is_synchronous { "sync standby".into() } else { member.role.to_string() },
         member.state.to_string(),
         member.timeline.map_or_else(dash, |timeline| timeline.to_string()),
@@ -140,5 +140,5 @@ fn member_notes(member: &MemberStatus) -> Vec<String> {
         ));
     }
     notes.extend(member.streams_from.iter().map(|via| format!("streams from {via}")));
-    notes.iter().map(|note| format!("{}: {note}", member.node)).collect()
+    notes.iter().map(|note| format!("{}: {note}", member.member)).collect()
 }

@@ -16,7 +16,7 @@ use super::*;
 
 fn status() -> Status {
     let member = |node: &str, role: MemberRole, can_take_over| MemberStatus {
-        node: node.into(),
+        member: node.into(),
         role,
         state: if role == MemberRole::Primary {
             PostgresState::Running

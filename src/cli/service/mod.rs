@@ -87,7 +87,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let api_listener =
         TcpListener::bind(api_address).await.map_err(listen_error(&api_listen, HTTP_API))?;
 
-    let board = StatusBoard::new(config.node, &*config.cluster, OsClock.now());
+    let board = StatusBoard::new(config.member, &*config.cluster, OsClock.now());
     let board = board.with_api_address(config.api_urls().swap_remove(0));
     let board = Arc::new(board.with_start(UnixTime(OsClock.wall_ms())));
     logging::use_names(board.clone(), config.names());
@@ -132,7 +132,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     if timeout(hooks_timeout, &mut running_hooks).await.is_err() {
         running_hooks.abort();
     }
-    tracing::info!(node = %config.node, "{} has shut down", config.node);
+    tracing::info!(member = %config.member, "{} has shut down", config.member);
     Ok(())
 }
 
@@ -196,7 +196,7 @@ fn serve_sql_functions(
 }
 
 fn log_start(config: &Config) {
-    let node = config.node;
+    let node = config.member;
     let cluster = &config.cluster;
     let peers_listen = config.peers_listen();
     let postgres = match &config.me().postgres {
@@ -204,12 +204,12 @@ fn log_start(config: &Config) {
         None => "witness without PostgreSQL".into(),
     };
     tracing::info!(
-        %node,
+        member = %node,
         "starting {node} of cluster {cluster}: {postgres}, Raft on {peers_listen}, HTTP API on {}",
         config.api_listen()
     );
     for warning in config.warnings() {
-        tracing::warn!(%node, "{warning}");
+        tracing::warn!(member = %node, "{warning}");
     }
 }
 

@@ -142,7 +142,7 @@ impl BackupChoice {
             cluster.removed_members.clear();
             return;
         }
-        let own = cluster.members.get(&config.node);
+        let own = cluster.members.get(&config.member);
         let was_member = own.is_some_and(|it| it.address == config.me().peers.to_string());
         let has_changed = config.join || !cluster.members.keys().eq(config.members.keys());
         if self.config_members || !was_member || !has_changed {
@@ -222,7 +222,7 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
     };
     if let Some((first, member)) = members.iter().find(could_start) {
         ensure!(
-            *first == config.node,
+            *first == config.member,
             "a new cluster begins on the voter with the lowest number; run this command on {}",
             member.name.clone().unwrap_or_else(|| first.to_string())
         );

@@ -114,7 +114,10 @@ pub(super) async fn prepare(
         }
     }
     let Some(postgres) = postgres else { return };
-    tracing::info!(%node, "shutting down: {node} is the primary and writes a checkpoint first");
+    tracing::info!(
+        member = %node,
+        "shutting down: {node} is the primary and writes a checkpoint first"
+    );
     if postgres.checkpoint().await.is_err() {
         return;
     }
@@ -126,7 +129,10 @@ pub(super) async fn prepare(
     tokio::select! {
         () = is_complete => {}
         () = no_progress(board) => {
-            tracing::warn!(%node, "the checkpoint makes no progress; shutting down without it");
+            tracing::warn!(
+                member = %node,
+                "the checkpoint makes no progress; shutting down without it"
+            );
         }
     }
 }
@@ -149,7 +155,10 @@ async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
         match why_needed {
             None if has_own_report => return,
             Some(why) if why != last_logged => {
-                tracing::warn!(%node, "not shutting down yet, because writes would stop: {why}");
+                tracing::warn!(
+                    member = %node,
+                    "not shutting down yet, because writes would stop: {why}"
+                );
                 last_logged = why;
             }
             None | Some(_) => {}
@@ -199,7 +208,7 @@ pub(super) async fn reload_on_hangup(postgres: OsPostgres) {
 
 async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<NodeId>) -> RequestEnd {
     let node = board.snapshot().node;
-    tracing::info!(%node, "shutting down: {node} is the primary and switches over first");
+    tracing::info!(member = %node, "shutting down: {node} is the primary and switches over first");
     let by = Some(Credential::Node(format!("{node}, which is shutting down")).into());
     let id = backend.new_request_id();
     let request = backend.send_request(id, ClusterRequest::Switchover { to }, by, WaitUntil::Ended);
@@ -211,7 +220,7 @@ async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<Node
             RequestEnd::Unknown(why)
         }
     };
-    tracing::info!(%node, "switchover before the shutdown: {end}");
+    tracing::info!(member = %node, "switchover before the shutdown: {end}");
     end
 }
 

@@ -44,7 +44,11 @@ pub async fn monitor_health(
         // Many checks cannot run without a primary, which does not mean that they pass.
         if view.running_primary().is_some() {
             for code in log.newly_passing() {
-                tracing::info!(%node, check = %code, "the health check {code} passes again");
+                tracing::info!(
+                    member = %node,
+                    check = %code,
+                    "the health check {code} passes again"
+                );
             }
         }
     }
@@ -54,11 +58,11 @@ fn log_failure(node: NodeId, check: &HealthCheck, verdict: Verdict) {
     let code = check.code;
     let line = format!("{check}. {}", check.next_step());
     match check.severity {
-        Severity::Critical => tracing::error!(%node, check = %code, "{verdict}: {line}"),
+        Severity::Critical => tracing::error!(member = %node, check = %code, "{verdict}: {line}"),
         Severity::Warning | Severity::Unknown => {
-            tracing::warn!(%node, check = %code, "{verdict}: {line}");
+            tracing::warn!(member = %node, check = %code, "{verdict}: {line}");
         }
-        Severity::Notice => tracing::info!(%node, check = %code, "{line}"),
+        Severity::Notice => tracing::info!(member = %node, check = %code, "{line}"),
     }
 }
 

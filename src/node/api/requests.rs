@@ -119,7 +119,7 @@ pub struct ApplySettings(pub Value);
 #[serde(deny_unknown_fields)]
 pub struct AddMember {
     /// Its number, such as `n4`.
-    pub node: String,
+    pub member: String,
     /// Its name. `None`: the host name in its address.
     pub name: Option<String>,
     /// The address of its node.
@@ -162,7 +162,7 @@ impl AddMember {
 pub struct ChangeMember {
     /// Its name, which becomes a part of the path.
     #[serde(skip)]
-    pub node: String,
+    pub member: String,
     /// What changes.
     #[serde(flatten)]
     pub change: MemberChange,
@@ -200,7 +200,7 @@ pub struct RevokeRole(pub String);
 #[derive(Clone, Debug)]
 pub struct DirectRequest {
     /// The member's name.
-    pub node: String,
+    pub member: String,
     /// What it is to do.
     pub request: MemberRequest,
 }
@@ -273,13 +273,13 @@ impl From<AddMember> for ApiRequest {
 
 impl From<ChangeMember> for ApiRequest {
     fn from(request: ChangeMember) -> Self {
-        Self::new(Method::PATCH, &format!("/members/{}", request.node), json!(request))
+        Self::new(Method::PATCH, &format!("/members/{}", request.member), json!(request))
     }
 }
 
 impl From<RemoveMember> for ApiRequest {
-    fn from(RemoveMember(node): RemoveMember) -> Self {
-        Self::new(Method::DELETE, &format!("/members/{node}"), Value::Null)
+    fn from(RemoveMember(member): RemoveMember) -> Self {
+        Self::new(Method::DELETE, &format!("/members/{member}"), Value::Null)
     }
 }
 
@@ -296,8 +296,8 @@ impl From<RevokeRole> for ApiRequest {
 }
 
 impl From<DirectRequest> for ApiRequest {
-    fn from(DirectRequest { node, request }: DirectRequest) -> Self {
-        let fields = json!({ "node": node });
+    fn from(DirectRequest { member, request }: DirectRequest) -> Self {
+        let fields = json!({ "member": member });
         Self { may_repeat: false, ..Self::new(Method::POST, path_of(request), fields) }
     }
 }

@@ -131,10 +131,10 @@ fn subject(event: &ClusterEvent) -> String {
         | ClusterEvent::WritesStopped { .. }
         | ClusterEvent::OutageCorrected { .. }
         | ClusterEvent::WritesResumed { .. } => "primary".into(),
-        ClusterEvent::MemberAdded { node }
-        | ClusterEvent::MemberCaughtUp { node }
-        | ClusterEvent::MemberChanged { node }
-        | ClusterEvent::MemberRemoved { node } => format!("member/{node}"),
+        ClusterEvent::MemberAdded { member }
+        | ClusterEvent::MemberCaughtUp { member }
+        | ClusterEvent::MemberChanged { member }
+        | ClusterEvent::MemberRemoved { member } => format!("member/{member}"),
         ClusterEvent::SettingsChanged { .. } => "settings".into(),
         ClusterEvent::RequestSubmitted { id, .. } | ClusterEvent::RequestEnded { id, .. } => {
             format!("request/{id}")
@@ -168,19 +168,19 @@ mod tests {
         RecentHistory { id: 7, entries: (1..).zip(events).map(entry).collect() }
     }
 
-    fn elected(node: u64) -> ClusterEvent {
-        ClusterEvent::PrimaryElected { node: format!("n{node}") }
+    fn elected(member: u64) -> ClusterEvent {
+        ClusterEvent::PrimaryElected { member: format!("n{member}") }
     }
 
-    fn promoted(node: u64) -> ClusterEvent {
+    fn promoted(member: u64) -> ClusterEvent {
         let start_lsn = "0/60".into();
-        ClusterEvent::PrimaryPromoted { node: format!("n{node}"), timeline: 3, start_lsn }
+        ClusterEvent::PrimaryPromoted { member: format!("n{member}"), timeline: 3, start_lsn }
     }
 
-    fn ended(node: u64, down_ms: u64) -> ClusterEvent {
+    fn ended(member: u64, down_ms: u64) -> ClusterEvent {
         let reason = EndReason::Silent.to_string();
-        let (node, begins_outage) = (format!("n{node}"), down_ms > 0);
-        ClusterEvent::EpochEnded { node, reason, planned: false, down_ms, begins_outage }
+        let (member, begins_outage) = (format!("n{member}"), down_ms > 0);
+        ClusterEvent::EpochEnded { member, reason, planned: false, down_ms, begins_outage }
     }
 
     fn tables(history: &RecentHistory) -> Rows {
@@ -231,7 +231,7 @@ mod tests {
             (
                 3,
                 ClusterEvent::WritesResumed {
-                    node: "n3".into(),
+                    member: "n3".into(),
                     outage: 3,
                     up_ms: 100,
                     overrun: None,
@@ -247,7 +247,7 @@ mod tests {
             (&outages[0]["former_primary"], &outages[0]["next_primary"]),
             (&json!("n1"), &json!("n3"))
         );
-        let primaries: Vec<_> = tables.of(&PRIMARIES).map(|row| &row["node"]).collect();
+        let primaries: Vec<_> = tables.of(&PRIMARIES).map(|row| &row["member"]).collect();
         assert_eq!(primaries, ["n1", "n2", "n3"]);
     }
 

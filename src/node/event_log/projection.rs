@@ -30,7 +30,7 @@ pub struct ClusterHistory;
 struct PrimaryRow {
     id: Uuid,
     epoch: u64,
-    node: String,
+    member: String,
     timeline: Option<u32>,
     start_lsn: Option<String>,
     #[serde(with = "rfc3339")]
@@ -85,8 +85,8 @@ impl Projection for ClusterHistory {
         let at = event.happened_at;
         let epoch = EpochOfHistory { history: event.id.as_u64_pair().0, epoch };
         match what {
-            ClusterEvent::PrimaryElected { node } => {
-                begin_primary(rows, PrimaryRow::elected(epoch, node, at))
+            ClusterEvent::PrimaryElected { member } => {
+                begin_primary(rows, PrimaryRow::elected(epoch, member, at))
             }
             ClusterEvent::PrimaryPromoted { timeline, start_lsn, .. } => {
                 let primary = rows.get::<PrimaryRow>(&PRIMARIES, epoch.id())?;
@@ -96,8 +96,8 @@ impl Projection for ClusterHistory {
                 primary.start_lsn = Some(start_lsn);
                 rows.put(&PRIMARIES, primary)
             }
-            ClusterEvent::EpochEnded { node, reason, planned, down_ms, begins_outage } => {
-                let outage = OutageRow::begun(event, node, reason, planned, down_ms);
+            ClusterEvent::EpochEnded { member, reason, planned, down_ms, begins_outage } => {
+                let outage = OutageRow::begun(event, member, reason, planned, down_ms);
                 if let Some(mut primary) = rows.get::<PrimaryRow>(&PRIMARIES, epoch.id())? {
                     primary.ended_at = Some(outage.began_at);
                     primary.reason = Some(outage.reason.clone());
@@ -105,17 +105,17 @@ impl Projection for ClusterHistory {
                 }
                 if begins_outage { begin_outage(rows, outage) } else { Ok(()) }
             }
-            ClusterEvent::WritesStopped { node, reason, planned, down_ms } => {
-                begin_outage(rows, OutageRow::begun(event, node, reason, planned, down_ms))
+            ClusterEvent::WritesStopped { member, reason, planned, down_ms } => {
+                begin_outage(rows, OutageRow::begun(event, member, reason, planned, down_ms))
             }
-            ClusterEvent::WritesResumed { node, outage, up_ms, overrun } => {
+            ClusterEvent::WritesResumed { member, outage, up_ms, overrun } => {
                 let id = Uuid::from_u64_pair(epoch.history, outage);
                 if let Some(reason) = overrun {
                     mark_unplanned(rows, id, reason)?;
                 }
                 let (newest, at) = (newest(rows, id)?, at - Duration::from_millis(up_ms));
-                end_outage(rows, id, at, Some(&node))?;
-                end_outage(rows, newest.outage_id, at, Some(&node))
+                end_outage(rows, id, at, Some(&member))?;
+                end_outage(rows, newest.outage_id, at, Some(&member))
             }
             ClusterEvent::OutageCorrected { outage, ago_ms } => {
                 let id = Uuid::from_u64_pair(epoch.history, outage);
@@ -214,11 +214,11 @@ impl EpochOfHistory {
 }
 
 impl PrimaryRow {
-    fn elected(epoch: EpochOfHistory, node: String, at: OffsetDateTime) -> Self {
+    fn elected(epoch: EpochOfHistory, member: String, at: OffsetDateTime) -> Self {
         Self {
             id: epoch.id(),
             epoch: epoch.epoch,
-            node,
+            member,
             timeline: None,
             start_lsn: None,
             elected_at: at,
@@ -233,7 +233,7 @@ impl OutageRow {
     /// The outage that began `down_ms` before this event. It has the ID of the event.
     fn begun(
         event: &StoredEvent,
-        node: String,
+        member: String,
         reason: String,
         planned: bool,
         down_ms: u64,
@@ -244,7 +244,7 @@ impl OutageRow {
             ended_at: None,
             planned,
             reason,
-            former_primary: node,
+            former_primary: member,
             next_primary: None,
         }
     }

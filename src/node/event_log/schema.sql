@@ -3,7 +3,7 @@
 CREATE TABLE replica.primaries (
     id uuid PRIMARY KEY,
     epoch bigint,
-    node text,
+    member text,
     timeline bigint,
     start_lsn pg_lsn,
     elected_at timestamptz,

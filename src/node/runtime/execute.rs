@@ -63,7 +63,10 @@ impl<E: NodeEnv> NodeLoop<E> {
                 let members = raft_nodes_for(&context, &voters);
                 if let Err(why) = context.raft.change_voters(voters, members).await {
                     let node = context.config.node;
-                    tracing::info!(%node, "cannot change the Raft voters: {why}; retrying");
+                    tracing::info!(
+                        member = %node,
+                        "cannot change the Raft voters: {why}; retrying"
+                    );
                 }
             }),
             // The observer has already received these, and writes them to the log.

@@ -218,7 +218,10 @@ impl ControlState {
         let reason = if planned { self.planned_stop_reason() } else { why.to_string() };
         let what = format!("{node} is no longer the primary: {reason}");
         let begins_outage = self.writes == Writes::Possible;
-        self.note(ClusterEvent::EpochEnded { node, reason, planned, down_ms, begins_outage }, what);
+        self.note(
+            ClusterEvent::EpochEnded { member: node, reason, planned, down_ms, begins_outage },
+            what,
+        );
         if begins_outage {
             self.begin_outage(down_ms);
             if *why == EndReason::Silent {
@@ -287,7 +290,7 @@ impl ControlState {
         };
         let basis = election_basis(reports, proof, not_gathered);
         let what = format!("{primary} was elected primary: {basis}");
-        self.note(ClusterEvent::PrimaryElected { node: primary.to_string() }, what);
+        self.note(ClusterEvent::PrimaryElected { member: primary.to_string() }, what);
         Ok(())
     }
 
@@ -423,8 +426,8 @@ impl ControlState {
         }
         let (timeline, start_lsn) = (origin.timeline.0, origin.start_lsn.to_string());
         let what = format!("{primary} was promoted: timeline {timeline} starts at {start_lsn}");
-        let node = primary.to_string();
-        self.note(ClusterEvent::PrimaryPromoted { node, timeline, start_lsn }, what);
+        let member = primary.to_string();
+        self.note(ClusterEvent::PrimaryPromoted { member, timeline, start_lsn }, what);
         self.joining.remove(&primary);
         self.finish_switchover(epoch, primary);
         Ok(())

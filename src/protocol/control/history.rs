@@ -52,16 +52,16 @@ pub enum ClusterEvent {
         by: String,
     },
     PrimaryElected {
-        node: String,
+        member: String,
     },
     PrimaryPromoted {
-        node: String,
+        member: String,
         timeline: u32,
         start_lsn: String,
     },
     /// The elected primary was given up, or stepped down.
     EpochEnded {
-        node: String,
+        member: String,
         reason: String,
         /// Whether it was requested.
         planned: bool,
@@ -72,7 +72,7 @@ pub enum ClusterEvent {
     },
     /// An outage has begun, `down_ms` before this event, and the epoch goes on.
     WritesStopped {
-        node: String,
+        member: String,
         reason: String,
         /// Whether a switchover or a failover that an operator requested is in progress.
         planned: bool,
@@ -80,7 +80,7 @@ pub enum ClusterEvent {
     },
     /// An outage has ended, `up_ms` before this event.
     WritesResumed {
-        node: String,
+        member: String,
         /// The number of the entry with which the outage began.
         outage: u64,
         up_ms: u64,
@@ -95,16 +95,16 @@ pub enum ClusterEvent {
         ago_ms: u64,
     },
     MemberAdded {
-        node: String,
+        member: String,
     },
     MemberCaughtUp {
-        node: String,
+        member: String,
     },
     MemberChanged {
-        node: String,
+        member: String,
     },
     MemberRemoved {
-        node: String,
+        member: String,
     },
     SettingsChanged {
         version: u64,

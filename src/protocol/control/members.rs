@@ -156,7 +156,7 @@ impl ControlState {
             self.joining.insert(node);
         }
         self.note(
-            ClusterEvent::MemberAdded { node: node.to_string() },
+            ClusterEvent::MemberAdded { member: node.to_string() },
             format!("{node} was added"),
         );
         Ok(RequestOutcome::Done(format!("{node} was added")))
@@ -170,7 +170,7 @@ impl ControlState {
             return refuse(format!("{node} is not a new member that still has to catch up"));
         }
         let what = format!("{node} has caught up with the primary");
-        self.note(ClusterEvent::MemberCaughtUp { node: node.to_string() }, what);
+        self.note(ClusterEvent::MemberCaughtUp { member: node.to_string() }, what);
         self.begin_quorum_sync_after_copy();
         Ok(())
     }
@@ -243,7 +243,7 @@ impl ControlState {
         self.removed_members.insert(node);
         self.known_wal.remove(&node);
         let what = format!("{what}{}", self.exposed_backup_secrets());
-        self.note(ClusterEvent::MemberRemoved { node: node.to_string() }, what);
+        self.note(ClusterEvent::MemberRemoved { member: node.to_string() }, what);
     }
 
     /// Records the addresses at which a member was found. Another member may still have them on
@@ -266,7 +266,7 @@ impl ControlState {
             what = format!("{what}, with its PostgreSQL at {postgres}");
         }
         self.members.insert(node, next);
-        self.note(ClusterEvent::MemberChanged { node: node.to_string() }, what);
+        self.note(ClusterEvent::MemberChanged { member: node.to_string() }, what);
         Ok(())
     }
 
@@ -326,7 +326,7 @@ impl ControlState {
             self.join_order.sort_by_key(|other| *other == node);
             what.extend(self.even_number_of_voters());
         }
-        self.note(ClusterEvent::MemberChanged { node: node.to_string() }, what.clone());
+        self.note(ClusterEvent::MemberChanged { member: node.to_string() }, what.clone());
         self.begin_quorum_sync_after_copy();
         Ok(RequestOutcome::Done(what))
     }

@@ -44,15 +44,15 @@ impl ControlState {
         why: &str,
         down_ms: u64,
     ) -> Result<(), Refusal> {
-        let node = self.require_current_epoch(epoch)?.to_string();
+        let member = self.require_current_epoch(epoch)?.to_string();
         if self.writes != Writes::Possible {
             return Err("it is recorded already that clients cannot write".into());
         }
-        let what = format!("clients cannot write on {node}: {why}");
+        let what = format!("clients cannot write on {member}: {why}");
         let is_stopping = self.upgrade.as_ref().is_some_and(|it| it.step == UpgradeStep::Stopping);
         let planned = self.switchover.is_some() || is_stopping;
         let reason = if planned { self.planned_stop_reason() } else { why.to_owned() };
-        self.note(ClusterEvent::WritesStopped { node, reason, planned, down_ms }, what);
+        self.note(ClusterEvent::WritesStopped { member, reason, planned, down_ms }, what);
         self.begin_outage(down_ms);
         Ok(())
     }
@@ -131,14 +131,14 @@ impl ControlState {
         absent: &BTreeSet<NodeId>,
         at: UnixTime,
     ) -> Result<(), Refusal> {
-        let node = self.require_current_epoch(epoch)?.to_string();
+        let member = self.require_current_epoch(epoch)?.to_string();
         let overrun = self.overrun(at.0.saturating_sub(up_ms), absent);
         match std::mem::replace(&mut self.writes, Writes::Possible) {
             Writes::Possible => return Err("it is recorded already that clients can write".into()),
             Writes::NotYet => {}
             Writes::Stopped { entry: outage, .. } => {
-                let what = format!("clients can write on {node}");
-                self.note(ClusterEvent::WritesResumed { node, outage, up_ms, overrun }, what);
+                let what = format!("clients can write on {member}");
+                self.note(ClusterEvent::WritesResumed { member, outage, up_ms, overrun }, what);
             }
         }
         Ok(())

@@ -66,7 +66,7 @@ impl ControlState {
         zone.map_or(Ok(()), check_zone)?;
         let member = self.members.get_mut(&node).filter(|it| it.zone.as_deref() != zone);
         member.ok_or("this zone is recorded already")?.zone = zone.map(str::to_owned);
-        let event = ClusterEvent::MemberChanged { node: node.to_string() };
+        let event = ClusterEvent::MemberChanged { member: node.to_string() };
         self.note(event, zone_sentence(node, zone));
         Ok(())
     }

@@ -81,10 +81,10 @@ impl Cluster {
             let has_moved = member.address != host.peers.to_string()
                 || (has_data && member.postgres != host.postgres.to_string());
             if has_moved {
-                return Err(format!("the new address of {} is not on record", member.node));
+                return Err(format!("the new address of {} is not on record", member.member));
             }
             if has_data && !member.is_primary && member.state != PostgresState::Streaming {
-                return Err(format!("{} is {:?}, not streaming", member.node, member.state));
+                return Err(format!("{} is {:?}, not streaming", member.member, member.state));
             }
         }
         Ok(())
@@ -175,7 +175,7 @@ fn number_of(member: &MemberStatus) -> usize {
 fn serving_primary(status: &Status) -> Result<usize, String> {
     let primary = status.members.iter().find(|it| it.is_primary).ok_or("there is no primary")?;
     if !primary.accepts_clients {
-        return Err(format!("{} is not accepting clients", primary.node));
+        return Err(format!("{} is not accepting clients", primary.member));
     }
     Ok(number_of(primary))
 }

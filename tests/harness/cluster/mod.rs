@@ -118,7 +118,7 @@ impl Cluster {
     fn basic_settings(&self, number: usize) -> Vec<String> {
         let mut settings = vec![
             "cluster=c".to_owned(),
-            format!("node={number}"),
+            format!("member={number}"),
             format!("join={}", number > self.initial),
             format!("state_dir={}", self.path(number, "state")),
             format!("api.listen={}", self.hosts[number].api),

@@ -36,7 +36,7 @@ fn restore_on(
 
 fn create_certificates(cluster: &Cluster, directory: &str) {
     let tls = cluster.directory.path(directory);
-    exits_with(0, &mut program(["certs", "--cluster", "c", "--nodes", "1,2,3,4", "--dir", &tls]));
+    exits_with(0, &mut program(["certs", "--cluster", "c", "--members", "1,2,3,4", "--dir", &tls]));
     give_to_nodes(tls.as_ref());
 }
 

@@ -28,7 +28,7 @@ fn fail_over(cluster: &mut Cluster, ledger: &Ledger) {
 fn replace_a_member(cluster: &mut Cluster) {
     replace_member(cluster, 3);
     let status = cluster.current_status().expect("a status");
-    let name = &status.members.last().expect("there are members").node;
+    let name = &status.members.last().expect("there are members").member;
     cluster.admin(&format!("switchover --to {name} --yes"));
     cluster.wait_for(Condition::Healthy);
     assert_eq!(cluster.primary(), 4);

@@ -35,10 +35,10 @@ pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
         epoch: page.epoch,
         has_one_voter: page.raft_voters.len() == 1,
         raft_leader_unreachable: page.raft_leader_unreachable.is_some(),
-        primary: primary.and_then(|member| member.node.parse().ok()),
+        primary: primary.and_then(|member| member.member.parse().ok()),
         leader: page.raft_leader.and_then(|name| Some((page.raft_term, name.parse().ok()?))),
         members: members
-            .filter_map(|member| Some((member.node.parse().ok()?, !member.postgres.is_empty())))
+            .filter_map(|member| Some((member.member.parse().ok()?, !member.postgres.is_empty())))
             .collect(),
         paused: page.paused,
         is_switching: page.scheduled_switchover.is_some() || page.switchover.is_some(),

@@ -81,7 +81,7 @@ impl NodeCluster {
         let cluster = &self.setup.plan.cluster;
         let mut config = ConfigFile {
             cluster: "chaos".into(),
-            node,
+            member: node,
             state_dir: self.state_dir(node),
             zone: cluster.zone_of(node),
             join: joining,

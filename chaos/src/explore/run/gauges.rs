@@ -194,7 +194,7 @@ impl LogLines {
 
 /// At the level `debug`, the Raft library adds lines of higher levels, too. They name no node.
 fn is_logged_by_default(line: &str) -> bool {
-    line.contains("\"ERROR\"") || (line.contains("\"node\":") && !line.contains("\"DEBUG\""))
+    line.contains("\"ERROR\"") || (line.contains("\"member\":") && !line.contains("\"DEBUG\""))
 }
 
 #[cfg(test)]

@@ -115,7 +115,7 @@ impl EventLog {
         }
         let promoted = tables.of(&PRIMARIES).filter(|row| !row["promoted_at"].is_null());
         let derived: BTreeMap<u64, String> = promoted
-            .filter_map(|row| Some((row["epoch"].as_u64()?, row["node"].as_str()?.to_owned())))
+            .filter_map(|row| Some((row["epoch"].as_u64()?, row["member"].as_str()?.to_owned())))
             .collect();
         let is_given_up = |epoch: Epoch| {
             let mut entries = self.given_up.iter().map(|number| &self.history[number]);
@@ -151,10 +151,10 @@ mod tests {
     /// n1 was elected and promoted, and is primary.
     fn check() -> EventLog {
         let mut state = state(2, 1, Some(1));
-        let (node, start_lsn) = ("n1".to_owned(), "0/0".into());
+        let (member, start_lsn) = ("n1".to_owned(), "0/0".into());
         let events = [
-            ClusterEvent::PrimaryElected { node: node.clone() },
-            ClusterEvent::PrimaryPromoted { node, timeline: 1, start_lsn },
+            ClusterEvent::PrimaryElected { member: member.clone() },
+            ClusterEvent::PrimaryPromoted { member, timeline: 1, start_lsn },
         ];
         state.history = (1..)
             .zip(events)

@@ -54,7 +54,7 @@ impl ClusterRequest {
             Self::Add { node, witness } => {
                 let host = host(*node);
                 let postgres = host.postgres.filter(|_| !witness);
-                AddMember { node: node.to_string(), witness: *witness, postgres, ..host }.into()
+                AddMember { member: node.to_string(), witness: *witness, postgres, ..host }.into()
             }
             Self::Remove { .. } => RemoveMember(node).into(),
             Self::SetMode { mode } => Configure(json!({ "mode": mode })).into(),
@@ -78,17 +78,19 @@ impl ClusterRequest {
                 let same = MemberChange::default();
                 let change =
                     MemberChange { priority, no_failover, no_sync, no_load_balance, ..same };
-                ChangeMember { node, change, force: false }.into()
+                ChangeMember { member: node, change, force: false }.into()
             }
             Self::SetVote { votes, .. } => {
                 let change = MemberChange { no_vote: Some(!votes), ..MemberChange::default() };
-                ChangeMember { node, change, force: false }.into()
+                ChangeMember { member: node, change, force: false }.into()
             }
             Self::ForceQuorum { lost } => {
                 ForceQuorum { lost: lost.iter().map(ToString::to_string).collect(), dry_run: false }
                     .into()
             }
-            Self::Member { request, .. } => DirectRequest { node, request: *request }.into(),
+            Self::Member { request, .. } => {
+                DirectRequest { member: node, request: *request }.into()
+            }
         }
     }
 }

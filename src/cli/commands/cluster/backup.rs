@@ -44,11 +44,11 @@ pub(super) async fn run(command: BackupCommand, client: &ApiClient) -> Result<()
 async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
     let before = client.status().await?;
     let no_primary = || ClientError::Refused("there is no primary; see `pg_replica status`".into());
-    let node = before.primary.clone().ok_or_else(no_primary)?;
-    let state = |status: &Status| status.member(&node)?.details.backup.clone();
+    let member = before.primary.clone().ok_or_else(no_primary)?;
+    let state = |status: &Status| status.member(&member)?.details.backup.clone();
     let earlier = state(&before).unwrap_or_default().requests;
     let request = if full { MemberRequest::FullBackup } else { MemberRequest::Backup };
-    client.send_request(DirectRequest { node: node.clone(), request }).await?;
+    client.send_request(DirectRequest { member: member.clone(), request }).await?;
     let mut has_begun = false;
     loop {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
@@ -57,7 +57,7 @@ async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
             status.epoch == before.epoch && it.requests >= earlier + u64::from(has_begun)
         }) else {
             return Err(ClientError::Unknown(format!(
-                "{node} was interrupted; repeat the command"
+                "{member} was interrupted; repeat the command"
             )));
         };
         has_begun = now.requests > earlier;

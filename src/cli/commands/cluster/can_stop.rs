@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Args)]
 pub(crate) struct CanStopArgs {
     /// Name of the member, such as db2 [default: any one of the members].
-    node: Option<String>,
+    member: Option<String>,
     /// Wait for so many seconds until the answer is yes.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     wait: u32,
@@ -27,12 +27,13 @@ pub(crate) struct CanStopArgs {
 }
 
 pub(super) async fn run(args: &CanStopArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let status = wait(client, args.node.as_deref(), Duration::from_secs(args.wait.into())).await?;
-    let named = args.node.as_deref().and_then(|name| status.member(name));
+    let status =
+        wait(client, args.member.as_deref(), Duration::from_secs(args.wait.into())).await?;
+    let named = args.member.as_deref().and_then(|name| status.member(name));
     if named.is_some_and(|member| member.is_primary) {
         warn_of_unlogged_tables(&status, "stopping the primary");
     }
-    let who = args.node.as_deref().unwrap_or("Any one member");
+    let who = args.member.as_deref().unwrap_or("Any one member");
     client.print(&json!({ "can_stop": true }), &format!("{who} can stop now."));
     Ok(())
 }
@@ -40,14 +41,14 @@ pub(super) async fn run(args: &CanStopArgs, client: &ApiClient) -> Result<(), Cl
 /// Waits until this member can stop; with `None`, until any one can.
 pub(crate) async fn wait(
     client: &ApiClient,
-    node: Option<&str>,
+    member: Option<&str>,
     limit: Duration,
 ) -> Result<Status, ClientError> {
     let (begun, mut said) = (OsClock.now(), None);
     let mut not_before = begun;
     loop {
         let now = OsClock.now();
-        match client.status().await.and_then(|status| check(&status, node).map(|()| status)) {
+        match client.status().await.and_then(|status| check(&status, member).map(|()| status)) {
             Ok(status) if is_newer_than(&status, now.since(not_before)) => return Ok(status),
             Ok(_) => {}
             Err(why) if now.since(begun) >= limit || matches!(why, ClientError::Usage(_)) => {
@@ -64,18 +65,18 @@ pub(crate) async fn wait(
     }
 }
 
-fn check(status: &Status, node: Option<&str>) -> Result<(), ClientError> {
+fn check(status: &Status, member: Option<&str>) -> Result<(), ClientError> {
     if status.raft_leader_unreachable.is_some() || status.epoch == 0 {
         let why = "no Raft leader answers, or the cluster has not begun; see `pg_replica status`";
         return Err(ClientError::Refused(why.into()));
     }
     let unknown =
         |name| ClientError::Usage(format!("{name} is no member; see `pg_replica status`"));
-    let named = node.map(|name| status.member(name).ok_or_else(|| unknown(name))).transpose()?;
+    let named = member.map(|name| status.member(name).ok_or_else(|| unknown(name))).transpose()?;
     let mut asked = status.members.iter().filter(|it| named.is_none_or(|named| named == *it));
-    let needed = asked.find_map(|it| Some((&it.node, it.stop_blocker.as_ref()?)));
-    needed.map_or(Ok(()), |(node, why)| {
-        Err(ClientError::Refused(format!("{node} cannot stop now: {why}")))
+    let needed = asked.find_map(|it| Some((&it.member, it.stop_blocker.as_ref()?)));
+    needed.map_or(Ok(()), |(member, why)| {
+        Err(ClientError::Refused(format!("{member} cannot stop now: {why}")))
     })
 }
 

@@ -13,17 +13,18 @@ use crate::screen::{Palette, check_text, wrapped};
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
     /// Name of the member, such as db2.
-    pub node: String,
+    pub member: String,
     #[command(flatten)]
     pub(super) api: ApiArgs,
 }
 
 pub(super) async fn run(args: &ExplainArgs, client: &ApiClient) -> Result<(), ClientError> {
     let status = client.status().await?;
-    let Some(member) = status.member(&args.node) else {
+    let Some(member) = status.member(&args.member) else {
         let (cluster, names) =
-            (&status.cluster, status.members.iter().map(|it| &it.node).join(", "));
-        let why = format!("cluster {cluster} has no member {}; its members are {names}", args.node);
+            (&status.cluster, status.members.iter().map(|it| &it.member).join(", "));
+        let why =
+            format!("cluster {cluster} has no member {}; its members are {names}", args.member);
         return Err(ClientError::Usage(why));
     };
     let json = json!({
@@ -36,7 +37,7 @@ pub(super) async fn run(args: &ExplainArgs, client: &ApiClient) -> Result<(), Cl
 }
 
 pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
-    let MemberStatus { node, role, state, .. } = member;
+    let MemberStatus { member: node, role, state, .. } = member;
     let mut lines = vec![if *role == MemberRole::Witness {
         format!("{node} is a witness.")
     } else {
@@ -85,5 +86,5 @@ fn checks_for<'a>(
     member: &MemberStatus,
 ) -> impl Iterator<Item = &'a HealthCheck> {
     let checks = status.health.checks.iter();
-    checks.filter(|check| check.concerns(&member.node) || check.severity > Severity::Warning)
+    checks.filter(|check| check.concerns(&member.member) || check.severity > Severity::Warning)
 }

@@ -11,7 +11,7 @@ use crate::client::{ApiArgs, ApiClient, ClientError};
 #[derive(Debug, Args)]
 pub(crate) struct FailoverArgs {
     /// Standby that becomes the primary, such as db2.
-    #[arg(long, value_name = "NODE")]
+    #[arg(long, value_name = "MEMBER")]
     pub to: String,
     /// Accept the loss of all commits that the new primary does not have. The old primary's data
     /// directory is retained, not deleted.
@@ -44,7 +44,7 @@ pub(super) fn question(args: &FailoverArgs, status: &Status) -> String {
              lose."
         );
     }
-    let target = status.members.iter().find(|member| member.node == *to);
+    let target = status.members.iter().find(|member| member.member == *to);
     let lag = target.and_then(|member| member.flush_lag_bytes);
     let lag = lag.map_or_else(|| "an unknown amount".into(), bytes_text);
     format!(

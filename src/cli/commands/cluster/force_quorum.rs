@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 pub(crate) struct ForceQuorumArgs {
     /// All members that are gone for good, such as db1,db2.
-    #[arg(long, value_name = "NODE,...", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "MEMBER,...", value_delimiter = ',', required = true)]
     lost: Vec<String>,
     /// Skip the confirmation prompt.
     #[arg(long, short)]
@@ -69,7 +69,7 @@ async fn await_primary(
         {
             let mut members = status.members.into_iter();
             if let Some(primary) = members.find(|it| it.is_primary && it.accepts_clients) {
-                return Ok(primary.node);
+                return Ok(primary.member);
             }
             blocker = status.health.most_urgent().map(ToString::to_string);
         }

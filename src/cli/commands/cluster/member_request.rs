@@ -11,7 +11,7 @@ use crate::client::{ApiArgs, ApiClient, ClientError};
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
     /// Name of the member, such as db2.
-    pub node: String,
+    pub member: String,
     /// Skip the confirmation prompt.
     #[arg(long, short)]
     pub yes: bool,
@@ -28,22 +28,22 @@ pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
         "Delete the old data directories and WAL that were retained on {}? They may contain \
          rows that the cluster does not have. If there are none, and a base backup waits for \
          room, the data directory that it replaces is deleted.",
-        args.node
+        args.member
     );
     confirm(&question, args.yes)?;
     request(args, MemberRequest::Purge).await
 }
 
 pub(super) async fn reinitialise(args: MemberArgs) -> Result<(), ClientError> {
-    let node = &args.node;
+    let member = &args.member;
     let question = format!(
-        "Replace the data of {node} with a new base backup? The old data directory is retained, \
-         and {node} cannot take over until the backup is complete."
+        "Replace the data of {member} with a new base backup? The old data directory is retained, \
+         and {member} cannot take over until the backup is complete."
     );
     confirm(&question, args.yes)?;
     request(args, MemberRequest::Reinitialise).await
 }
 
 async fn request(args: MemberArgs, request: MemberRequest) -> Result<(), ClientError> {
-    ApiClient::new(&args.api).request(DirectRequest { node: args.node, request }).await
+    ApiClient::new(&args.api).request(DirectRequest { member: args.member, request }).await
 }

@@ -38,7 +38,7 @@ pub(crate) enum MembersCommand {
     /// configuration file, too, and restart its node.
     Move {
         /// Name of the member, such as db4.
-        node: String,
+        member: String,
         /// New address of its node (`peers` in its configuration file).
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
@@ -56,7 +56,7 @@ pub(crate) enum MembersCommand {
     /// its vote.
     Remove {
         /// Name of the member, such as db4.
-        node: String,
+        member: String,
         /// Skip the confirmation prompt.
         #[arg(long, short)]
         yes: bool,
@@ -67,7 +67,7 @@ pub(crate) enum MembersCommand {
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
     /// Name of the new member, such as db4.
-    node: String,
+    member: String,
     /// Address at which the other members reach its node (`peers` in its configuration file).
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
@@ -95,7 +95,7 @@ pub(crate) struct AddArgs {
 #[derive(Debug, Args)]
 pub(crate) struct TagArgs {
     /// Name of the member, such as db4.
-    node: String,
+    member: String,
     /// Its new name.
     #[arg(long)]
     name: Option<String>,
@@ -126,18 +126,18 @@ pub(super) async fn run(command: MembersCommand, client: &ApiClient) -> Result<(
         MembersCommand::Add(args) => add(args, client).await?,
         MembersCommand::Replace(args) => replace::run(&args, client).await?,
         MembersCommand::Tag(args) => tag(args, client).await?,
-        MembersCommand::Move { node, address, postgres, force } => {
+        MembersCommand::Move { member, address, postgres, force } => {
             let addresses = MemberChange { address, postgres, ..MemberChange::default() };
-            change(client, ChangeMember { node, change: addresses, force }).await?
+            change(client, ChangeMember { member, change: addresses, force }).await?
         }
-        MembersCommand::Remove { node, yes } => {
-            check_name(&node)?;
+        MembersCommand::Remove { member, yes } => {
+            check_name(&member)?;
             let question = format!(
-                "Remove {node} from the cluster? Its data directory is kept, but it can only come \
-                 back as a new member."
+                "Remove {member} from the cluster? Its data directory is kept, but it can only \
+                 come back as a new member."
             );
             confirm(&question, yes)?;
-            remove(client, node).await?
+            remove(client, member).await?
         }
     };
     client.print_outcome(&response);
@@ -166,7 +166,7 @@ pub(super) async fn await_end_of_vote(client: &ApiClient, name: &str) -> Result<
 /// Whether this member votes; `None` if the node that has answered cannot know. Without a Raft
 /// leader, it knows only about itself.
 fn votes(status: &Status, name: &str) -> Option<bool> {
-    let knows = status.raft_leader_unreachable.is_none() || status.node == name;
+    let knows = status.raft_leader_unreachable.is_none() || status.member == name;
     let voters = &status.raft_voters;
     (knows && !voters.is_empty()).then(|| voters.iter().any(|voter| voter == name))
 }
@@ -174,7 +174,7 @@ fn votes(status: &Status, name: &str) -> Option<bool> {
 /// The name under which the status shows a member. The user may have given its number.
 async fn shown_name(client: &ApiClient, node: &str) -> Result<String, ClientError> {
     let status = client.status().await?;
-    Ok(status.member(node).map_or(node, |member| &member.node).to_owned())
+    Ok(status.member(node).map_or(node, |member| &member.member).to_owned())
 }
 
 async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> {
@@ -185,13 +185,15 @@ async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> 
 }
 
 async fn add(args: AddArgs, client: &ApiClient) -> Result<Value, ClientError> {
-    let AddArgs { node, address, postgres, witness, priority, no_failover, no_vote, number } = args;
+    let AddArgs { member, address, postgres, witness, priority, no_failover, no_vote, number } =
+        args;
     // The user may have named the new member by its number.
-    let (node, name) = match node.parse::<NodeId>() {
+    let (member, name) = match member.parse::<NodeId>() {
         Ok(number) => (number.to_string(), None),
-        Err(_) => (number_of_node(&address, number).await?.to_string(), Some(node)),
+        Err(_) => (number_of_node(&address, number).await?.to_string(), Some(member)),
     };
-    let new = AddMember { node, name, address, postgres, witness, priority, no_failover, no_vote };
+    let new =
+        AddMember { member, name, address, postgres, witness, priority, no_failover, no_vote };
     client.send_request(new).await
 }
 
@@ -206,16 +208,16 @@ async fn tag(args: TagArgs, client: &ApiClient) -> Result<Value, ClientError> {
         delay_seconds: args.delay_seconds,
         ..MemberChange::default()
     };
-    change(client, ChangeMember { node: args.node, change: tags, force: false }).await
+    change(client, ChangeMember { member: args.member, change: tags, force: false }).await
 }
 
 async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, ClientError> {
     if request.change == MemberChange::default() {
         return Err(ClientError::Usage("nothing to change: --help lists the options".into()));
     }
-    check_name(&request.node)?;
+    check_name(&request.member)?;
     let takes_vote = request.change.no_vote == Some(true);
-    let node = request.change.name.clone().unwrap_or_else(|| request.node.clone());
+    let node = request.change.name.clone().unwrap_or_else(|| request.member.clone());
     let response = client.send_request(request).await?;
     if takes_vote {
         await_end_of_vote(client, &shown_name(client, &node).await?).await?;
@@ -241,11 +243,11 @@ async fn list(client: &ApiClient) -> Result<(), ClientError> {
 
 pub(super) fn text(status: &Status) -> String {
     let heading =
-        ["NODE", "NUMBER", "ROLE", "ADDRESS", "POSTGRESQL", "PRIORITY", "RAFT VOTER", "TAGS"];
+        ["MEMBER", "NUMBER", "ROLE", "ADDRESS", "POSTGRESQL", "PRIORITY", "RAFT VOTER", "TAGS"];
     let row = |member: &MemberStatus| {
-        let votes = status.raft_voters.contains(&member.node);
+        let votes = status.raft_voters.contains(&member.member);
         [
-            member.node.clone(),
+            member.member.clone(),
             member.number.0.to_string(),
             member.role.to_string(),
             member.address.clone(),
@@ -281,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_node_that_is_cut_off_does_not_know_whether_another_one_votes() {
-        let mut status = Status { node: "db5".into(), ..Status::default() };
+        let mut status = Status { member: "db5".into(), ..Status::default() };
         assert_eq!(votes(&status, "db3"), None, "the node has just started");
         status.raft_voters = vec!["db1".into()];
         assert_eq!([votes(&status, "db1"), votes(&status, "db3")], [Some(true), Some(false)]);

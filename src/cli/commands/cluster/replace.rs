@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 pub(crate) struct ReplaceArgs {
     /// Name of the member, such as db3.
-    node: String,
+    member: String,
     /// Host of the new node, which uses the same ports [default: the host of the member].
     #[arg(long)]
     host: Option<String>,
@@ -89,20 +89,20 @@ fn news_of(status: &Status, new: &MemberStatus) -> Option<String> {
     if new.report_age_ms.is_some() && !is_alive(new) {
         return Some("the new node has stopped answering; start it again".into());
     }
-    let blocker = status.health.blocker_of(&new.node);
+    let blocker = status.health.blocker_of(&new.member);
     blocker.map(ToString::to_string).or_else(|| new.in_progress.clone())
 }
 
 /// Checks what can be checked before the first request. Returns the member's name, too.
 async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacement), ClientError> {
     // Numbers only grow, so an older member of that name is not the successor of another.
-    let holder = status.member(&args.node).map(|it| it.number);
+    let holder = status.member(&args.member).map(|it| it.number);
     let is_begun = |it: &&MemberStatus| {
-        name_before(it) == args.node && holder.is_none_or(|holder| holder > it.number)
+        name_before(it) == args.member && holder.is_none_or(|holder| holder > it.number)
     };
     let begun = status.members.iter().find(is_begun);
-    let old = begun.or_else(|| status.member(&args.node)).ok_or_else(|| {
-        let why = format!("{} is not a member; see `pg_replica members list`", args.node);
+    let old = begun.or_else(|| status.member(&args.member)).ok_or_else(|| {
+        let why = format!("{} is not a member; see `pg_replica members list`", args.member);
         ClientError::Usage(why)
     })?;
     let name = name_before(old).to_owned();
@@ -112,7 +112,7 @@ async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacemen
     let postgres =
         (old.role != MemberRole::Witness).then(|| at_host(&host, &old.postgres)).transpose()?;
     let new = number_of_node(&address.to_string(), args.number).await?;
-    let refusal = if status.primary.as_ref() == Some(&old.node) {
+    let refusal = if status.primary.as_ref() == Some(&old.member) {
         format!("{name} is the primary; switch over to another member first")
     } else if let Some(other) = successor.filter(|it| it.number != new) {
         format!(
@@ -159,7 +159,7 @@ pub(super) async fn number_of_node(
     let api = parsed.at_port(API_PORT).to_string();
     let answer = HttpRequest::get("/route").send(&api, None, ANSWER_TIMEOUT).await;
     let page = answer.ok().and_then(|it| serde_json::from_slice::<RoutePage>(&it.body).ok());
-    page.map(|page| page.node).ok_or_else(|| {
+    page.map(|page| page.member).ok_or_else(|| {
         ClientError::Refused(format!(
             "no node answers at {api}; start the new node first, or give its number with --number"
         ))

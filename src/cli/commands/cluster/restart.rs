@@ -34,13 +34,13 @@ const NEEDED_LIMIT: Duration = Duration::from_secs(20);
 pub(crate) struct RestartArgs {
     /// Name of the member, such as db2.
     #[arg(required_unless_present_any = ["pending", "all"])]
-    pub node: Option<String>,
+    pub member: Option<String>,
     /// Restart PostgreSQL on all members: the standbys one at a time, then the primary by a
     /// switchover.
-    #[arg(long, conflicts_with_all = ["node", "pending"])]
+    #[arg(long, conflicts_with_all = ["member", "pending"])]
     pub all: bool,
     /// Like --all, but only where changed parameters or updated binaries need a restart.
-    #[arg(long, conflicts_with = "node")]
+    #[arg(long, conflicts_with = "member")]
     pub pending: bool,
     /// Go on even if writes have to wait for the restart, as with only one standby.
     #[arg(long)]
@@ -56,14 +56,16 @@ pub(super) async fn run(args: &RestartArgs, client: &ApiClient) -> Result<(), Cl
     if args.all {
         return restart_all(args.yes, args.force, client).await;
     }
-    let Some(node) = &args.node else { return restart_pending(args.yes, args.force, client).await };
+    let Some(node) = &args.member else {
+        return restart_pending(args.yes, args.force, client).await;
+    };
     confirm(&format!("Restart PostgreSQL on {node}? Its clients are disconnected."), args.yes)?;
     // For a member that is not well, the restart may be the remedy.
     let status = client.status().await?;
     let is_well = status.member(node).is_some_and(|it| {
         it.state == PostgresState::Streaming
             && it.can_take_over == Some(true)
-            && status.health.blocker_of(&it.node).is_none()
+            && status.health.blocker_of(&it.member).is_none()
     });
     if is_well && status.is_writable() && status.mode == Mode::QuorumSync && !args.force {
         wait_until_spare(client, node).await?;
@@ -81,7 +83,7 @@ async fn wait_until_spare(client: &ApiClient, node: &str) -> Result<Status, Clie
 }
 
 async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
-    client.request(DirectRequest { node: node.into(), request: MemberRequest::Restart }).await?;
+    client.request(DirectRequest { member: node.into(), request: MemberRequest::Restart }).await?;
     wait_until_running(client, node).await
 }
 
@@ -91,7 +93,7 @@ async fn restart_all(yes: bool, force: bool, client: &ApiClient) -> Result<(), C
     if let Some(silent) = servers().find(|member| member.state == PostgresState::Unknown) {
         return Err(ClientError::Refused(format!(
             "cannot restart all members, because {} is not responding; see `pg_replica status`",
-            silent.node
+            silent.member
         )));
     }
     let restart = RollingRestart { members: in_restart_request(servers()), force, is_stuck: false };
@@ -199,7 +201,7 @@ fn pending(status: &Status) -> Vec<String> {
 /// only while it is unfit.
 fn in_restart_request<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
     let in_order = members.sorted_by_key(|it| (it.is_primary, it.stop_blocker.is_some()));
-    in_order.map(|member| member.node.clone()).collect()
+    in_order.map(|member| member.member.clone()).collect()
 }
 
 /// Waits until the restarted PostgreSQL runs again, so that the next member can be restarted.
@@ -210,7 +212,8 @@ async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), Client
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let Ok(status) = client.status().await else { continue };
         // The member may also report a problem that it had before, until the next attempt.
-        let problem = status.member(node).and_then(|member| status.health.blocker_of(&member.node));
+        let problem =
+            status.member(node).and_then(|member| status.health.blocker_of(&member.member));
         if let Some(problem) = problem.filter(|_| OsClock.now().since(begun) > PROBLEM_AFTER) {
             return Err(ClientError::Refused(problem.to_string()));
         }

@@ -21,7 +21,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 pub(crate) struct SwitchoverArgs {
     /// Standby that becomes the primary, such as db2 [default: the one with the most WAL].
-    #[arg(long, value_name = "NODE")]
+    #[arg(long, value_name = "MEMBER")]
     pub to: Option<String>,
     /// Switch over at this time, such as "2026-12-24 03:00+01:00". Replaces an earlier schedule.
     #[arg(long, value_name = "TIME")]
@@ -85,7 +85,7 @@ async fn show_progress(client: &ApiClient) -> Infallible {
         OsClock.sleep_until(OsClock.now() + PROGRESS_INTERVAL).await;
         let Ok(status) = client.status().await else { continue };
         let members = status.members.into_iter();
-        let lines = members.filter_map(|m| Some(format!("{}: {}", m.node, m.in_progress?)));
+        let lines = members.filter_map(|m| Some(format!("{}: {}", m.member, m.in_progress?)));
         let lines: Vec<String> = lines.collect();
         for line in lines.iter().filter(|line| !shown.contains(*line)) {
             print_error(line);

@@ -9,14 +9,14 @@ use crate::screen::print_error;
 pub(crate) fn warn_of_unlogged_tables(status: &Status, operation: &str) {
     for member in &status.members {
         // A former primary that is down keeps its last report, which is stale after a failover.
-        let is_replaced = status.primary.as_ref().is_some_and(|primary| *primary != member.node);
+        let is_replaced = status.primary.as_ref().is_some_and(|primary| *primary != member.member);
         if let Some(bytes) = member.details.unlogged_bytes
             && !is_replaced
         {
             print_error(&format!(
                 "WARNING: {operation} will empty all unlogged tables ({} on {}).",
                 bytes_text(bytes),
-                member.node
+                member.member
             ));
         }
     }

@@ -37,7 +37,7 @@ pub(crate) struct UpgradeArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = UpgradePlan::DEFAULT_PAUSE_S)]
     max_pause: u64,
     /// Standby that keeps its old data directory as a way back, and takes a base backup.
-    #[arg(long, value_name = "NODE")]
+    #[arg(long, value_name = "MEMBER")]
     keep: Option<String>,
     /// Upgrade even if that loses replication slots.
     #[arg(long)]

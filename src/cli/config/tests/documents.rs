@@ -106,17 +106,17 @@ fn every_key_has_its_own_environment_variable() {
 
 #[test]
 fn the_template_is_valid_and_has_every_key() {
-    for node in [1, 2, 3, 4, 77] {
+    for member in [1, 2, 3, 4, 77] {
         let text = template(&TemplateInput {
             cluster: "main".into(),
-            node,
+            member,
             hosts: Vec::new(),
             present: [].into(),
             clients: Vec::new(),
             mode: None,
         });
         let config = read_text(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
-        assert_eq!((config.node.0, config.join), (node, node > 3));
+        assert_eq!((config.member.0, config.join), (member, member > 3));
         assert!(config.warnings().is_empty(), "{:?}", config.warnings());
         for key in keys::all() {
             let name = key.name.replace("NAME", "shared_buffers");
@@ -131,7 +131,7 @@ fn a_template_for_several_hosts_has_their_addresses_and_certificates() {
     let hosts = ["db1.example.org", "10.0.0.2", "fd00::3"].map(str::to_owned).to_vec();
     let text = template(&TemplateInput {
         cluster: "main".into(),
-        node: 2,
+        member: 2,
         hosts,
         present: [].into(),
         clients: Vec::new(),
@@ -149,7 +149,7 @@ fn a_template_for_a_member_that_joins_has_its_own_address() {
     let hosts = vec!["10.0.0.4".to_owned()];
     let text = template(&TemplateInput {
         cluster: "main".into(),
-        node: 4,
+        member: 4,
         hosts,
         present: [(1, "db1".into())].into(),
         clients: Vec::new(),
@@ -165,7 +165,7 @@ fn a_template_for_a_member_that_joins_has_its_own_address() {
 fn the_template_is_valid_with_every_commented_key_set() {
     let text = template(&TemplateInput {
         cluster: "main".into(),
-        node: 1,
+        member: 1,
         hosts: Vec::new(),
         present: [].into(),
         clients: Vec::new(),

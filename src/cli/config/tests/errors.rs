@@ -63,9 +63,9 @@ impl Errors {
 #[test]
 fn invalid_toml_is_refused_with_its_line() {
     let errors = Errors::default()
-        .replace("node = 1", "node = ")
+        .replace("member = 1", "member = ")
         .replace("[postgres]\n", "[postgres\n")
-        .replace("node = 1", "node = 1\nnode = 2");
+        .replace("member = 1", "member = 1\nmember = 2");
     insta::assert_snapshot!(errors.0);
 }
 
@@ -79,7 +79,7 @@ fn an_unknown_key_is_refused_with_a_suggestion() {
         .replace("[postgres]", "[etcd]")
         .replace("data_dir", "state_dir = \"/s\"\ndata_dir")
         .replace("[settings]\n", "[settings]\ninitdb_options = []\n")
-        .replace("node = 1\n", "[node]\n")
+        .replace("member = 1\n", "[member]\n")
         .replace("state_dir", "log = \"json\"\nstate_dir")
         .replace("[members.1]", "[[members]]");
     insta::assert_snapshot!(errors.0);
@@ -88,8 +88,8 @@ fn an_unknown_key_is_refused_with_a_suggestion() {
 #[test]
 fn a_value_of_the_wrong_kind_is_refused_with_the_right_kind() {
     let errors = Errors::default()
-        .replace("node = 1", "node = \"one\"")
-        .replace("node = 1", "node = 0")
+        .replace("member = 1", "member = \"one\"")
+        .replace("member = 1", "member = 0")
         .replace("lease_ms = 3000", "lease_ms = 2.5")
         .replace("lease_ms = 3000", "lease_ms = 99999999999999999999")
         .replace("priority = 50", "priority = -1")
@@ -135,15 +135,15 @@ fn names_of_clusters_and_numbers_of_members_are_checked() {
 
 #[test]
 fn a_wrong_list_of_members_is_refused() {
-    let top = "cluster = \"main\"\nnode = 4\nstate_dir = \"/s\"\n";
+    let top = "cluster = \"main\"\nmember = 4\nstate_dir = \"/s\"\n";
     let errors = Errors::default()
-        .replace("node = 1", "node = 4")
+        .replace("member = 1", "member = 4")
         .text("no members", top)
         .text("join = true without members", &format!("{top}join = true\n"))
         .replace("[members.3]\nkind = \"witness\"\npeers = \"127.0.0.1:7403\"\n", "")
         .replace("postgres = \"127.0.0.1:5433\"\n", "postgres = \"h:1\"\nno_failover = true\n")
         .replace("kind = \"witness\"", "kind = \"witness\"\npostgres = \"127.0.0.1:1\"")
-        .replace("node = 1", "node = 1\nadopt = \"one\"")
+        .replace("member = 1", "member = 1\nadopt = \"one\"")
         .text(
             "adopt with join = true",
             &format!(
@@ -218,20 +218,20 @@ fn postgresql_settings_that_cannot_work_are_refused() {
 #[test]
 fn a_wrong_variable_or_option_is_named() {
     let errors = Errors::default()
-        .variable("PG_REPLICA_NODE", "one")
+        .variable("PG_REPLICA_MEMBER", "one")
         .variable("PG_REPLICA_POSTGRES_DATADIR", "/d")
         .variable("PG_REPLICA_ETCD_HOSTS", "")
-        .variable("PG_REPLICA_Node", "1")
+        .variable("PG_REPLICA_Member", "1")
         .variable("PG_REPLICA_JOIN", "yes")
         .variable("PG_REPLICA_TLS_CA", "")
         .variable("PG_REPLICA_POSTGRES_USER", " ")
         .variable("PG_REPLICA_POSTGRES_HBA", "local all all peer")
         // The value is valid, but not together with the others.
-        .variable("PG_REPLICA_NODE", "7")
-        .option("node=0")
+        .variable("PG_REPLICA_MEMBER", "7")
+        .option("member=0")
         .option("postgres.datadir=/d")
         .option("postgres=/d")
-        .option("node")
+        .option("member")
         .option("members.2.peers=127.0.0.1:7401")
         .option("=1");
     insta::assert_snapshot!(errors.0);

@@ -40,7 +40,7 @@ const SNIPPETS: &[&str] = &[
     "members",
     "[members.2]",
     "[postgres.parameters]",
-    "node",
+    "member",
     "a.b.c.d = 1\n",
     "= =",
     "\r",
@@ -88,7 +88,7 @@ fn a_damaged_file_is_accepted_or_refused_with_one_line() {
     let outline = TemplateInput {
         present: [].into(),
         cluster: "main".into(),
-        node: 1,
+        member: 1,
         hosts: Vec::new(),
         clients: Vec::new(),
         mode: None,

@@ -15,7 +15,7 @@ use super::*;
 /// A valid configuration: three members on one host, the third one a witness.
 const VALID: &str = r#"
 cluster = "main"
-node = 1
+member = 1
 state_dir = "/var/lib/pg_replica"
 
 [members.1]
@@ -77,7 +77,7 @@ fn variable_of(name: &str) -> String {
 #[test]
 fn every_value_of_a_file_is_read() {
     let config = valid();
-    assert_eq!((config.cluster.as_str(), config.node), ("main", NodeId(1)));
+    assert_eq!((config.cluster.as_str(), config.member), ("main", NodeId(1)));
     let [one, two, three] = [1, 2, 3].map(|number| &config.members[&NodeId(number)]);
     assert_eq!((one.kind, one.priority, one.no_failover), (MemberKind::Data, 100, false));
     assert_eq!((two.priority, two.no_failover), (50, true));
@@ -159,7 +159,7 @@ fn the_runtime_the_network_and_the_guard_get_their_parts() {
 
 #[test]
 fn a_witness_has_no_postgresql_and_no_guard() {
-    let text = VALID.replace("node = 1", "node = 3");
+    let text = VALID.replace("member = 1", "member = 3");
     let config = read_text(&text).unwrap();
     assert_eq!((&config.postgres, config.guard_plan()), (&PostgresConfig::default(), None));
     assert!(config.warnings()[0].contains("is a witness"));
@@ -172,7 +172,7 @@ fn a_witness_has_no_postgresql_and_no_guard() {
 fn a_node_that_joins_names_a_member_and_bootstraps_nothing() {
     let text = r#"
         cluster = "main"
-        node = 4
+        member = 4
         state_dir = "/s"
         join = true
         members.4 = { peers = "127.0.0.1:7404", postgres = "127.0.0.1:5436" }
@@ -214,7 +214,7 @@ fn a_wrong_value_is_refused_also_if_it_is_overridden() {
 fn every_kind_of_key_can_be_overridden() {
     let config = read_with(
         &[
-            ("PG_REPLICA_NODE", "2"),
+            ("PG_REPLICA_MEMBER", "2"),
             ("PG_REPLICA_MEMBERS_2_NO_FAILOVER", "false"),
             ("PG_REPLICA_MEMBERS_2_PEERS", "127.0.0.1:9000"),
             ("PG_REPLICA_POSTGRES_HBA", r#"["local all all peer", "host all all all md5"]"#),
@@ -226,7 +226,7 @@ fn every_kind_of_key_can_be_overridden() {
         &["postgres.parameters.auto_explain.log_timing=off", "settings.lease_ms=4000"],
     )
     .unwrap();
-    assert_eq!(config.node, NodeId(2));
+    assert_eq!(config.member, NodeId(2));
     assert_eq!(config.me().peers.to_string(), "127.0.0.1:9000");
     assert!(!config.me().no_failover);
     let postgres = &config.postgres;
@@ -242,7 +242,7 @@ fn every_kind_of_key_can_be_overridden() {
 fn a_configuration_may_consist_of_variables_alone() {
     let variables = [
         ("PG_REPLICA_CLUSTER", "main"),
-        ("PG_REPLICA_NODE", "1"),
+        ("PG_REPLICA_MEMBER", "1"),
         ("PG_REPLICA_STATE_DIR", "/s"),
         ("PG_REPLICA_MEMBERS_1_PEERS", "127.0.0.1:7401"),
         ("PG_REPLICA_MEMBERS_1_POSTGRES", "127.0.0.1:5433"),

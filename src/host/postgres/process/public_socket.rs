@@ -24,7 +24,7 @@ pub(super) fn socket_directories(instance: &PostgresInstance) -> String {
         Err(why) => {
             let public = public.display();
             tracing::warn!(
-                node = %instance.node,
+                member = %instance.node,
                 "PostgreSQL gets no socket in {public}: {why}. On this host, connect with \
                  `psql -h {own}`"
             );

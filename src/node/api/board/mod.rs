@@ -252,7 +252,7 @@ impl StatusBoard {
             && elected.epoch == *epoch
             && *why != EndReason::Operator
         {
-            tracing::warn!(node = %snapshot.node, "the primary {primary} has failed: {why}");
+            tracing::warn!(member = %snapshot.node, "the primary {primary} has failed: {why}");
         }
     }
 
@@ -261,13 +261,15 @@ impl StatusBoard {
     fn log(&self, node: NodeId, actions: &[Action], change: Option<&RoleChange>) {
         for action in actions {
             match action {
-                Action::AnnounceDivergence(divergence) => tracing::warn!(%node, "{divergence}"),
+                Action::AnnounceDivergence(divergence) => {
+                    tracing::warn!(member = %node, "{divergence}")
+                }
                 Action::AnnounceRole { to, epoch, .. } => {
                     let reason = change.map_or("", |change| &change.reason);
-                    tracing::info!(%node, role = %to, %epoch, "{action}: {reason}");
+                    tracing::info!(member = %node, role = %to, %epoch, "{action}: {reason}");
                 }
-                Action::Log(line) => tracing::info!(%node, "{line}"),
-                Action::Postgres { .. } => tracing::debug!(%node, "{action}"),
+                Action::Log(line) => tracing::info!(member = %node, "{line}"),
+                Action::Postgres { .. } => tracing::debug!(member = %node, "{action}"),
                 Action::Observe { .. }
                 | Action::Check { .. }
                 | Action::ArmGuard { .. }
@@ -299,7 +301,7 @@ impl Observer for StatusBoard {
         state.snapshot = Arc::new(next);
         drop(state);
         if matches!(event, Event::OperationDone { .. }) {
-            tracing::debug!(node = %core.me(), "{event}");
+            tracing::debug!(member = %core.me(), "{event}");
         }
         self.log(core.me(), actions, change.as_ref());
         if let Some(change) = change {

@@ -219,7 +219,7 @@ pub(super) async fn finalize_release(received: Received) -> ApiResult {
 #[serde(deny_unknown_fields)]
 struct RequestedMember {
     /// `None`: the member that gets the request.
-    node: Option<String>,
+    member: Option<String>,
 }
 
 /// `POST /restart`, `/reload` and the like. They do not go through Raft, so an ID
@@ -227,9 +227,9 @@ struct RequestedMember {
 pub(super) async fn member_request(request: MemberRequest, mut received: Received) -> ApiResult {
     take::<bool>(&mut received.fields, "force")?;
     let conditions = (request == MemberRequest::Restart).then(|| restart_conditions(&mut received));
-    let RequestedMember { node } = received.decode()?;
+    let RequestedMember { member } = received.decode()?;
     let api = &received.api;
-    let node = received.optional_node(node.as_deref())?.unwrap_or(api.board.snapshot().node);
+    let node = received.optional_node(member.as_deref())?.unwrap_or(api.board.snapshot().node);
     if let Some((role, only_if_pending)) = conditions.transpose()? {
         check_restart(api, node, role.as_deref(), only_if_pending).await?;
     }
@@ -427,7 +427,7 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
 /// `POST /members`: adds a member whose node is already running.
 pub(super) async fn add_member(received: Received) -> ApiResult {
     let mut new: AddMember = received.decode()?;
-    let node = received.node(&new.node)?;
+    let node = received.node(&new.member)?;
     if new.postgres.is_none() && !new.witness {
         return Err(ApiError::bad_request(
             "postgres is missing; give its host:port, or set witness",

@@ -19,7 +19,7 @@ const BODY_MAX: usize = 64 << 10;
 /// Request IDs are below this number, which every JSON parser reads without rounding.
 const REQUEST_ID_END: u64 = 1 << 53;
 /// The fields that name a member. They may also be a number, or empty for no member.
-const MEMBER_FIELDS: [&str; 4] = ["node", "leader", "candidate", "to"];
+const MEMBER_FIELDS: [&str; 4] = ["member", "leader", "candidate", "to"];
 /// The fields with which Patroni schedules a request.
 const SCHEDULE_FIELDS: [&str; 2] = ["schedule", "scheduled_at"];
 

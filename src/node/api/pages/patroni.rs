@@ -163,7 +163,7 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
             // Tools read the timeline of every standby whose lag is known.
             let lag = member.replay_lag_bytes.filter(|_| member.timeline.is_some());
             let mut body = without_nulls(json!({
-                "name": member.node,
+                "name": member.member,
                 "role": match () {
                     () if member.is_primary => "leader",
                     () if is_synchronous(control, *node) => "quorum_standby",

@@ -22,7 +22,7 @@ use crate::api::response::json_response;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutePage {
     /// The member that answers.
-    pub node: NodeId,
+    pub member: NodeId,
     /// The cluster's name; empty before the bootstrap.
     pub cluster: String,
     /// The cluster's identity.
@@ -58,7 +58,7 @@ impl RoutePage {
     pub fn of(node: NodeId, control: &ControlState) -> Self {
         let with_data = control.members.iter().filter(|(_, it)| it.kind == MemberKind::Data);
         Self {
-            node,
+            member: node,
             cluster: control.cluster.clone(),
             cluster_id: control.id,
             version: control.version,

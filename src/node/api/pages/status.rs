@@ -33,7 +33,7 @@ pub struct Status {
     /// The cluster's name.
     pub cluster: String,
     /// The node that responds.
-    pub node: String,
+    pub member: String,
     /// The role of this node.
     pub role: String,
     /// For how long this node has had that role.
@@ -103,7 +103,7 @@ impl Status {
     /// The member with this name, or with this number, such as `n2` or `2`.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<&MemberStatus> {
-        self.members.iter().find(|it| it.node == name || name.parse() == Ok(it.number))
+        self.members.iter().find(|it| it.member == name || name.parse() == Ok(it.number))
     }
 }
 
@@ -135,7 +135,7 @@ pub struct ZoneStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     /// The member's name; if it has none, its number as `n2`.
-    pub node: String,
+    pub member: String,
     /// Its number, which its certificate and its configuration file have.
     pub number: NodeId,
     /// Its role.
@@ -293,7 +293,7 @@ pub(super) fn status(
         version: env!("CARGO_PKG_VERSION").into(),
         needs: control.needs.clone(),
         cluster: snapshot.cluster.clone(),
-        node: snapshot.node.to_string(),
+        member: snapshot.node.to_string(),
         role: snapshot.role.to_string(),
         role_for_ms: millis(now.since(snapshot.role_since)),
         epoch: control.elected.epoch.0,
@@ -441,7 +441,7 @@ fn member(
         };
     }
     MemberStatus {
-        node: node.to_string(),
+        member: node.to_string(),
         number: node,
         role,
         state: postgres_state(snapshot, node, valid),

@@ -116,8 +116,8 @@ async fn an_invalid_request_requests_nothing() {
         ("/switchover", "{", 400),
         ("/failover", "{}", 400),
         ("/failover", r#"{"to": "n2", "accept_data_loss": "yes"}"#, 400),
-        ("/members", r#"{"node": "n4"}"#, 400),
-        ("/members", r#"{"node": "n4", "address": "1.2.3.4:7400", "witness": true}"#, 502),
+        ("/members", r#"{"member": "n4"}"#, 400),
+        ("/members", r#"{"member": "n4", "address": "1.2.3.4:7400", "witness": true}"#, 502),
         ("/restart", r#"{"schedule": "now"}"#, 501),
         ("/restart", r#"{"role": "replica"}"#, 503),
         ("/restart", r#"{"role": "leader"}"#, 400),
@@ -143,9 +143,9 @@ async fn an_error_names_the_field_and_what_it_has_to_be() {
         ("/switchover", r#"{"id": -1}"#, "id", "a whole number"),
         ("/failover", r#"{"to": 2, "accept_data_loss": "yes"}"#, "accept_data_loss", "boolean"),
         ("/failover", r#"{"leader": null, "candidate": ""}"#, "candidate", "such as"),
-        ("/members", r#"{"node": 4}"#, "address", "missing"),
-        ("/members", r#"{"node": 4, "address": ""}"#, "address", "not be empty"),
-        ("/members", r#"{"node": 4, "address": "a:1"}"#, "postgres", "missing"),
+        ("/members", r#"{"member": 4}"#, "address", "missing"),
+        ("/members", r#"{"member": 4, "address": ""}"#, "address", "not be empty"),
+        ("/members", r#"{"member": 4, "address": "a:1"}"#, "postgres", "missing"),
         ("/members", r#"{"priority": 5000000000}"#, "priority", "a whole number up to"),
         ("/force-quorum", "{}", "lost", "a list of members"),
         ("/reload", r#"{"role": "primary"}"#, "role", "unknown field"),
@@ -164,15 +164,15 @@ async fn a_restart_is_for_the_named_member_or_else_for_the_member_that_gets_the_
     api.backend.report_primary();
     for (path, body, message) in [
         ("/restart", "", "restart of n1"),
-        ("/reload", r#"{"node": "n2"}"#, "reload of n2"),
-        ("/reinitialize", r#"{"node": 3, "force": true}"#, "reinitialise of n3"),
+        ("/reload", r#"{"member": "n2"}"#, "reload of n2"),
+        ("/reinitialize", r#"{"member": 3, "force": true}"#, "reinitialise of n3"),
     ] {
         let (status, response) = api.post(path, body).await;
         assert_eq!(status, StatusCode::OK, "{path} {body}");
         assert_eq!(response["message"], message);
     }
     for (node, status) in [(9, StatusCode::CONFLICT), (8, StatusCode::GATEWAY_TIMEOUT)] {
-        let (code, _) = api.post("/restart", &format!("{{\"node\": {node}}}")).await;
+        let (code, _) = api.post("/restart", &format!("{{\"member\": {node}}}")).await;
         assert_eq!(code, status, "n{node}");
     }
     // The history gets each request, also those that have failed.
@@ -222,7 +222,7 @@ async fn settings_and_members_are_changed_by_requests() {
     let (status, _) = api.request(Method::PATCH, "/config", r#"{"mode": "async"}"#).await;
     assert_eq!(status, StatusCode::OK);
     api.request(Method::PATCH, "/config", r#"{"pause": true}"#).await;
-    let added = r#"{"node": "n4", "address": "10.0.0.4:7400", "postgres": "10.0.0.4:5432"}"#;
+    let added = r#"{"member": "n4", "address": "10.0.0.4:7400", "postgres": "10.0.0.4:5432"}"#;
     assert_eq!(api.post("/members", added).await.0, StatusCode::OK);
     api.request(Method::PATCH, "/members/n3", r#"{"no_failover": true}"#).await;
     let moved = r#"{"address": "10.0.0.9:7400", "no_load_balance": true}"#;

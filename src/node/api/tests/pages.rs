@@ -422,8 +422,8 @@ async fn pages_and_requests_use_the_names_of_the_members() {
     node.step(1_050, Event::Control(Arc::new(control)));
     let api = TestApi::new(&node, 1_051);
     let status: Status = serde_json::from_value(api.get("/status").await.1).unwrap();
-    assert_eq!((&*status.node, status.primary.as_deref()), ("db-1", Some("db-0")));
-    assert_eq!(status.member("n3").unwrap().node, "db-2");
+    assert_eq!((&*status.member, status.primary.as_deref()), ("db-1", Some("db-0")));
+    assert_eq!(status.member("n3").unwrap().member, "db-2");
     assert!(api.get("/primary").await.1["error"].as_str().unwrap().ends_with("belongs to db-0"));
     let metrics = api.send(Request::get("/metrics").body(Body::empty()).unwrap()).await.1;
     assert!(String::from_utf8(metrics).unwrap().contains("name=\"db-1\""));

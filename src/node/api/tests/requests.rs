@@ -23,7 +23,12 @@ async fn send(api: &TestApi, request: impl Into<ApiRequest>) -> RequestEnd {
 }
 
 fn add(address: &str) -> AddMember {
-    AddMember { node: "n4".into(), address: address.into(), witness: true, ..AddMember::default() }
+    AddMember {
+        member: "n4".into(),
+        address: address.into(),
+        witness: true,
+        ..AddMember::default()
+    }
 }
 
 #[tokio::test]
@@ -47,7 +52,7 @@ async fn every_call_becomes_its_cluster_request() {
         (Pause(false).into(), ClusterRequest::Resume),
         (Configure(json!({ "mode": "async" })).into(), ClusterRequest::Configure(mode)),
         (
-            ChangeMember { node: n2(), change: change.clone(), force: false }.into(),
+            ChangeMember { member: n2(), change: change.clone(), force: false }.into(),
             ClusterRequest::ChangeMember { node, change },
         ),
         (RemoveMember(n2()).into(), ClusterRequest::RemoveMember { node }),
@@ -69,7 +74,7 @@ async fn a_request_to_one_member_reaches_it_and_must_not_be_repeated() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
     api.backend.report_primary();
     for request in [Restart, Reload, Reinitialise, Purge] {
-        let sent = ApiRequest::from(DirectRequest { node: "n2".into(), request });
+        let sent = ApiRequest::from(DirectRequest { member: "n2".into(), request });
         assert!(!sent.may_repeat);
         assert_eq!(send(&api, sent).await, RequestEnd::Done(format!("{request} of n2")));
     }

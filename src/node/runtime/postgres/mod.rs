@@ -118,10 +118,10 @@ pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) 
         };
         // Log the same problem only once; PostgreSQL may be down for a while.
         if !why.is_empty() && why == failed {
-            tracing::debug!(node = %own, "maintenance of PostgreSQL still fails: {why}");
+            tracing::debug!(member = %own, "maintenance of PostgreSQL still fails: {why}");
         } else if !why.is_empty() {
             tracing::info!(
-                node = %own,
+                member = %own,
                 "cannot update the replication slots or the settings of PostgreSQL: {why}; \
                  retrying every 10 s"
             );

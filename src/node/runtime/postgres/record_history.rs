@@ -70,7 +70,7 @@ pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         if problem != logged
             && let Some(problem) = &problem
         {
-            tracing::info!(%node, "{}; retrying", problem.reveal());
+            tracing::info!(member = %node, "{}; retrying", problem.reveal());
         }
         logged = problem;
     }

@@ -87,7 +87,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
             if warned.insert(node, cluster.clone()).as_ref() != Some(&cluster) {
                 let expected = &context.config.cluster;
                 tracing::warn!(
-                    node = %own,
+                    member = %own,
                     "ignoring {node}: it is configured for cluster {cluster}, not for {expected}"
                 );
             }
@@ -112,7 +112,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
         if context.env.clock().now().since(began) >= EXPLAIN_AFTER {
             let wait = describe_wait(&context.config, &replies);
             if wait != reported_wait {
-                wait.iter().for_each(|wait| tracing::warn!(node = %own, "{wait}"));
+                wait.iter().for_each(|wait| tracing::warn!(member = %own, "{wait}"));
                 context.observer.awaits_bootstrap(wait.clone());
                 reported_wait = wait;
             }
@@ -183,7 +183,7 @@ async fn start_raft<E: NodeEnv>(context: &NodeContext<E>, replies: &BTreeMap<Nod
     });
     if let Err(why) = context.raft.initialise(members.collect()).await {
         let node = context.config.node;
-        tracing::info!(%node, "cannot initialise Raft: {why}; retrying");
+        tracing::info!(member = %node, "cannot initialise Raft: {why}; retrying");
     }
 }
 

@@ -103,7 +103,7 @@ fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
     let was_known = forced_quorums.notice(now).is_some();
     forced_quorums.rivals.lock().entry(rival).or_insert((now, now)).1 = now;
     if let Some(notice) = forced_quorums.notice(now).filter(|_| !was_known) {
-        tracing::warn!(node = %context.config.node, "{notice}");
+        tracing::warn!(member = %context.config.node, "{notice}");
     }
 }
 
@@ -226,10 +226,10 @@ pub(crate) async fn save<E: NodeEnv>(
         return Err(format!("{own} cannot write to its Raft store: {why}"));
     }
     if first.members.contains_key(&own) {
-        tracing::warn!(node = %own, "a majority was declared lost: {own} goes on without it");
+        tracing::warn!(member = %own, "a majority was declared lost: {own} goes on without it");
     } else {
         tracing::warn!(
-            node = %own,
+            member = %own,
             "{own} was declared lost, and the other members have gone on without it: it stops its \
              PostgreSQL for good; the host can come back as a new member"
         );

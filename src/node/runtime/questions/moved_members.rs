@@ -74,7 +74,7 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
             let both = (from.clone(), address.clone());
             if new_addresses.lock().insert(node, both).is_none() {
                 tracing::info!(
-                    node = %own,
+                    member = %own,
                     "{node} does not answer at its recorded address {from}, but at {address}, \
                      which the configuration file names: using that address"
                 );
@@ -83,7 +83,10 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
             if !is_refused
                 && let Some(Applied::Refused(why)) = submit_command(&context, true, moved).await
             {
-                tracing::info!(node = %own, "{own} has not recorded the address of {node}: {why}");
+                tracing::info!(
+                    member = %own,
+                    "{own} has not recorded the address of {node}: {why}"
+                );
                 is_refused = true;
             }
         }

@@ -105,7 +105,7 @@ impl<E: NodeEnv> RaftHandle<E> {
                 if let Err(why) = self.0.store.save_primary_position(position).await {
                     let node = self.0.config.node;
                     tracing::warn!(
-                        %node,
+                        member = %node,
                         "cannot save the primary's WAL position in the Raft store: {why}"
                     );
                 }

@@ -160,7 +160,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.election_wait());
         if is_news {
             tracing::warn!(
-                node = %self.0.config.node,
+                member = %self.0.config.node,
                 "the Raft store of this member is older than it was (was its host restored from a \
                  snapshot?); it gets the missing entries from the Raft leader, and does not stand \
                  for election or promise a lease until then; there is nothing to do"

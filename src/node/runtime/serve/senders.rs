@@ -360,7 +360,7 @@ pub(crate) async fn check<E: NodeEnv>(
 
 fn refuse<E: NodeEnv>(context: &NodeContext<E>, claim: &Claim, doubt: Doubt) {
     if let Some(news) = context.senders.lock().refuse(claim, doubt, context.env.clock().now()) {
-        tracing::warn!(node = %context.config.node, "{news}");
+        tracing::warn!(member = %context.config.node, "{news}");
     }
 }
 

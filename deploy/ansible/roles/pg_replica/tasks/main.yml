@@ -6,7 +6,7 @@
 
 - name: Look for what each host has
   ansible.builtin.shell: |
-    echo "number=$(sed -n 's/^node = //p' /etc/pg_replica/pg_replica.toml)"
+    echo "number=$(sed -n 's/^member = //p' /etc/pg_replica/pg_replica.toml)"
     sed -n 's/^cluster = "\(.*\)"/cluster=\1/p' /etc/pg_replica/pg_replica.toml
     [ -z "$(ls /var/lib/pg_replica/raft)" ] || echo started
     [ ! -e {{ pg_replica_data_dir | quote }}/PG_VERSION ] || echo "postgres=$(cat {{ pg_replica_data_dir | quote }}/PG_VERSION)"

@@ -43,7 +43,7 @@
       ansible.builtin.shell: |
         set -e
         out=$(mktemp -d) && trap 'rm -r $out' EXIT
-        pg_replica certs --cluster {{ pg_replica_cluster | quote }} --nodes {{ pg_replica_number }} --dir $out \
+        pg_replica certs --cluster {{ pg_replica_cluster | quote }} --members {{ pg_replica_number }} --dir $out \
           --hosts {{ pg_replica_member.host | quote }} --secret-file /etc/pg_replica/tls/secret >/dev/null
         tar --create --directory $out ca.crt n{{ pg_replica_number }}.crt n{{ pg_replica_number }}.key | base64
       delegate_to: "{{ pg_replica_servers | first }}"
@@ -110,7 +110,7 @@
     argv: "{{ ['pg_replica', 'members'] + (replace if others else add + kind) + ['--number', pg_replica_number | string] }}"
   vars:
     pattern: "{{ pg_replica_member.name | regex_escape }}(\\.old-[0-9]+)?$"
-    others: "{{ pg_replica_status.members | selectattr('node', 'match', pattern) | rejectattr('number', 'eq', pg_replica_number | int) | list }}"
+    others: "{{ pg_replica_status.members | selectattr('member', 'match', pattern) | rejectattr('number', 'eq', pg_replica_number | int) | list }}"
     host: "{{ pg_replica_member.host }}"
     replace: [replace, "{{ pg_replica_member.name }}", --host, "{{ host }}", --yes]
     add: [add, "{{ pg_replica_member.name }}", --address, "{{ host }}:7400"]

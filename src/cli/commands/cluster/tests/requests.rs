@@ -111,7 +111,7 @@ async fn a_page_comes_from_the_first_node_that_responds() {
     let (address, _) = node(Access::ForDatabase).await;
     let pasted = format!("http://{address}/");
     let status: Status = client(&[CLOSED_PORT, &pasted], None).get("/status").await.unwrap();
-    assert_eq!((status.node.as_str(), status.primary.as_deref()), ("n2", Some("n1")));
+    assert_eq!((status.member.as_str(), status.primary.as_deref()), ("n2", Some("n1")));
     let error = client(&[CLOSED_PORT], None).get::<Status>("/status").await.unwrap_err();
     assert_eq!(error.exit_code(), 4);
     assert!(error.to_string().contains("--api"), "{error}");
@@ -126,7 +126,7 @@ async fn a_frozen_node_is_skipped() {
     let client = client(&[&frozen, &address], None);
     let began = OsClock.now();
     let status: Status = client.get("/status").await.unwrap();
-    assert_eq!(status.node, "n2");
+    assert_eq!(status.member, "n2");
     client.send_request(Switchover::default()).await.unwrap();
     assert_eq!(backend.requests.lock().unwrap().len(), 1);
     let took = OsClock.now().since(began);
@@ -179,7 +179,7 @@ async fn a_restart_that_may_have_happened_is_not_requested_again() {
     let ((one, first), (two, second)) =
         (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
     let client = client(&[&one, &two], None);
-    let restart = DirectRequest { node: "n8".into(), request: MemberRequest::Restart };
+    let restart = DirectRequest { member: "n8".into(), request: MemberRequest::Restart };
     let end = client.send_request(restart).await.unwrap_err();
     assert_eq!((end.exit_code(), end.to_string().as_str()), (3, "n8 did not answer"));
     let requests = |backend: &FakeBackend| *backend.member_requests.lock().unwrap();

@@ -38,7 +38,7 @@ fn printed(status: &Status, explained: &[usize]) -> String {
     for number in explained {
         let member = &status.members[number - 1];
         let explanation = explain::text(status, member);
-        text += &format!("\n--- explain {} ---\n{explanation}\n", member.node);
+        text += &format!("\n--- explain {} ---\n{explanation}\n", member.member);
     }
     text
 }
