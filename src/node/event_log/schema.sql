@@ -26,7 +26,7 @@ COMMENT ON TABLE replica.outages IS 'when no client could commit, and why; ended
 
 CREATE TABLE replica.requests (
     id numeric PRIMARY KEY,
-    "request" text,
+    request text,
     requested_by text,
     requested_at timestamptz,
     ended_at timestamptz,
