@@ -56,6 +56,7 @@ pub use parameters::{
     OWN_PARAMETERS, ParameterError, check_parameter, is_own_parameter, runs_programs,
 };
 pub use refusal::Refusal;
+pub(crate) use refusal::refuse;
 pub use release::{Release, TooOld};
 pub use settings::{
     InvalidSettings, Mode, ParseModeError, Settings, SettingsChange, Timing, TimingError,

@@ -72,6 +72,6 @@ impl Refusal {
 }
 
 /// Refuses for a reason that is only shown to people.
-pub(super) fn refuse<T>(why: impl Into<Refusal>) -> Result<T, Refusal> {
+pub(crate) fn refuse<T>(why: impl Into<Refusal>) -> Result<T, Refusal> {
     Err(why.into())
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 
-use crate::control::Command;
+use crate::control::{Command, Refusal};
 use crate::ids::{ActionId, ClusterId, Epoch, Lsn, Moment, NodeId};
 use crate::postgres::{Check, StartMode, StopMode, SyncStandbys, UpgradeWork, Upstream};
 
@@ -125,7 +125,7 @@ pub enum Action {
         /// The request.
         request: RequestId,
         /// What will be done, or why it is refused.
-        answer: Result<String, String>,
+        answer: Result<String, Refusal>,
     },
     /// Propose a command to Raft. Ends with `Proposed`.
     Propose {
@@ -294,7 +294,8 @@ impl fmt::Display for Action {
             },
             Self::ConfirmLeadership { .. } => f.write_str("raft: ask a quorum for confirmation"),
             Self::AnswerHeartbeat { answer, .. } => write!(f, "answer: {answer}"),
-            Self::AnswerOperator { answer: Ok(what) | Err(what), .. } => f.write_str(what),
+            Self::AnswerOperator { answer: Ok(what), .. } => f.write_str(what),
+            Self::AnswerOperator { answer: Err(why), .. } => write!(f, "{why}"),
             Self::Propose { id, command, .. } => write!(f, "{id} proposes: {command}"),
             Self::TransferLeadership { to } => write!(f, "raft: make {to} the leader"),
             Self::ChangeVoters { voters } => {

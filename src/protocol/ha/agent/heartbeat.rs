@@ -1,6 +1,6 @@
-//! Heartbeats to the Raft leader carry this member's report and renew its lease; a renewed lease
-//! counts once the guard has confirmed its deadline. If the leader does not answer, the other
-//! voters renew the lease.
+//! Heartbeats carry this member's report to the Raft leader, and renew the primary's lease. A
+//! renewal takes effect only once the guard has confirmed the new deadline. If the leader does not
+//! respond, the primary asks the voters to renew the lease directly.
 
 use std::time::Duration;
 
@@ -18,14 +18,14 @@ use crate::ha::timers::Timer;
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(2);
 
 impl Agent {
-    /// The regular round: reports, observes and checks.
+    /// The periodic work: send a report, observe PostgreSQL, and start any checks that are due.
     pub(crate) fn on_heartbeat_due(&mut self, cx: &mut Context) {
         let interval = cx.heartbeat_interval();
-        // A renewal moves the timer. Without one, the lease is requested again soon.
+        // A successful renewal postpones this timer. Otherwise the primary retries early.
         let next = if cx.is_elected() { cx.now + interval / 2 } else { cx.now.next_tick(interval) };
         cx.timers.set(Timer::Heartbeat, next);
-        // A lease has to be renewed in any case. Other reports wait for the observation that they
-        // are about, but not for longer than one interval.
+        // A lease renewal cannot wait. Other members delay their report until the new observation
+        // arrives, for at most one interval.
         if cx.is_elected() || self.leader.awaits_observation {
             self.send_heartbeat(cx);
         }
@@ -34,8 +34,8 @@ impl Agent {
         self.start_checks(cx);
     }
 
-    /// L1: notes the time before the message leaves, because the lease is counted from then. A
-    /// member that relays the message only adds delay.
+    /// L1: the lease is measured from the moment before the request is sent. Any delay on the way,
+    /// including a relay through another member, can therefore only shorten it.
     pub(crate) fn send_heartbeat(&mut self, cx: &mut Context) {
         self.leader.awaits_observation = false;
         let unheard_since = *self.leader.unheard_since.get_or_insert(cx.now);
@@ -132,8 +132,8 @@ impl Agent {
         }
     }
 
-    /// PostgreSQL has just become writable: the commit fence gets the lease at once, so that the
-    /// first commit need not wait for the next renewal.
+    /// Passes the lease to the commit fence of a server that has just become writable, so that the
+    /// first commit does not have to wait for the next renewal.
     pub(super) fn rearm_guard(&self, epoch: Epoch, cx: &mut Context) {
         if let Some(lease) = self.lease.filter(|lease| lease.epoch == epoch) {
             arm_guard(lease, cx);
@@ -152,7 +152,7 @@ impl Agent {
         }
     }
 
-    /// The lease is in force, unless a later one is.
+    /// Adopts the lease, unless the agent already holds a later one.
     pub(crate) fn take_lease(&mut self, lease: Lease, cx: &mut Context) {
         if self.lease.is_none_or(|old| (lease.epoch, lease.until) > (old.epoch, old.until)) {
             self.lease = Some(lease);

@@ -1,4 +1,5 @@
-//! Heartbeats to the Raft leader: to whom the next one goes, and what the answers have confirmed.
+//! Tracks contact with the Raft leader: where to send the next heartbeat, and what the replies have
+//! confirmed.
 
 use std::time::Duration;
 
@@ -7,44 +8,46 @@ use crate::ids::{Moment, NodeId, WalPosition};
 use crate::ha::context::Context;
 use crate::ha::lease::ReceivedPromises;
 
-/// After this many heartbeats in a row without an answer, the next ones go through other members.
+/// After this many consecutive unanswered heartbeats, further ones are relayed through other
+/// members.
 const RELAY_AFTER: u32 = 2;
-/// How long a version of the control state counts as current after a leader with a quorum has said
-/// so: one round trip, the decision that follows, and the stop of a standby that is to be replaced.
+/// How long the control state is considered current after a leader with a quorum has confirmed it.
+/// This covers one round trip, the resulting decision, and stopping a standby that is about to be
+/// replaced.
 const CURRENT_FOR: Duration = Duration::from_secs(2);
 
-/// What this member knows of its contact with the Raft leader.
 #[derive(Debug, Default)]
 pub(in crate::ha) struct LeaderContact {
-    /// Since when no leader has received a report of this member.
+    /// When the first report that no leader has acknowledged was sent.
     pub(in crate::ha) unheard_since: Option<Moment>,
-    /// When this standby last heard its upstream. The next leader dates an outage by that.
+    /// When this standby last received anything from its upstream. If this member becomes the
+    /// leader, it uses this time to determine when an outage began.
     pub(in crate::ha) stream_heard_at: Moment,
-    /// When the primary last reported to this member that it was running with a lease. Without a
-    /// leader, it reports to every voter.
+    /// When the primary last told this member that it was running under a lease. While there is no
+    /// leader, the primary reports to every voter.
     pub(in crate::ha) primary_leased_at: Option<Moment>,
-    /// Heartbeats in a row that were not answered, or not with the lease that was asked for.
+    /// Consecutive heartbeats that got no reply, or did not get the requested renewal.
     pub(super) unanswered: u32,
-    /// The next heartbeat is sent after the observation in progress.
+    /// The next heartbeat is waiting for the observation in progress.
     pub(super) awaits_observation: bool,
-    /// The voters' promises of this member's lease.
+    /// Lease promises received directly from the voters.
     pub(super) promises: ReceivedPromises,
-    /// The newest end of the primary's WAL that the primary has sent to this member, although it is
-    /// not the leader.
+    /// The latest WAL position that the primary has reported to this member while it was not the
+    /// leader.
     pub(in crate::ha) primary_position: Option<WalPosition>,
-    /// Counts through the members that relay heartbeats.
+    /// Round-robin counter for choosing a relay.
     relay_turn: usize,
-    /// The version of the control state that was last confirmed to be current, and when that was
-    /// asked.
+    /// The control state version that was last confirmed as current, and when the confirmation was
+    /// requested.
     pub(super) confirmed_version: Option<(u64, Moment)>,
-    /// This member is about to replace its data directory and first asks whether the control state
-    /// that demands it is current.
+    /// Set while the member is waiting for that confirmation in order to replace its data
+    /// directory.
     pub(super) asks_for_version: bool,
 }
 
 impl LeaderContact {
-    /// To whom the next heartbeat goes: the leader; or, if the leader does not answer, the other
-    /// members in turn, because one of them may reach it.
+    /// Heartbeats normally go to the leader. If it is not responding, they go to each of the other
+    /// members in turn, since one of them may still be able to reach it.
     pub(super) fn next_target(&mut self, cx: &Context) -> Option<NodeId> {
         let me = cx.me;
         let control = &cx.control;
@@ -58,8 +61,9 @@ impl LeaderContact {
         others.get(self.relay_turn % others.len().max(1)).copied().or(leader)
     }
 
-    /// When the primary last seemed to have a lease; `None` while a leader hears this member. A
-    /// leader's answer is only a rough sign: it comes until that leader gives the primary up.
+    /// When the primary last appeared to hold a lease, or `None` while this member is in contact
+    /// with a leader. A reply from the leader is only weak evidence, because the leader takes a
+    /// while to notice that the primary has failed.
     pub(in crate::ha) fn last_sign_of_lease(&self, cx: &Context) -> Option<Moment> {
         let answered = self.unheard_since?;
         let suspect = Duration::from_millis(cx.timing().suspect_ms);
@@ -68,7 +72,7 @@ impl LeaderContact {
         reported.or(Some(answered))
     }
 
-    /// Whether the control state that this member has applied was current a moment ago.
+    /// Whether the local control state was recently confirmed as current.
     pub(super) fn is_current(&self, cx: &Context) -> bool {
         self.confirmed_version.is_some_and(|(version, asked)| {
             version <= cx.control.version && cx.now.since(asked) < CURRENT_FOR

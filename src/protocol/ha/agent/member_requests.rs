@@ -1,9 +1,10 @@
-//! What an operator may request for one member's PostgreSQL: restart, reload, reinitialise, purge.
+//! Operator requests that concern a single member, such as restart, reload, reinit and purge.
 //!
-//! A request is only accepted or refused here. `reconcile` carries it out later, because fencing,
-//! elections and promotions come first.
+//! This module only accepts or refuses a request. `reconcile` carries it out later, because
+//! fencing, elections and promotions take priority.
 
 use super::Agent;
+use crate::control::{Refusal, refuse};
 use crate::ha::action::Operation;
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
@@ -15,18 +16,19 @@ impl Agent {
         &mut self,
         request: MemberRequest,
         cx: &Context,
-    ) -> Result<String, String> {
+    ) -> Result<String, Refusal> {
         let answer = self.check_request(request, cx)?;
         if matches!(request, MemberRequest::Backup | MemberRequest::FullBackup) {
-            // The host makes backups beside the protocol, so that no failover waits for one.
+            // The host runs backups outside the protocol, so that a failover never waits for one.
             return Ok(answer);
         }
         self.retry.at = cx.now;
-        // A server that is down is started in any case, and must not be stopped again afterwards.
+        // A stopped server will be started anyway, and must not then be restarted a second time.
         if request != MemberRequest::Restart || !self.has_nothing_to_restart(cx) {
             self.member_requests.insert(request);
         }
-        // A base backup that hangs begins again. One that makes progress is what was asked for.
+        // Restart a base backup that is stuck. One that is making progress already satisfies the
+        // request.
         if request == MemberRequest::Reinitialise && self.is_operation_stuck(cx) {
             self.member_requests.insert(MemberRequest::Restart);
         }
@@ -57,52 +59,53 @@ impl Agent {
         is_unwritable && cx.is_elected() && self.postgres.serves_clients()
     }
 
-    fn check_request(&self, request: MemberRequest, cx: &Context) -> Result<String, String> {
+    fn check_request(&self, request: MemberRequest, cx: &Context) -> Result<String, Refusal> {
         let me = cx.me;
         if !cx.control.keeps_data(me) {
-            return Err(format!("{me} is a witness and has no PostgreSQL"));
+            return refuse(format!("{me} is a witness and does not run PostgreSQL"));
         }
         let primary = cx.control.elected.primary;
         let retained = self.postgres.last().map_or(0, |seen| seen.details.retained_bytes);
         let repair_fails = self.retry.failures > 0 && self.is_down(cx) && cx.should_stream();
         match request {
             MemberRequest::Purge if retained == 0 && repair_fails => {
-                Ok(format!("{me} deletes its data directory if a base backup waits for that room"))
+                Ok(format!("{me} will delete its data directory if a base backup needs the space"))
             }
             MemberRequest::Purge if retained == 0 => {
-                Err(format!("{me} has no data directory or WAL that was retained"))
+                refuse(format!("{me} has no retained data directories or WAL"))
             }
-            MemberRequest::Purge => {
-                Ok(format!("{me} deletes what was retained ({} MB)", retained.div_ceil(1 << 20)))
-            }
-            _ if self.is_of_other_cluster(cx) => Err(format!(
-                "the data directory of {me} belongs to another cluster, so the node does not touch \
-                 it; move it away"
+            MemberRequest::Purge => Ok(format!(
+                "{me} is deleting its retained data ({} MB)",
+                retained.div_ceil(1 << 20)
             )),
-            MemberRequest::Restart if self.has_nothing_to_restart(cx) => {
-                Ok(format!("PostgreSQL on {me} is not running; {me} starts it as soon as it can"))
-            }
+            _ if self.is_of_other_cluster(cx) => refuse(format!(
+                "the data directory of {me} belongs to another cluster, so pg_replica will not \
+                 touch it; move it away"
+            )),
+            MemberRequest::Restart if self.has_nothing_to_restart(cx) => Ok(format!(
+                "PostgreSQL on {me} is not running; it will be started as soon as possible"
+            )),
             MemberRequest::Backup | MemberRequest::FullBackup => match &cx.control.backup_stanza {
-                None => Err("backups are off; set backup.repository".into()),
-                Some(_) if primary != Some(me) => Err(format!("{me} is not the primary")),
-                Some(_) => Ok(format!("{me} makes a backup")),
+                None => refuse("backups are not configured; set backup.repository"),
+                Some(_) if primary != Some(me) => refuse(format!("{me} is not the primary")),
+                Some(_) => Ok(format!("{me} is taking a backup")),
             },
-            MemberRequest::Restart if self.could_not_reopen(cx) => Err(format!(
+            MemberRequest::Restart if self.could_not_reopen(cx) => refuse(format!(
                 "the primary {me} might not come back from a restart, because one of its disks is \
-                 full or not writable; fix the disk that `pg_replica status` names, or switch over"
+                 full or not writable; fix the disk that `pg_replica status` reports, or switch over"
             )),
-            MemberRequest::Restart => Ok(format!("{me} restarts its PostgreSQL")),
-            MemberRequest::Reload => Ok(format!("{me} reloads PostgreSQL's configuration")),
+            MemberRequest::Restart => Ok(format!("{me} is restarting PostgreSQL")),
+            MemberRequest::Reload => Ok(format!("{me} is reloading the PostgreSQL configuration")),
             MemberRequest::Reinitialise if primary == Some(me) => {
-                Err(format!("{me} is the primary; only a standby can be replaced by a base backup"))
+                refuse(format!("{me} is the primary; only a standby can be reinitialized"))
             }
-            MemberRequest::Reinitialise if primary.is_none() => {
-                Err("the cluster has no primary to take a base backup from; try again after the \
-                 election"
-                    .into())
-            }
+            MemberRequest::Reinitialise if primary.is_none() => refuse(
+                "the cluster has no primary to take a base backup from; try again after the \
+                 election",
+            ),
             MemberRequest::Reinitialise => Ok(format!(
-                "{me} replaces its data directory by a base backup; the old one is retained"
+                "{me} is replacing its data directory with a base backup; the old one will be \
+                 retained"
             )),
         }
     }

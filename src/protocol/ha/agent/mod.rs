@@ -1,9 +1,9 @@
-//! The agent runs on every member. It decides what this member's own PostgreSQL must be, and
-//! whether it may still accept writes. Begin with [`decide`]: it says what the agent does next.
+//! The agent runs on every member. It decides what the member's own PostgreSQL should be doing, and
+//! whether that server may still accept writes. Start reading at [`decide`].
 //!
-//! This file holds the agent's state. [`knowledge`] finds out about PostgreSQL, [`operations`]
-//! starts operations and handles their outcomes, [`heartbeat`] renews the lease, and [`report`]
-//! tells the others.
+//! This file holds the state that all roles share, and [`role_state`] holds the rest. [`knowledge`]
+//! observes PostgreSQL, [`operations`] starts operations and handles their outcomes, [`heartbeat`]
+//! renews the lease, and [`report`] describes the member to the Raft leader.
 
 mod assertions;
 mod decide;
@@ -41,14 +41,15 @@ use leader_contact::LeaderContact;
 use operations::{Retry, RunningOperation};
 use role_state::RoleState;
 
-/// During a failover, clients wait for every operation. Checks and read replicas would compete with
-/// these operations for the processor and the disk, so they wait for up to this long.
+/// How long background work is postponed during a failover. Clients are waiting for every step of
+/// the failover, and checks and read replicas would compete with those steps for CPU and disk.
 const FAILOVER_POSTPONES: Duration = Duration::from_secs(2);
 
-/// How long a sign of the primary counts without a Raft leader: longer than a Raft election takes.
+/// How long a sign of life from the primary remains valid while there is no Raft leader. This must
+/// be longer than a Raft election takes.
 const SIGN_OF_PRIMARY_LASTS: Duration = Duration::from_secs(3);
 
-/// What the agent remembers. None of it has to survive a restart of the node.
+/// The agent's in-memory state. None of it needs to survive a restart of the node.
 #[derive(Debug, Default)]
 pub(crate) struct Agent {
     /// The role that the control state assigns, with the state specific to that role.
@@ -56,47 +57,48 @@ pub(crate) struct Agent {
     /// When this node learned of the latest election or end of an epoch.
     epoch_since: Moment,
 
-    // What is known of PostgreSQL.
+    // Knowledge about PostgreSQL.
     pub(super) postgres: PostgresView,
     checks: Checks,
     directory: DataDirectory,
     continuity: Continuity,
     instructions: Instructions,
 
-    // What is done to PostgreSQL.
-    /// The operation in progress. Only a stop may start before it has ended.
+    // Work on PostgreSQL.
+    /// Operations run one at a time. Only a stop may preempt the running one.
     pub(super) running: Option<RunningOperation>,
     retry: Retry,
     /// When the checkpoint that precedes a planned shutdown was requested.
     checkpoint_since: Option<Moment>,
-    /// What an operator asked of this member's PostgreSQL, and was not done yet.
+    /// Operator requests that have been accepted but not yet carried out.
     pub(super) member_requests: BTreeSet<MemberRequest>,
-    /// The parameters that PostgreSQL refused, and why.
+    /// The parameters that PostgreSQL rejected, with its error.
     rejected_parameters: Option<(BTreeMap<String, String>, Diagnostic)>,
     /// Why this member cannot do what the control state requires.
     problem: Option<Diagnostic>,
 
-    // This member in the cluster.
+    // The member's place in the cluster.
     /// The role that was last announced to users and hooks.
     pub(super) role: Role,
     standing: Standing,
     pub(super) leader: LeaderContact,
-    /// The agent's proposal to Raft that awaits an answer, and when it was made.
+    /// The agent's outstanding Raft proposal, and when it was made.
     proposal: Option<(ActionId, Moment)>,
-    /// The lease in force: the guard has confirmed its deadline. It outlasts its epoch until
-    /// PostgreSQL is seen to accept no writes.
+    /// The current lease, whose deadline the guard has confirmed. It is kept beyond the end of its
+    /// epoch, until an observation shows that PostgreSQL can no longer write.
     pub(super) lease: Option<Lease>,
-    /// The last action before the guard was disarmed: what the guard answers to an earlier one no
-    /// longer gives a lease.
+    /// The last action issued before the guard was disarmed. A late confirmation of that action, or
+    /// of an earlier one, must not bring the lease back.
     disarmed_at: ActionId,
-    /// Whether this process has reported to any election.
+    /// Whether this process has reported its position in an election since it started.
     has_stood_for_election: bool,
-    /// When a primary that needs no standby last wrote WAL, if it had missed a renewal by then.
+    /// When an asynchronous primary last wrote WAL after missing a lease renewal. The Raft leader
+    /// uses this to work out when the outage really began.
     unheard_commit: Option<(Epoch, Moment)>,
 }
 
 impl Agent {
-    /// The control state has changed. It was `before` until now.
+    /// Handles a change of the control state from `before` to `cx.control`.
     pub(super) fn on_control(&mut self, before: &ControlState, cx: &mut Context) {
         let is_promoted = cx.control.timelines.keys().last() != before.timelines.keys().last();
         let is_other_primary = cx.control.elected != before.elected;
@@ -110,7 +112,7 @@ impl Agent {
             self.begin_epoch(cx);
         }
         if is_promoted && !cx.is_elected() {
-            // A standby that is connected already changes to the new timeline at this moment.
+            // A standby that is already connected is switching to the new timeline right now.
             self.postgres.outdated_before = cx.now;
         }
         if is_other_primary || is_promoted {
@@ -120,7 +122,8 @@ impl Agent {
         }
     }
 
-    /// A primary was elected, or an epoch has ended: what depended on the last primary is void.
+    /// Called when a primary is elected or an epoch ends, to discard everything that depended on
+    /// the previous primary.
     fn begin_epoch(&mut self, cx: &mut Context) {
         self.epoch_since = cx.now;
         self.state = RoleState::assigned(cx);
@@ -128,7 +131,8 @@ impl Agent {
         // An operation may be about to change what the last observation shows.
         self.postgres.outdated_before = cx.now;
         if cx.is_elected() {
-            // The other members copy this data directory, so it must not be replaced.
+            // The other members are about to replicate from this data directory, so it must not be
+            // replaced.
             self.member_requests.remove(&MemberRequest::Reinitialise);
             self.send_heartbeat(cx);
         }
@@ -175,13 +179,14 @@ impl Agent {
         self.postgres.last()?.history.last().map(|origin| origin.epoch)
     }
 
-    /// Whether this cluster knows nothing of the newest timeline of the data directory: no epoch
-    /// created it, and it was not adopted.
+    /// Whether the data directory's newest timeline is foreign to this cluster, meaning that it was
+    /// neither created in one of our epochs nor adopted.
     fn is_unmanaged(&self) -> bool {
         self.newest_epoch() == Some(Epoch::default()) && !self.has_adopted_copy()
     }
 
-    /// Whether the data directory was adopted, and has no WAL of this cluster yet.
+    /// Whether the data directory was adopted and does not yet contain any WAL written by this
+    /// cluster.
     fn has_adopted_copy(&self) -> bool {
         self.postgres.last().is_some_and(|seen| {
             seen.is_adopted && seen.history.iter().all(|origin| origin.epoch == Epoch::default())

@@ -1,4 +1,4 @@
-//! Starting operations on PostgreSQL, and what follows from their outcomes.
+//! Starts operations on PostgreSQL and handles their outcomes.
 
 use std::time::Duration;
 
@@ -18,16 +18,15 @@ use crate::ha::context::Context;
 use crate::ha::core::{PROPOSAL_LIMIT, RETRY_MIN};
 use crate::ha::event::{MemberRequest, OperationResult};
 
-/// After how many crashes within [`CRASH_WINDOW`] no election waits for this member's PostgreSQL.
+/// After this many crashes within [`CRASH_WINDOW`], elections stop waiting for this member's
+/// PostgreSQL to recover.
 const CRASHES_MAX: usize = 3;
-/// See [`CRASHES_MAX`].
 const CRASH_WINDOW: Duration = Duration::from_mins(1);
 
-/// An operation on PostgreSQL in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct RunningOperation {
     pub(crate) id: ActionId,
-    /// The epoch for which it was decided.
+    /// The epoch in which the operation was started.
     pub(super) epoch: Epoch,
     pub(super) operation: Operation,
     /// Set if the operation is a stop.
@@ -35,16 +34,16 @@ pub(crate) struct RunningOperation {
     pub(super) since: Moment,
 }
 
-/// When to try again what has failed.
+/// The backoff after failed operations.
 #[derive(Debug, Default)]
 pub(super) struct Retry {
-    /// Failed operations in a row.
+    /// The number of consecutive failures.
     pub(super) failures: u32,
     /// The earliest time for the next operation.
     pub(super) at: Moment,
     /// The earliest time for the next immediate stop.
     pub(super) stop_at: Moment,
-    /// When a crashed primary was last restarted, the latest first.
+    /// The most recent restarts of a crashed primary, newest first.
     crashes: [Option<Moment>; CRASHES_MAX],
 }
 
@@ -87,7 +86,7 @@ impl Agent {
         outcome: Outcome<OperationResult>,
         cx: &mut Context,
     ) {
-        // A stop may have replaced this operation.
+        // A stop may have preempted this operation.
         let Some(ended) = self.running.take_if(|running| running.id == id) else { return };
         if ended.operation.makes_primary() {
             self.instructions.note_promotion_outcome(outcome == Outcome::Unknown);
@@ -149,7 +148,7 @@ impl Agent {
             let from = report.diverged_from;
             let to = report.diverged_to;
             let retained = if from < to {
-                format!("; its own WAL from there to {to} was retained")
+                format!("; its diverged WAL, up to {to}, was retained")
             } else {
                 String::new()
             };
@@ -157,13 +156,13 @@ impl Agent {
         }
     }
 
-    /// A stop has returned: no PostgreSQL process runs any more.
+    /// Called when a stop has completed, so that no PostgreSQL process is left.
     fn note_stopped(&mut self, now: Moment) {
         if self.postgres.is(Process::Hung)
             && let RoleState::Primary(primary) = &mut self.state
             && primary.down_since.is_some()
         {
-            // A hung server could not come back before it was stopped.
+            // A hung server had no chance to restart until now, so it gets the full restart limit.
             primary.down_since = Some(now);
         }
         self.postgres.note_stopped();
@@ -185,12 +184,12 @@ impl Agent {
         }
         cx.review_agent_at(self.retry.at);
         if *operation == Operation::Checkpoint {
-            // The shutdown can do without it.
+            // The checkpoint is only an optimization, so go ahead with the shutdown.
             self.checkpoint_since = Some(cx.now);
         }
         let is_permanent = !why.is_transient();
         if is_permanent && let Operation::SetParameters(parameters) = operation {
-            let why = diagnostic!("PostgreSQL rejected a parameter of the cluster: {}", why);
+            let why = diagnostic!("PostgreSQL rejected a cluster parameter: {}", why);
             self.member_requests.remove(&MemberRequest::Reload);
             self.rejected_parameters = Some((parameters.clone(), why));
         }
@@ -203,7 +202,8 @@ impl Agent {
         let is_standby =
             matches!(operation, Operation::Rewind(_) | Operation::Start(StartMode::Standby { .. }));
         if is_permanent && is_standby {
-            // For example, WAL is gone that the directory needs to become consistent.
+            // For example, WAL that the directory needs in order to reach consistency has been
+            // removed.
             self.directory.needs_base_backup = true;
         }
         if is_permanent && let Operation::Upgrade(UpgradeWork::Relink(_, new)) = operation {
@@ -211,7 +211,8 @@ impl Agent {
         }
         let retry_ms = self.retry.at.since(cx.now).as_millis();
         let sentence = diagnostic!("{} failed: {}", Diagnostic::public(operation), why);
-        // The same failure may come again for hours, for example while a disk is full.
+        // Log only new errors, because the same one can recur for hours, for example on a full
+        // disk.
         if !self.problem.as_ref().is_some_and(|last| words(last).eq(words(&sentence))) {
             cx.log(format!("{}; next attempt in {retry_ms} ms", sentence.reveal()));
         }
@@ -229,7 +230,7 @@ impl Agent {
         cx.actions.push(Action::Propose { id, through_leader: true, command });
     }
 
-    /// The end of a proposal of the agent, if it was one.
+    /// Handles the result of a proposal, ignoring those made by the coordinator.
     pub(crate) fn on_proposed(&mut self, id: ActionId, next_review: Moment, cx: &mut Context) {
         if self.proposal.take_if(|(known, _)| *known == id).is_some() {
             self.retry.at = next_review;
@@ -238,7 +239,8 @@ impl Agent {
     }
 }
 
-/// The words of an error without its numbers, such as the free space, which change all the time.
+/// An error message without its numbers. Figures such as the free disk space change on every
+/// attempt, and do not make the error a new one.
 fn words(sentence: &Diagnostic) -> impl Iterator<Item = &str> {
     sentence.reveal().split(' ').filter(|word| word.parse::<u64>().is_err())
 }

@@ -1,5 +1,5 @@
-//! What the agent tells the Raft leader and the operator about this member: its report, its
-//! findings and its role.
+//! Builds the member's report for the Raft leader, and derives the health findings and the role
+//! that operators see.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::ha::context::Context;
 use crate::ha::report::{Activity, ReceiverReport, Report};
 use crate::ha::role::Role;
 
-/// After so many failures in a row, trying again is unlikely to help by itself.
+/// After this many consecutive failures, the problem is unlikely to be transient.
 const TRANSIENT_FAILURES_MAX: u32 = 3;
 /// How long an operation may go without progress before it fails a health check.
 const REPORT_STUCK_AFTER: Duration = Duration::from_mins(1);
@@ -26,17 +26,17 @@ const REPORT_STALL_AFTER: Duration = Duration::from_secs(15);
 const REPORT_REPEATED_STALL_AFTER: Duration = Duration::from_secs(2);
 
 impl Agent {
-    /// What this member reports to the Raft leader.
     pub(crate) fn report(&self, cx: &Context) -> Report {
         let now = cx.now;
         let seen = self.postgres.last();
-        // An old observation proves no WAL position, and not that the upstream is alive. A member
-        // without a position is never elected.
+        // A stale observation proves neither a WAL position nor that the upstream is alive.
+        // Omitting the position ensures that this member is not elected.
         let trusted = self.postgres.trusted(now);
         let counted = if self.has_former_version(cx) { None } else { trusted };
         let position = counted.and_then(Observation::position);
         let detached = if trusted.is_some() { self.state.detached() } else { None };
-        // The observed standbys are in force, and no others can replace them by themselves.
+        // Report the synchronous standbys only if they are in effect and no earlier change can
+        // still override them.
         let sync = self.postgres.current().map(|seen| &seen.sync);
         let sync = sync.filter(|sync| self.instructions.sync_standbys.as_ref() == Some(sync));
         let receiver = trusted.and_then(|seen| seen.receiver).map(|receiver| ReceiverReport {
@@ -92,7 +92,7 @@ impl Agent {
         }
     }
 
-    /// What the node does to its PostgreSQL.
+    /// What the node is currently doing to PostgreSQL, for `status`.
     fn activity(&self, now: Moment) -> Option<Activity> {
         let seen = self.postgres.last();
         let (what, since) = match (&self.running, self.checkpoint_since) {
@@ -106,7 +106,6 @@ impl Agent {
         Some(Activity { what, for_ms: millis(now.since(since)), progress })
     }
 
-    /// For how long the primary has not accepted clients, for the history.
     pub(super) fn down_ms(&self, now: Moment) -> u64 {
         self.state.primary().map_or(0, |primary| primary.down_ms(now))
     }
@@ -162,30 +161,33 @@ impl Agent {
         if cx.now.since(watch.stall?.since) <= limit {
             return None;
         }
-        let what = format!("PostgreSQL does not stream from {}", cx.control.elected.primary?);
+        let what = format!("PostgreSQL is not streaming from {}", cx.control.elected.primary?);
         Some(match self.checks.disk_failure() {
-            Some(why) => HealthCode::MemberBlocked
-                .on(cx.me, format!("{what}, and a disk of this member is full or broken: {why}")),
-            None => HealthCode::RepairFailing.on(cx.me, format!("{what}, and its log says why")),
+            Some(why) => HealthCode::MemberBlocked.on(
+                cx.me,
+                format!("{what}, and one of this member's disks is full or broken: {why}"),
+            ),
+            None => HealthCode::RepairFailing.on(cx.me, format!("{what}; see the PostgreSQL log")),
         })
     }
 
-    /// L6: says so if the data directory has less WAL than it is known to have had.
+    /// L6: describes the problem if the data directory has less WAL than it is known to have had.
     pub(super) fn went_back(&self, cx: &Context) -> Option<String> {
-        // A running primary is ahead of its last observation, and its standbys may be, too.
+        // A running primary has advanced since its last observation, so its standbys can appear to
+        // be ahead of it.
         let position = self.postgres.last().filter(|seen| !seen.may_write())?.position()?;
         if self.has_other_system_id(cx) {
             return None;
         }
         let known = cx.control.went_back_from(cx.me, position)?;
         Some(format!(
-            "the data directory is older than it was, as after a restored snapshot or lost writes: \
-             it had WAL to {known}. It gets the rest from the primary, and until then no election \
-             relies on it"
+            "the data directory has gone back in time, probably because of a restored snapshot or \
+             lost writes. It previously had WAL up to {known}. Elections will not rely on this \
+             member until it has caught up with the primary"
         ))
     }
 
-    /// Computes the role from the facts, and logs a change.
+    /// Derives the visible role from the current state, and announces it if it has changed.
     pub(crate) fn update_role(&mut self, cx: &mut Context) {
         let from = self.role;
         let to = self.current_role(cx);

@@ -136,7 +136,7 @@ fn a_standby_that_does_not_stream_is_connected_again_and_then_restarted() {
             finish(&mut bench, ms);
         }
         if ms == 20_000 {
-            assert_problem(&bench, ["does not stream from n1", "REPAIR_FAILING"]);
+            assert_problem(&bench, ["is not streaming from n1", "REPAIR_FAILING"]);
         }
     }
     assert!(matches!(
@@ -155,7 +155,7 @@ fn second_of_base_backup(room_ms: u64) -> u64 {
         let failure = (ms < room_ms).then(|| CheckFailure::Refused("0 MB are free".into()));
         bench.step(ms + 1, Event::Checked { check: Check::Disk, failure });
         if [20_000, 300_000].contains(&ms) && ms < room_ms {
-            assert_problem(&bench, ["does not stream from n1", "0 MB are free"]);
+            assert_problem(&bench, ["is not streaming from n1", "0 MB are free"]);
         }
         match bench.core.agent.operation() {
             Some(Operation::BaseBackup(_)) => return ms / 1_000,

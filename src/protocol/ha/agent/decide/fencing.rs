@@ -1,8 +1,10 @@
-//! I5: whether this member's PostgreSQL may still accept writes. If not, it is stopped at once,
-//! whatever else is in progress.
+//! I5: decides whether this member's PostgreSQL may still accept writes. If it may not, it is
+//! killed immediately, regardless of any operation in progress.
 //!
-//! The decision uses the last observation, however old: PostgreSQL must not stay writable because
-//! it can no longer be observed. The guard enforces the same deadline if the node itself fails.
+//! The decision is based on the last observation, however old that is. Suppose that n1 was last
+//! seen as a writable primary, and that its observations and heartbeats then both start to time
+//! out. Waiting for a fresh observation would leave n1 writable while n2 is being promoted, so we
+//! assume the worst. The guard enforces the same lease in case the node itself fails.
 
 use std::time::Duration;
 
@@ -13,31 +15,31 @@ use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::context::Context;
 
-/// Why a PostgreSQL may no longer accept writes.
+/// Why PostgreSQL must no longer accept writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum FenceReason {
-    /// The epoch in which it was promoted is not the current one.
-    #[display("it was primary of epoch {}, and the current epoch is {}", _0.0, _1.0)]
+    /// The server was promoted in the first epoch, but the cluster is in the second.
+    #[display("it was the primary of epoch {}, but the current epoch is {}", _0.0, _1.0)]
     OtherEpoch(Epoch, Epoch),
-    /// The cluster has given it up.
+    /// The epoch has ended, and no successor has been elected yet.
     #[display("epoch {} has ended", _0.0)]
     EpochEnded(Epoch),
     /// Another member was elected.
     #[display("{_0} is the elected primary of epoch {}", _1.0)]
     OtherPrimary(NodeId, Epoch),
-    /// Only this much of its lease is left, which the stop may need.
-    #[display("its lease ends in {} ms and was not renewed", _0.as_millis())]
+    /// The lease is about to expire, and the remaining time is needed to stop the server.
+    #[display("its lease expires in {} ms and was not renewed", _0.as_millis())]
     LeaseEnds(Duration),
-    /// Its lease has been over for this long.
-    #[display("its lease ended {} ms ago and was not renewed", _0.as_millis())]
+    /// The lease expired this long ago.
+    #[display("its lease expired {} ms ago and was not renewed", _0.as_millis())]
     LeaseEnded(Duration),
-    /// The node knows of no lease.
+    /// The node holds no lease for this epoch.
     #[display("it has no lease for epoch {}", _0.0)]
     NoLease(Epoch),
 }
 
 impl Agent {
-    /// Why PostgreSQL must be stopped now, if it must.
+    /// Returns the reason if PostgreSQL must be killed now.
     pub(crate) fn must_fence(&self, cx: &Context) -> Option<FenceReason> {
         if !cx.rules.node_fences() {
             return None;
@@ -55,8 +57,8 @@ impl Agent {
         })
     }
 
-    /// The epoch for which PostgreSQL accepts writes, or is about to. `None` if it does not, or is
-    /// being stopped immediately.
+    /// The epoch in which PostgreSQL is accepting writes or is about to. Returns `None` if the
+    /// server is not writable, or is already being killed.
     pub(crate) fn writable_epoch(&self, cx: &Context) -> Option<Epoch> {
         if self.operation() == Some(&Operation::Stop(StopMode::Immediate)) {
             return None;
@@ -69,12 +71,13 @@ impl Agent {
         writes.then(|| seen.promoting.or_else(|| self.newest_epoch()).unwrap_or_default())
     }
 
-    /// Whether the data directory belongs to another cluster. Such a database is neither used nor
-    /// stopped.
+    /// Whether the data directory belongs to another cluster, in which case we neither use nor stop
+    /// it.
     ///
-    /// The control state names the cluster's database once a primary was promoted, or since the
-    /// cluster was created from an existing database. A database from this cluster's `initdb`
-    /// always belongs to the cluster. If a failed first start left it behind, it may be replaced.
+    /// The control state records the cluster's system identifier at the first promotion, or at
+    /// bootstrap if an existing database is adopted. A database created by this cluster's own
+    /// `initdb` is ours even if its identifier differs. It is then left over from a failed first
+    /// start, and may be replaced.
     pub(crate) fn is_of_other_cluster(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.last() else { return false };
         let control = &cx.control;
@@ -88,7 +91,7 @@ impl Agent {
         seen.system_id.is_some() && !is_own
     }
 
-    /// Whether the data directory and the control state name different databases.
+    /// Whether the data directory's system identifier differs from the cluster's.
     pub(crate) fn has_other_system_id(&self, cx: &Context) -> bool {
         let own = self.postgres.last().and_then(|seen| seen.system_id);
         own.zip(cx.control.system_id).is_some_and(|(own, of_cluster)| own != of_cluster)

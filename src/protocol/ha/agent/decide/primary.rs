@@ -1,5 +1,5 @@
-//! The steps of the elected primary: from any state of its PostgreSQL to a primary that accepts
-//! clients, or to the end of its epoch.
+//! The elected primary's steps. Whatever state PostgreSQL is in, they lead either to a primary that
+//! accepts clients or to the end of the epoch.
 
 use crate::control::{Command, EndReason, UpgradeStep};
 use crate::diagnostic::Audience;
@@ -17,24 +17,24 @@ use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
 
-/// How the elected primary's PostgreSQL, which is down, last ran in this epoch.
+/// What happened to the elected primary's PostgreSQL in this epoch before it went down.
 enum LastRun {
-    /// It was not promoted, and has not crashed.
+    /// The server has not been promoted and has not crashed.
     NeverPromoted,
-    /// It crashed as a standby.
+    /// The server crashed while it was still a standby.
     CrashedBeforePromotion,
-    /// It was primary, and this node has watched it shut down cleanly.
+    /// The server ran as the primary, and this node saw it shut down cleanly.
     StoppedCleanly,
-    /// It was primary, and may have lost WAL since.
+    /// The server ran as the primary, and may have lost WAL since.
     Crashed,
 }
 
 impl Situation<'_> {
-    /// I1, I5: with a lease, step by step towards a primary. Without one, a standby is at most
-    /// detached, and stays a standby.
+    /// I1, I5: every step towards a writable server requires a lease. Until the member has one, all
+    /// it may do is detach its standby.
     pub(super) fn as_elected_primary(&self, state: &PrimaryState) -> NextStep {
         let Self { agent, cx, seen } = *self;
-        // It no longer asks for a lease then, and needs none to step down.
+        // A member that has given up stops renewing its lease, and does not need one to step down.
         let has_given_up = self.is_down_too_long(state) && seen.process.is_down();
         if !agent.has_lease(cx) && !has_given_up && cx.rules.require_lease_to_write() {
             return self.detach_if_attached();
@@ -53,10 +53,11 @@ impl Situation<'_> {
         if agent.has_other_system_id(cx) {
             return self.step_down("its data directory belongs to another cluster");
         }
-        // I1: only an election asks whether the others have gone on while this host was off.
+        // I1: the other members may have forced a quorum while this host was off, and only a new
+        // election checks for that.
         let awaits_promotion = cx.control.has_had_primary() && !cx.control.primary_is_promoted();
         if cx.control.settings.wait_for_all && awaits_promotion && !agent.has_stood_for_election {
-            return self.step_down("its node has restarted since the election");
+            return self.step_down("pg_replica has restarted since the election");
         }
         match (seen.process, seen.side) {
             (Process::Hung | Process::Starting | Process::Stopping, _) => OBSERVE_LATER,
@@ -67,9 +68,13 @@ impl Situation<'_> {
         }
     }
 
-    /// L6: a primary that has stopped may have lost WAL that its standbys have. It would write
-    /// other WAL at the same LSNs, and they would confirm that without having received it. So it
-    /// goes on in its epoch only after a clean shutdown that this node has watched.
+    /// L6: a primary may restart within its epoch only after a clean shutdown that this node has
+    /// observed.
+    ///
+    /// Suppose that n1 streams WAL up to LSN 200 to n2, crashes, and comes back with a disk that
+    /// has lost everything after 150. If n1 resumed, it would write different commits between 150
+    /// and 200, and n2's flush position of 200 would appear to confirm them. An election avoids
+    /// this by comparing positions and starting a new timeline.
     fn start_primary(&self, state: &PrimaryState) -> NextStep {
         if let Some(step) = self.step_down_for_switchover() {
             return step;
@@ -92,7 +97,8 @@ impl Situation<'_> {
             LastRun::StoppedCleanly => self.sync_standbys().map_or(NextStep::Nothing, |sync| {
                 NextStep::Run(Operation::Start(StartMode::Primary { epoch: sync.epoch, sync }))
             }),
-            // The election must not wait for a second slow start, as it would after a crash.
+            // After an ordinary crash the election waits for this member, but it must not wait
+            // through a second slow start.
             LastRun::Crashed if state.start_was_too_slow => {
                 self.step_down("PostgreSQL did not start in time")
             }
@@ -108,8 +114,8 @@ impl Situation<'_> {
         }
     }
 
-    /// A restarted node learns from the Raft leader since when clients have waited. Voters may
-    /// have promised it a lease before that.
+    /// A restarted node has to learn from the Raft leader when the outage began. The voters may
+    /// have granted it a lease before the leader has replied.
     fn awaits_start_of_outage(&self, state: &PrimaryState) -> bool {
         state.last_served.is_none()
             && state.downtime_from_leader.is_none()
@@ -124,7 +130,7 @@ impl Situation<'_> {
             let is_whole = agent.continuity.may_resume() || !may_lose_wal;
             if is_whole { LastRun::StoppedCleanly } else { LastRun::Crashed }
         } else if may_lose_wal && cx.control.primary_is_promoted() {
-            // The data directory is from before the promotion.
+            // The data directory predates the promotion.
             LastRun::Crashed
         } else if may_lose_wal && seen.process == (Process::Down { clean: false }) {
             LastRun::CrashedBeforePromotion
@@ -138,7 +144,7 @@ impl Situation<'_> {
             return self.step_down(why);
         }
         if self.cx.control.primary_is_promoted() && self.cx.rules.elect_after_crash() {
-            return self.step_down("its data directory is from before its promotion");
+            return self.step_down("its data directory predates its promotion");
         }
         if self.must_prove_wal() {
             match self.seen.position() {
@@ -169,8 +175,8 @@ impl Situation<'_> {
             return NextStep::Propose(Command::Promoted { epoch, system_id, history });
         }
         let Some(target) = self.sync_standbys() else { return NextStep::Nothing };
-        // While a change is pending, PostgreSQL must certainly use the new set. If the last attempt
-        // has an unknown outcome, it is set again.
+        // While a change is pending, we must be certain that PostgreSQL is using the new set. If
+        // the outcome of the last attempt is unknown, we apply the set again.
         let is_certain = self.agent.instructions.sync_standbys.as_ref() == Some(&target);
         if self.seen.sync != target || (self.cx.control.sync.is_joint() && !is_certain) {
             return NextStep::Run(Operation::SetSyncStandbys(target));
@@ -193,8 +199,8 @@ impl Situation<'_> {
         NextStep::Nothing
     }
 
-    /// The next step of a planned shutdown. Clients cannot write during the shutdown itself, so a
-    /// primary writes a checkpoint before it, however long that takes.
+    /// The next step of a planned shutdown. Clients cannot write during the shutdown checkpoint, so
+    /// a primary first runs a regular checkpoint, and waits for it as long as it makes progress.
     pub(super) fn shut_down_after_checkpoint(&self, why: StopReason) -> NextStep {
         let Self { agent, cx, seen } = *self;
         // On a full disk, a checkpoint can crash the server while clients are still committing. A
@@ -214,8 +220,12 @@ impl Situation<'_> {
         }
     }
 
-    /// I3: no client reads a row that the next failover would lose. So the WAL that a promotion or
-    /// crash recovery left is on enough synchronous standbys before the first client connects.
+    /// I3: no client may read a row that the next failover could lose.
+    ///
+    /// Suppose that n2 is promoted with a commit that only n2 had received. Recovery makes that
+    /// commit visible without waiting for any standby. If a client read it and n2 then failed, the
+    /// row would vanish. Clients are therefore kept out until enough synchronous standbys have all
+    /// the recovered WAL.
     fn is_recovered_wal_confirmed(&self, state: &PrimaryState, target: &SyncStandbys) -> bool {
         if target.confirmations == 0 || !self.cx.rules.confirm_recovered_wal_first() {
             return true;
@@ -230,7 +240,6 @@ impl Situation<'_> {
         confirmed.count() >= target.confirmations as usize
     }
 
-    /// Whether PostgreSQL has been down for longer than the cluster waits for it.
     fn is_down_too_long(&self, state: &PrimaryState) -> bool {
         state.is_down_longer_than(self.cx.control.restart_limit(), self.cx.now)
     }
@@ -243,7 +252,6 @@ impl Situation<'_> {
         NextStep::Propose(self.agent.end_epoch(why, self.cx))
     }
 
-    /// The synchronous standbys of this epoch.
     fn sync_standbys(&self) -> Option<SyncStandbys> {
         self.cx.control.sync.target().filter(|sync| sync.epoch == self.cx.epoch()).cloned()
     }
@@ -277,13 +285,12 @@ impl Agent {
         }
     }
 
-    /// The command with which the elected primary ends its epoch.
     pub(super) fn end_epoch(&self, why: EndReason, cx: &Context) -> Command {
         Command::StepDown { epoch: cx.epoch(), why, down_ms: self.down_ms(cx.now) }
     }
 }
 
-/// The upgrade that waits for the primary's shutdown.
+/// The upgrade, if any, that is waiting for the primary to shut down.
 fn stopping_upgrade(cx: &Context) -> Option<CommandId> {
     cx.control.upgrade.as_ref().filter(|it| it.step == UpgradeStep::Stopping).map(|it| it.id)
 }

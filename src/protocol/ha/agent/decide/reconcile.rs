@@ -1,8 +1,8 @@
-//! The next step towards what this member's PostgreSQL should be: a pure function of the control
-//! state, the agent's memory and the last observation. [`super::primary`] and [`super::standby`]
-//! have the steps of the two roles.
+//! Computes the next step towards the desired state of PostgreSQL, as a pure function of the
+//! control state, the agent's state and the last observation. The role-specific steps are in
+//! [`super::primary`] and [`super::standby`].
 //!
-//! These steps never kill PostgreSQL. Where they wait, [`super::remedies`] limits the wait.
+//! These steps never kill PostgreSQL. Wherever they wait, [`super::remedies`] enforces a timeout.
 
 use std::time::Duration;
 
@@ -22,17 +22,16 @@ use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
 
-/// Wait for the last step of a failover, which usually takes a few milliseconds.
+/// Polls for the last step of a failover, which usually takes a few milliseconds.
 pub(super) const OBSERVE_AT_ONCE: NextStep = NextStep::Observe(Duration::from_millis(4));
-/// Wait while clients or an operator wait, too.
+/// Polls for something that clients or an operator are waiting for.
 pub(super) const OBSERVE_SOON: NextStep = NextStep::Observe(Duration::from_millis(20));
-/// Wait while nobody else does.
+/// Polls for something that is not urgent.
 pub(super) const OBSERVE_LATER: NextStep = NextStep::Observe(Duration::from_millis(100));
 /// Start a standby without an upstream.
 pub(super) const START_DETACHED: NextStep =
     NextStep::Run(Operation::Start(StartMode::Standby { upstream: None }));
 
-/// The next step.
 #[derive(Debug, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "it is returned, and never stored")]
 pub(super) enum NextStep {
@@ -67,8 +66,7 @@ pub(super) struct Situation<'a> {
 }
 
 impl Agent {
-    /// The next step. `None` while an operation is in progress, and until an observation shows the
-    /// effect of the last one.
+    /// Returns `None` while an operation is running, and until an observation reflects its result.
     pub(super) fn reconcile(&self, cx: &Context) -> Option<NextStep> {
         if !self.is_free(cx) {
             return None;
@@ -102,13 +100,14 @@ impl Agent {
             NextStep::ShutDown(why) => self.stop(StopMode::Fast, why, cx),
             NextStep::Propose(command) => self.propose(command, cx),
             NextStep::NeedsOperator(what) => self.problem = Some(what),
-            // The first question is sent at once, the next ones with the regular heartbeats.
+            // Ask immediately the first time, and with the regular heartbeats after that.
             NextStep::ConfirmControlState if has_asked => {}
             NextStep::ConfirmControlState => self.send_heartbeat(cx),
         }
     }
 
-    /// An operator's requests work in every state. A remedy stops the server for them.
+    /// Purge and reinit must work even when PostgreSQL cannot be observed. A remedy stops the
+    /// server if necessary.
     fn step_without_observation(&self, cx: &Context) -> Option<NextStep> {
         if self.is_requested(MemberRequest::Purge) {
             return Some(NextStep::Run(Operation::Purge));
@@ -123,8 +122,8 @@ impl Agent {
         self.postgres.is_stopped.then(|| NextStep::Run(base_backup(primary, cx)))
     }
 
-    /// Every login costs the new primary time. So a member that is not needed for the first commit
-    /// waits until clients can write again, or until a limit has passed since the election.
+    /// Every new connection slows down the new primary. A member that is not needed for the first
+    /// commit therefore holds back until clients can write again, or until a timeout expires.
     fn gives_way_to_failover(&self, operation: &Operation, cx: &Context) -> bool {
         let limit = if matches!(operation, Operation::Follow(_)) && cx.control.has_no_vote(cx.me) {
             FAILOVER_POSTPONES
@@ -141,7 +140,7 @@ impl Agent {
 impl Situation<'_> {
     fn next_step(&self) -> NextStep {
         if self.agent.is_requested(MemberRequest::Purge) {
-            // It only begins here, and the next base backup may need the space.
+            // The deletion runs in the background, and the next base backup may need the space.
             return NextStep::Run(Operation::Purge);
         }
         let next = self.step_for_role();
@@ -153,8 +152,8 @@ impl Situation<'_> {
         {
             return step;
         }
-        // Parameters and restarts come after all other steps, but before a start, so that it uses
-        // the new parameters.
+        // Parameter changes and restarts have the lowest priority, except that they precede a
+        // start, so that the server comes up with the new parameters.
         let gives_way = next.only_waits() || matches!(next, NextStep::Run(Operation::Start(_)));
         if gives_way { self.maintenance().unwrap_or(next) } else { next }
     }
@@ -175,8 +174,8 @@ impl Situation<'_> {
         match &self.agent.state {
             RoleState::Primary(state) => self.as_elected_primary(state),
             _ if self.agent.is_of_other_cluster(self.cx) => NextStep::NeedsOperator(
-                "the data directory belongs to another cluster; move it away, and this member gets \
-                 a base backup"
+                "the data directory belongs to another cluster; move it away so that this member \
+                 can take a base backup"
                     .into(),
             ),
             RoleState::Standby(state) => self.as_standby(state),
@@ -184,7 +183,7 @@ impl Situation<'_> {
         }
     }
 
-    /// This node is not a member: not any more, or not yet.
+    /// The steps of a node that has been removed from the cluster, or has not been added yet.
     fn as_non_member(&self) -> NextStep {
         let was_removed = self.cx.control.removed_members.contains(&self.cx.me);
         let is_running = !self.seen.process.is_down();
@@ -192,7 +191,7 @@ impl Situation<'_> {
             (true, true) if self.agent.is_of_other_cluster(self.cx) => NextStep::Nothing,
             (true, true) => NextStep::ShutDown(StopReason::Removed),
             (true, false) => {
-                NextStep::NeedsOperator("this node was removed from the cluster".into())
+                NextStep::NeedsOperator("this member was removed from the cluster".into())
             }
             // An operator who is about to add this member should see the problem first.
             (false, _) => self.before_bootstrap(),
@@ -200,25 +199,26 @@ impl Situation<'_> {
     }
 
     fn before_bootstrap(&self) -> NextStep {
-        // Until the bootstrap, the control state does not name the database to take over.
+        // Before the bootstrap, the control state does not identify the database being adopted.
         let is_early = self.seen.is_adopted && self.cx.control.cluster.is_empty();
         if self.seen.system_id.is_some()
             && self.seen.system_id != self.cx.control.system_id
             && !is_early
         {
             return NextStep::NeedsOperator(
-                "the data directory holds a database of another origin; create the cluster from it \
+                "the data directory contains an unrelated database; create the cluster from it \
                  (`pg_replica adopt`), or empty the directory"
                     .into(),
             );
         }
-        // The first election compares the adopted copies, and a standby knows its end once it runs.
+        // The first election compares the adopted copies, and a standby must be running to report
+        // where its WAL ends.
         let is_compared = self.agent.has_adopted_copy() && self.cx.control.keeps_data(self.cx.me);
         if is_compared { self.detach_or_recover() } else { NextStep::Nothing }
     }
 
-    /// No primary is elected. The standby detaches first and reports afterwards, so that no
-    /// election relies on a WAL position that still changes.
+    /// A standby detaches before it reports, so that the election never relies on a WAL position
+    /// that is still advancing.
     pub(super) fn during_election(&self) -> NextStep {
         match self.seen.process {
             Process::Hung | Process::Starting | Process::Stopping => OBSERVE_LATER,
@@ -229,7 +229,7 @@ impl Situation<'_> {
     pub(super) fn detach_or_recover(&self) -> NextStep {
         if let Some(why) = self.seen.damage() {
             return NextStep::NeedsOperator(diagnostic!(
-                "{}; this member takes a base backup as soon as another one is primary",
+                "{}; this member will take a base backup as soon as there is a primary",
                 why
             ));
         }
@@ -251,21 +251,23 @@ impl Situation<'_> {
         self.agent.may_receive(self.seen, self.cx)
     }
 
-    /// Whether only a start can tell where the WAL ends, and a start without an upstream is enough.
-    /// An unmanaged directory is replaced, so its end does not matter.
+    /// Whether the server must be started to find the end of its WAL, and can start without an
+    /// upstream. An unmanaged directory will be replaced, so its position does not matter.
     fn needs_crash_recovery(&self) -> bool {
         let will_be_kept = !self.agent.is_unmanaged();
         will_be_kept && self.seen.is_usable() && self.seen.flush_lsn.is_none() && self.seen.complete
     }
 
-    /// PostgreSQL starts a WAL receiver, and knows where its WAL ends after a start, only when it
-    /// has replayed all its WAL. A pause, a delay or a query may hold that up for good. They give
-    /// way on a member that may become primary, because commits and elections wait for it.
+    /// PostgreSQL must replay all local WAL before it starts a WAL receiver or, after a restart,
+    /// can report where its WAL ends. Paused replay, an apply delay or a conflicting query can
+    /// block that indefinitely. On a failover candidate we override all three, because commits and
+    /// elections may be waiting for this member.
     fn must_release_replay(&self) -> bool {
         let is_held = self.seen.replay_hold.is_some() && self.seen.receiver.is_none();
         let has_upstream =
             matches!(self.agent.instructions.upstream, ConfiguredUpstream::Primary(..));
-        // The replay may wait for a lock on a catalog, and then the promotion's own queries would.
+        // Replay may be waiting for a catalog lock, which would also block the queries that a
+        // promotion runs.
         let is_query = self.seen.replay_hold == Some(ReplayHold::Query);
         let is_asked = self.cx.control.has_no_primary() || self.must_prove_wal();
         let election_waits = is_asked && (self.seen.flush_lsn.is_none() || is_query);
@@ -275,7 +277,7 @@ impl Situation<'_> {
             && self.cx.rules.release_replay_for_receiver()
     }
 
-    /// The cluster's parameters, and a reload or restart that an operator has requested.
+    /// Applies the cluster's parameters, and any reload or restart that an operator has requested.
     pub(super) fn maintenance(&self) -> Option<NextStep> {
         if !self.seen.is_usable() || self.seen.system_id != self.cx.control.system_id {
             return None;

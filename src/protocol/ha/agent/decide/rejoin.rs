@@ -1,10 +1,13 @@
-//! Whether a data directory fits the cluster's timeline history: it can follow the primary, or it
-//! has diverged and must be rewound or replaced.
+//! Compares a data directory with the cluster's timeline history, to decide whether it can follow
+//! the primary or must first be rewound or replaced.
 //!
-//! Two timelines are the same only if they were created in the same epoch at the same LSN. Every
-//! epoch has a timeline number of its own, but a server that somebody promotes by hand may take the
-//! same number. PostgreSQL's own tools compare by number alone
-//! (docs/internals/postgres.md), so they are not used where that would mislead them.
+//! For example, suppose that n2 was promoted at LSN 100. A standby whose WAL ends at 90 can follow
+//! it. The old primary, whose WAL ends at 130, has diverged at 100 and must be rewound.
+//!
+//! Two timelines are identical only if they were created in the same epoch and at the same LSN.
+//! Each epoch gets its own timeline ID, but a manually promoted server can pick the same one.
+//! PostgreSQL's tools compare only the IDs (docs/internals/postgres.md), so we avoid those tools
+//! where they would be misled.
 
 use crate::control::ControlState;
 use crate::ids::{Lsn, SystemId};
@@ -17,16 +20,15 @@ use crate::ha::context::Context;
 /// How a data directory relates to the cluster's timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Relation {
-    /// It is part of the history, so it can follow the primary.
+    /// The directory's WAL is a prefix of the cluster's history.
     CanFollow,
-    /// It has WAL that is not part of the history.
+    /// The directory contains WAL that is not part of the cluster's history.
     Diverged {
         /// Where that WAL starts.
         from: Lsn,
-        /// How the directory can follow the primary again.
         repair: Repair,
     },
-    /// No timeline is common to both, as far as the recorded history reaches back.
+    /// The two have no timeline in common, at least within the recorded history.
     Unrelated,
     /// Only crash recovery can tell where the directory's WAL ends.
     Unknown,
@@ -35,11 +37,11 @@ pub(super) enum Relation {
 /// How a diverged data directory can follow the primary again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Repair {
-    /// `pg_rewind` finds the point of divergence that [`compare`] has found.
+    /// `pg_rewind` will find the same point of divergence as [`compare`].
     Rewind,
-    /// `pg_rewind` would be misled: one number names two timelines, or a timeline starts before its
-    /// parent. `pg_rewind` would then find nothing to do or the wrong point, and keep rows that the
-    /// primary does not have.
+    /// Two different timelines share an ID, or a timeline starts before its parent. `pg_rewind`
+    /// would either find nothing to do or rewind to the wrong point, leaving rows that the primary
+    /// does not have.
     BaseBackup,
 }
 
@@ -51,13 +53,13 @@ pub(super) fn compare(
     flush_lsn: Option<Lsn>,
     cluster: &[TimelineOrigin],
 ) -> Relation {
-    // The newest timeline that both have holds the last common WAL.
+    // The last common WAL is on the newest shared timeline.
     let common = history.iter().enumerate().rev().find_map(|(own, origin)| {
         cluster.iter().position(|other| other == origin).map(|at| (own, at))
     });
     let Some((own, at)) = common else { return Relation::Unrelated };
     let diverged = |from| Relation::Diverged { from, repair: repair(history, cluster) };
-    // Both may leave the common timeline. The directory has diverged at the lower of these LSNs.
+    // If both histories branch off the shared timeline, they diverge at the earlier branch point.
     match (end_of_common(&history[own + 1..]), end_of_common(&cluster[at + 1..])) {
         (Some(own_end), Some(cluster_end)) => diverged(own_end.min(cluster_end)),
         (Some(own_end), None) => diverged(own_end),
@@ -70,17 +72,18 @@ pub(super) fn compare(
     }
 }
 
-/// Where the timeline before these ends: at the lowest start LSN among them. That is not always the
-/// next one: a standby may be promoted before it has reached the newest timeline that it knows of.
-/// The new timeline then names that one as its parent, and starts before it
-/// (docs/internals/postgres.md).
+/// Returns the end of the timeline that precedes `later`, which is the lowest start LSN in `later`.
+/// The lowest is not always the first, because a standby can be promoted before it has reached the
+/// newest timeline in its history files. Its new timeline then lists that timeline as its parent,
+/// yet starts before it (docs/internals/postgres.md).
 fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
     later.iter().map(|origin| origin.start_lsn).min()
 }
 
 impl Agent {
-    /// I7: announces which WAL is about to be retained. The node may crash during the operation,
-    /// so it says this first. A retry announces again only if the text has changed.
+    /// I7: logs which WAL is about to be removed from service and retained. This is done up front
+    /// because the node could crash during the operation. A retry logs again only if something has
+    /// changed.
     pub(crate) fn announce_replacement(&mut self, is_base_backup: bool, cx: &mut Context) {
         let announcement = self.announcement(is_base_backup, cx);
         if self.directory.announced.as_ref() != Some(&announcement) {
@@ -95,15 +98,16 @@ impl Agent {
         let unknown = Observation::of_damaged_directory(SystemId::default(), unknown.into());
         let seen = self.postgres.trusted(cx.now).unwrap_or(&unknown);
         if let Some(why) = seen.damage() {
-            let next = "taking a base backup; the old data directory is retained";
+            let next = "taking a base backup; the old data directory will be retained";
             actions.push(Action::Log(format!("{}: {next}", why.reveal())));
         }
         if is_base_backup && let Some(newest) = seen.history.last() {
             let refusal = self.permanent_refusal();
-            let why = refusal.map(|refusal| format!(" because the primary says: {refusal}"));
+            let why = refusal
+                .map(|refusal| format!(" because the primary refused to stream ({refusal})"));
             actions.push(Action::Log(format!(
-                "taking a base backup{}; the old data directory, on timeline {} of epoch {}, is \
-                 retained",
+                "taking a base backup{}; the old data directory, on timeline {} of epoch {}, will \
+                 be retained",
                 why.unwrap_or_default(),
                 newest.timeline.0,
                 newest.epoch.0
@@ -116,8 +120,8 @@ impl Agent {
     }
 }
 
-/// I7: the WAL that only this directory has, as far as that can be known now. If in doubt, it
-/// reports too much: a directory whose end is unknown counts as longer than the common history.
+/// I7: the range of WAL that exists only in this directory. We err on the side of reporting too
+/// much, so a directory whose end is unknown is assumed to extend beyond the common history.
 fn divergence(seen: &Observation, control: &ControlState) -> Option<Divergence> {
     seen.system_id?;
     if control.system_id.is_some() && seen.system_id != control.system_id {
@@ -187,7 +191,7 @@ mod tests {
         let cluster = [origin(1, 1, 0), origin(2, 3, 100)];
         let own = [origin(1, 1, 0), origin(2, 2, 100)];
         assert_eq!(relation(&own, 140, &cluster), diverged(100, Repair::BaseBackup));
-        // That stays so after the cluster has gone on to a timeline number of its own.
+        // The same holds after the cluster has moved on to a later timeline.
         let cluster = [origin(1, 1, 0), origin(2, 3, 100), origin(3, 4, 200)];
         assert_eq!(relation(&own, 140, &cluster), diverged(100, Repair::BaseBackup));
     }
@@ -201,8 +205,8 @@ mod tests {
 
     #[test]
     fn a_timeline_that_starts_before_its_parent_ends_every_earlier_one_there() {
-        // The primary of timeline 3 knew of timeline 2, had reached 60 on timeline 1, and its
-        // history names 2 as the parent.
+        // The primary of timeline 3 had the history file of timeline 2, but had only reached LSN 60
+        // on timeline 1.
         let cluster = [origin(1, 1, 0), origin(2, 2, 100), origin(3, 3, 60)];
         assert_eq!(relation(&cluster[..1], 60, &cluster), Relation::CanFollow);
         assert_eq!(relation(&cluster[..1], 61, &cluster), diverged(60, Repair::BaseBackup));

@@ -1,5 +1,5 @@
-//! The steps of a standby while another member is elected: from any data directory to one that
-//! streams, and from which servers it gets its data.
+//! A standby's steps. Whatever state the data directory is in, they lead to a server that streams
+//! from the primary, using a rewind or a base backup if necessary.
 
 use crate::diagnostic;
 use crate::diagnostic::Diagnostic;
@@ -31,17 +31,17 @@ impl Situation<'_> {
             }
             return NextStep::Run(base_backup(primary, cx));
         }
-        // The WAL of an unmanaged directory cannot be compared, so it is replaced. Directories of
-        // other clusters were refused before, so another system identifier can only come from a
-        // failed first start.
+        // An unmanaged directory's WAL cannot be compared with ours, so the directory is replaced.
+        // Directories of other clusters never get this far, so a different system identifier can
+        // only be left over from a failed first start.
         let needs_base_backup = agent.has_other_system_id(cx)
             || seen.damage().is_some()
             || agent.directory.needs_base_backup
             || agent.is_requested(MemberRequest::Reinitialise)
             || agent.is_unmanaged();
-        // The last planned stop took too long and was interrupted. A start would tell where the WAL
-        // ends, but a rewind then needs another clean stop, which may hang, too. `pg_rewind` itself
-        // begins with crash recovery.
+        // If the last shutdown hung and was killed, we rewind without knowing where the WAL ends.
+        // Starting the server would tell us, but the rewind would then need another clean shutdown,
+        // which could hang again. `pg_rewind` runs crash recovery itself.
         let rewinds_unseen =
             agent.directory.shutdown_interrupted || seen.unusable == Some(Unusable::AwaitsRewind);
         let repair = match self.relation() {
@@ -62,11 +62,12 @@ impl Situation<'_> {
         self.replace_directory(state, repair, primary)
     }
 
-    /// The elected member is not promoted yet, and its WAL does not change until then. If it has
-    /// all WAL of this standby, the standby connects now and follows the promotion without a pause.
+    /// The elected member's WAL does not change until it is promoted. If it has all of this
+    /// standby's WAL, the standby connects early, so that it can confirm commits as soon as the
+    /// promotion completes.
     ///
-    /// I3: the standby detaches first. Otherwise it could still get WAL from the former primary,
-    /// and PostgreSQL would confirm that WAL to the new one.
+    /// I3: the standby must detach first. Otherwise it could still receive WAL from the former
+    /// primary, and would report that position to the new one.
     fn before_promotion(&self, upstream: Upstream) -> NextStep {
         if self.is_configured(&upstream) {
             return NextStep::Nothing;
@@ -93,8 +94,8 @@ impl Situation<'_> {
         if relation == Relation::Unknown && has_diverged { at_least } else { relation }
     }
 
-    /// A directory that has all the WAL it needs to become consistent (`complete`) starts without
-    /// an upstream and follows the primary later. Any other needs WAL from the primary to start at
+    /// A directory with enough WAL to reach consistency (`complete`) starts without an upstream,
+    /// and is attached later. Any other directory needs WAL from the primary in order to start at
     /// all.
     fn start_standby(&self, upstream: Upstream) -> NextStep {
         let upstream = (!self.seen.complete).then_some(upstream);
@@ -114,9 +115,9 @@ impl Situation<'_> {
         matches!(&self.agent.instructions.upstream, ConfiguredUpstream::Primary(it) if it == wanted)
     }
 
-    /// I7: the control state tells which WAL exists only in this directory. This member's copy of
-    /// the state may be outdated: the primary that it names may have another history by now. So a
-    /// leader with a quorum confirms it first.
+    /// I7: we rely on the control state to tell which WAL exists only in this directory. The local
+    /// copy of that state could be stale, and name a primary whose history has since changed. A
+    /// Raft leader with a quorum must therefore confirm it before anything is replaced.
     fn replace_directory(
         &self,
         state: &StandbyState,
@@ -130,9 +131,9 @@ impl Situation<'_> {
             let refusal = state.refusal.permanent.as_ref().map(Diagnostic::public);
             let why = self.seen.damage().cloned().or(refusal);
             return NextStep::NeedsOperator(diagnostic!(
-                "base backups did not make this member stream ({}), and more of them would fill \
-                 the disk, so the next one waits for an operator",
-                why.unwrap_or("the node's log says why".into())
+                "this member is still not streaming after repeated base backups ({}); more would \
+                 fill the disk, so an operator must request the next one",
+                why.unwrap_or("see the pg_replica log".into())
             ));
         }
         if !self.agent.leader.is_current(self.cx) && self.cx.rules.replace_only_on_current_state() {
@@ -149,19 +150,18 @@ impl Situation<'_> {
     }
 }
 
-/// The elected primary; `None` if there is none.
 pub(super) fn primary_as_upstream(cx: &Context) -> Option<Upstream> {
     upstream(cx.control.elected.primary?, cx)
 }
 
-/// The primary, or the standby from which this member streams instead; `None` without a primary.
+/// This member's cascading source if it has one, and otherwise the primary.
 pub(super) fn upstream_to_follow(cx: &Context) -> Option<Upstream> {
     let primary = primary_as_upstream(cx)?;
     cx.control.cascade_source(cx.me).and_then(|via| upstream(via, cx)).or(Some(primary))
 }
 
-/// A base backup of one of the other standbys, or of the primary. A copy is large, so the own zone
-/// comes first, even if that means the primary.
+/// Lists the sources for a base backup in order of preference. Standbys come first to spare the
+/// primary, but a primary in the same zone is better than a standby in another zone.
 pub(super) fn base_backup(primary: Upstream, cx: &Context) -> Operation {
     let control = &cx.control;
     let me = cx.me;

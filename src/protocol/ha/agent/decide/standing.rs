@@ -1,8 +1,13 @@
-//! I3: only the member itself may connect to a primary. A clone of its host would take its
-//! replication slot, and confirm commits that no election ever asks it for.
+//! Restrictions that apply until the node has verified that it is neither a clone nor a restored
+//! snapshot.
 //!
-//! I2: a host that was restored may find itself elected and not yet promoted, although it has been
-//! the primary of that epoch since. So it becomes no primary before it knows what the others know.
+//! I3: only the real member may connect to a primary. A clone of n2's host would take over n2's
+//! replication slot and confirm commits in its name, but an election would consult only the real
+//! n2, which does not have those commits.
+//!
+//! I2: a host restored from a snapshot may find itself elected but not yet promoted, even though it
+//! has since served as the primary of that epoch. Promoting it again would give the epoch two
+//! histories, so the node first compares its state with that of the other members.
 
 use crate::postgres::Side;
 
@@ -14,12 +19,12 @@ use crate::ha::event::Standing;
 impl Agent {
     pub(crate) fn on_standing(&mut self, standing: Standing, cx: &mut Context) {
         if standing.problem() != self.standing.problem() {
-            cx.log(standing.problem().unwrap_or("this process counts as its member now"));
+            cx.log(standing.problem().unwrap_or("this member's identity has been confirmed"));
         }
         self.standing = standing;
     }
 
-    /// Whether this process is certain enough to be the member to run the operation.
+    /// Whether the node's identity is certain enough for it to run this operation.
     pub(super) fn standing_allows(&self, operation: &Operation, cx: &Context) -> bool {
         if operation.makes_primary() || matches!(operation, Operation::Initdb(_)) {
             let is_recalling = matches!(self.standing, Standing::Recalling(_));
@@ -29,8 +34,9 @@ impl Agent {
         is_member || !operation.connects()
     }
 
-    /// Whether this is known to be a copy, and its standby may receive WAL. In any other standing,
-    /// a server that streams already goes on: the node may only have restarted.
+    /// Whether this host is known to be a clone and its standby may be receiving WAL. While the
+    /// identity is merely unverified, an existing stream is left alone, because the node has
+    /// probably just restarted.
     pub(super) fn receives_as_clone(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.current() else { return false };
         matches!(self.standing, Standing::Copy(_))

@@ -1,4 +1,4 @@
-//! The one place where the agent stops PostgreSQL. Every stop has a reason, and the log names it.
+//! The one place where the agent stops PostgreSQL. Every stop has a reason, which is logged.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,28 +14,29 @@ use crate::ha::context::Context;
 /// Why the node stops its PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum StopReason {
-    /// It may no longer accept writes.
+    /// The server must no longer accept writes.
     Fenced(FenceReason),
-    /// It hangs, or makes no progress.
+    /// The server is hung or is making no progress.
     Overdue(Overdue),
-    /// Only a shutdown sends all WAL to the next primary.
+    /// A clean shutdown is the only way to get all WAL to the next primary.
     #[display("a switchover is in progress")]
     Switchover,
-    /// The data directories of two versions change places.
-    #[display("a major upgrade exchanges its data directory")]
+    /// The old and new data directories are about to be swapped.
+    #[display("a major upgrade is swapping its data directory")]
     Upgrade,
-    /// `pg_replica restart`.
+    /// An operator ran `pg_replica restart`.
     #[display("an operator has requested a restart")]
     Restart,
-    /// Neither `pg_rewind` nor a base backup works beside a running server.
+    /// Both `pg_rewind` and a base backup require the server to be stopped.
     #[display("its data directory has to be rewound or replaced")]
     Replacement,
-    /// I6: a removed member serves nobody.
+    /// I6: a removed member must not serve clients.
     #[display("this member was removed from the cluster")]
     Removed,
 }
 
-/// What is wrong. The log continues each sentence with the limit: "… for 1 s".
+/// Ways in which PostgreSQL can stall. The log appends the time limit to each message, as in "… for
+/// 1 s".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Symptom {
     #[display("an operation has made no progress")]
@@ -44,23 +45,23 @@ pub(crate) enum Symptom {
     Overruled,
     #[display("the election needs this member's WAL position")]
     BlocksElection,
-    #[display("the upgrade was given up")]
+    #[display("the upgrade was aborted")]
     UpgradeAborted,
-    #[display("the upstream sends no WAL any more")]
+    #[display("the upstream is no longer sending WAL")]
     UpstreamLost,
-    #[display("another member can take over sooner, because this primary has not been up")]
+    #[display("another member can take over sooner, because this primary has been down")]
     PrimaryDown,
     #[display("cannot observe PostgreSQL")]
     Unobservable,
-    #[display("it has taken no new sessions")]
+    #[display("it has not accepted new connections")]
     NoLogin,
-    #[display("this host is a clone of the member's host, and must receive no WAL")]
+    #[display("this host is a clone of the member's host, and must not receive WAL")]
     CloneHasUpstream,
-    #[display("it has not answered")]
+    #[display("it has not responded")]
     Hung,
     #[display("its shutdown has made no progress")]
     StuckShutdown,
-    #[display("it is starting, and waits for WAL from an upstream that may be outdated")]
+    #[display("its startup is waiting for WAL from an upstream that may be stale")]
     OldUpstream,
     #[display("it has not streamed from the primary")]
     NoStream,
@@ -71,7 +72,7 @@ pub(crate) enum Symptom {
 pub struct Overdue {
     pub(super) symptom: Symptom,
     pub(super) limit: Duration,
-    /// The operation or the error that it is about.
+    /// The operation being interrupted, or the underlying error.
     pub(super) details: Option<String>,
 }
 
@@ -86,15 +87,15 @@ impl fmt::Display for Overdue {
 }
 
 impl Agent {
-    /// Stops PostgreSQL immediately, unless a stop has failed a moment ago. The reason persists, so
-    /// a later review tries again.
+    /// Kills PostgreSQL, unless a stop has only just failed. In that case the reason will still
+    /// apply at the next review, which tries again.
     pub(super) fn kill(&mut self, why: StopReason, cx: &mut Context) {
         if cx.now >= self.retry.stop_at {
             self.stop(StopMode::Immediate, why, cx);
         }
     }
 
-    /// Requests the stop. It replaces the operation in progress.
+    /// Requests the stop, preempting any operation in progress.
     pub(super) fn stop(&mut self, how: StopMode, why: StopReason, cx: &mut Context) {
         let verb = match how {
             StopMode::Fast => "shutting down",
@@ -116,7 +117,7 @@ impl Agent {
         self.begin(Operation::Stop(how), Some(why), cx);
     }
 
-    /// Why PostgreSQL is being killed, or must be fenced again after a stop that has failed.
+    /// Why PostgreSQL is being killed, or still needs to be fenced after a failed stop.
     pub(crate) fn why_killed(&self, cx: &Context) -> Option<StopReason> {
         let kill = Operation::Stop(StopMode::Immediate);
         let running = self.running.as_ref().filter(|running| running.operation == kill);

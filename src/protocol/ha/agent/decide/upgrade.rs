@@ -1,8 +1,9 @@
-//! A member's steps in a major upgrade (`control::upgrade`). They follow from the control state and
-//! the two data directories, so a node may crash anywhere.
+//! A member's steps in a major upgrade (`control::upgrade`). Each step is derived from the control
+//! state and the two data directories, so the node can safely crash at any point.
 //!
-//! The two directories share their table files, and a write to one ruins the other. So a member
-//! that has both reports to no election and gets no upstream until it has deleted one.
+//! The old and new directories share their relation files through hard links, so writing to one
+//! corrupts the other. While a member has both, it neither takes part in elections nor connects to
+//! an upstream.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ fn run(work: UpgradeWork) -> NextStep {
 }
 
 impl Situation<'_> {
-    /// The steps that come before those of any role.
+    /// These steps take precedence over those of the member's role.
     pub(super) fn step_for_upgrade(&self) -> Option<NextStep> {
         let Self { agent, cx, seen } = *self;
         let pausing = if cx.control.has_no_primary() { cx.control.upgrade.as_ref() } else { None };
@@ -45,7 +46,8 @@ impl Situation<'_> {
             Some(UpgradeStep::Relinking { system_id, .. }) => {
                 self.relink(cx.control.version_to_replace()?, system_id)
             }
-            // Its shutdown then has little to write. Clients can read until then.
+            // A restartpoint now shortens the coming shutdown, and clients can keep reading
+            // meanwhile.
             Some(_) if seen.process == Process::Up && agent.checkpoint_since.is_none() => {
                 Some(NextStep::Run(Operation::Checkpoint))
             }
@@ -78,7 +80,7 @@ impl Situation<'_> {
         }
     }
 
-    /// `pg_upgrade` writes WAL after the recorded end, so it gets one attempt.
+    /// `pg_upgrade` writes WAL past the recorded end position, so it cannot be retried.
     fn convert(&self, upgrade: &Upgrade) -> NextStep {
         let Self { agent, cx, seen } = *self;
         let is_untouched =
@@ -90,11 +92,11 @@ impl Situation<'_> {
                 needs_standbys: cx.control.standbys_for_upgrade() > 0,
             });
         }
-        self.abort(upgrade.id, agent.problem.as_ref().unwrap_or(&"its node has restarted".into()))
+        self.abort(upgrade.id, agent.problem.as_ref().unwrap_or(&"pg_replica has restarted".into()))
     }
 
-    /// I3: only a standby that has replayed the shutdown checkpoint has the primary's table pages.
-    /// `None` if this one needs a base backup instead.
+    /// I3: a standby's relation files match the primary's only if it has replayed the shutdown
+    /// checkpoint. Returns `None` if this standby needs a base backup instead.
     fn relink(&self, old: FormerVersion, new: SystemId) -> Option<NextStep> {
         let Self { agent, cx, seen } = *self;
         let wants_copy = old.keep == Some(cx.me)
@@ -120,7 +122,8 @@ impl Situation<'_> {
         })
     }
 
-    /// The Raft leader waits to see the new version run. Without an upstream, it changes no table.
+    /// The Raft leader needs to see the new version running. A standby with no upstream modifies no
+    /// tables, so a rollback is still possible.
     fn show_new_version(&self) -> NextStep {
         match self.seen.position() {
             _ if self.seen.process.is_down() => START_DETACHED,
@@ -129,16 +132,17 @@ impl Situation<'_> {
         }
     }
 
-    /// The upgrade has ended, and this member still has both directories.
+    /// Deletes one of the two directories after the upgrade has completed or been aborted.
     fn keep_one(&self) -> Option<NextStep> {
         let Self { agent, cx, seen } = *self;
         if seen.system_id == cx.control.system_id {
-            // Parameters first: not even a timeline's history may reach the old archive.
+            // Apply the parameters first, because nothing may reach the old WAL archive, not even a
+            // timeline history file.
             let step = self.maintenance().unwrap_or(run(UpgradeWork::KeepNew));
             return cx.rules.use_one_linked_directory().then_some(step);
         }
         Some(match seen.process {
-            // An outdated control state may lack the decision for the new version.
+            // A stale control state might not yet include the decision to keep the new version.
             _ if !agent.leader.is_current(cx) && cx.rules.use_one_linked_directory() => {
                 NextStep::ConfirmControlState
             }
@@ -154,13 +158,14 @@ impl Situation<'_> {
 }
 
 impl Agent {
-    /// The request whose check this member has passed.
+    /// The upgrade request, if any, whose preflight check this member has passed.
     pub(crate) fn checked_upgrade(&self) -> Option<CommandId> {
         let second = self.postgres.last()?.second_directory.as_ref()?;
         if let SecondDirectory::Empty(id, Some(Ok(()))) = second { Some(*id) } else { None }
     }
 
-    /// L3: whether the data directory may still be exchanged, so that its position is not final.
+    /// L3: whether the data directory may yet be swapped, in which case its WAL position is not
+    /// final.
     pub(crate) fn is_between_versions(&self, cx: &Context) -> bool {
         let has_both = self.postgres.last().is_some_and(|seen| {
             seen.second_directory == Some(SecondDirectory::Old)
@@ -169,14 +174,14 @@ impl Agent {
         cx.control.upgrade.is_some() || (has_both && cx.rules.use_one_linked_directory())
     }
 
-    /// Whether the cluster was upgraded without this data directory.
+    /// Whether this data directory was left behind on the old major version.
     pub(crate) fn has_former_version(&self, cx: &Context) -> bool {
         cx.control.is_former_version(self.postgres.last().and_then(|seen| seen.system_id))
             && cx.rules.discount_former_version()
     }
 
-    /// A longer limit during the primary's shutdown for an upgrade. That shutdown waits for the
-    /// archiver, because no later server could complete the old version's archive.
+    /// Extends a timeout while the primary is shutting down for an upgrade. That shutdown waits for
+    /// the archiver, because no later server could complete the old version's archive.
     pub(super) fn extend_for_upgrade(&self, limit: Duration, cx: &Context) -> Duration {
         let shuts_down =
             self.operation() == Some(&Operation::Stop(StopMode::Fast)) && cx.is_elected();
@@ -188,7 +193,7 @@ impl Agent {
         }
     }
 
-    /// Whether the operation in progress makes a database that the cluster will never use.
+    /// Whether the running operation is building a database that the cluster will never use.
     pub(super) fn works_for_aborted_upgrade(&self, cx: &Context) -> bool {
         let is_of_use = match self.operation() {
             Some(Operation::Upgrade(UpgradeWork::Convert { .. })) => false,

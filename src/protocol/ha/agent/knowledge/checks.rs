@@ -1,9 +1,8 @@
-//! Checks: while its PostgreSQL is up, every member tries what clients need and what a failover
-//! would ask of it. It syncs a file, and logs in to its own server and to those of the others.
+//! While its PostgreSQL is up, each member regularly tests what clients and a failover would need.
+//! It writes and syncs a file, and logs in to its own server and to the other members' servers.
 //!
-//! The agent only reports what fails. The coordinator draws the conclusions
-//! (`coordinator::alive`), because only all reports together tell a dead server from a broken
-//! link.
+//! The agent only reports failures. The coordinator interprets them (`coordinator::alive`), because
+//! it takes reports from several members to distinguish a dead server from a broken network link.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,13 +17,13 @@ use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::report::FailedCheck;
 
-/// How often and how long a member checks. A short `unresponsive_ms` shortens all three, so that
-/// several attempts fit into it.
+/// The timing of the checks. All three values scale down with `unresponsive_ms`, so that several
+/// attempts fit within it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CheckPace {
-    /// The usual pause. Every login costs the server a new process.
+    /// The normal interval. It is fairly long because every login forks a backend.
     pub(crate) interval: Duration,
-    /// The pause after a new refusal, and after every failure without a sign of life.
+    /// The interval after a first rejection, and after any attempt that got no response.
     retry: Duration,
     /// How long one attempt may take.
     limit: Duration,
@@ -41,19 +40,18 @@ impl CheckPace {
         silence.saturating_sub(self.interval)
     }
 
-    /// When a fault ends, every check that it has caused to fail succeeds within this time.
+    /// Once a fault has cleared, every check that it affected succeeds within this time.
     pub(crate) fn recovery(self) -> Duration {
         self.limit + self.retry
     }
 }
 
-/// The state of each check.
 #[derive(Debug, Default)]
 pub(crate) struct Checks(BTreeMap<Check, CheckState>);
 
 #[derive(Debug)]
 struct CheckState {
-    /// When the next attempt begins; `None` while one is in progress.
+    /// When the next attempt is due, or `None` while one is in progress.
     due: Option<Moment>,
     /// The last sign of life, or when the checks began.
     alive_at: Moment,
@@ -62,24 +60,24 @@ struct CheckState {
 }
 
 impl Checks {
-    /// PostgreSQL has stopped. The next server begins without the failures of this one.
+    /// Called when PostgreSQL has stopped, so that the next server does not inherit these failures.
     pub(crate) fn forget(&mut self) {
         self.0.clear();
     }
 
-    /// Why the last check of the disks has failed, if it has.
     pub(crate) fn disk_failure(&self) -> Option<&CheckFailure> {
         self.0.get(&Check::Disk)?.failure.as_ref()
     }
 
-    /// Since when this host's server has given no sign of life to a login, and the last error.
+    /// If local logins are getting no response, returns the time of the last response and the
+    /// latest error.
     pub(crate) fn dead_login(&self) -> Option<(Moment, &str)> {
         let state = self.0.get(&Check::OwnLogin)?;
         let Some(CheckFailure::Dead(why)) = &state.failure else { return None };
         Some((state.alive_at, why.text(Audience::Public)))
     }
 
-    /// The checks whose last attempt has failed.
+    /// The checks whose latest attempt failed.
     pub(crate) fn failed(&self, now: Moment) -> Vec<FailedCheck> {
         let failed = self.0.iter().filter_map(|(check, state)| {
             let failure = state.failure.clone()?;
@@ -91,7 +89,7 @@ impl Checks {
 }
 
 impl Agent {
-    /// Starts the checks that are due, and forgets those that are not needed any more.
+    /// Starts the checks that are due, and drops those that are no longer needed.
     pub(crate) fn start_checks(&mut self, cx: &mut Context) {
         let wanted = self.wanted_checks(cx);
         let now = cx.now;
@@ -116,7 +114,8 @@ impl Agent {
         if !is_up {
             return Vec::new();
         }
-        // A failover needs no login to or from a member without a vote.
+        // Non-voting members take no part in a failover, so logins to and from them are not
+        // checked.
         let matters = |node| cx.control.keeps_data(node) && !cx.control.has_no_vote(node);
         let mut checks = vec![Check::Disk, Check::OwnLogin];
         for (&node, member) in &cx.control.members {
@@ -141,12 +140,12 @@ impl Agent {
         if !is_dead {
             state.alive_at = cx.now;
         }
-        // Most refusals come from a server that is starting, and are over at the next attempt.
-        // The end of a full disk is the end of an outage, so it has to be noticed soon.
+        // Most rejections come from a server that is starting up, so the first retry is quick. A
+        // full disk is always rechecked quickly, because the outage ends when space is freed.
         let is_full = matches!(failure, Some(CheckFailure::Full { .. }));
         let is_settled = failure.is_none() || (!is_dead && !is_full && was_refused);
         state.due = Some(cx.now + if is_settled { pace.interval } else { pace.retry });
-        // One line when the trouble begins and one when it ends, however long it lasts.
+        // Log one line when the check starts failing and one when it recovers.
         match (&state.failure, &failure) {
             (None, Some(why)) => cx.log(why.sentence(check).reveal()),
             (Some(_), None) => cx.log(format!("can {check} again")),

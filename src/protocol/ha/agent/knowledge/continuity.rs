@@ -1,50 +1,56 @@
-//! L6: whether this node knows that its data directory is not older than it was.
+//! L6: tracks whether the data directory can be trusted not to have gone back in time.
 //!
-//! While PostgreSQL is down, its disk may lose writes or be restored from a snapshot, and nothing
-//! on that disk can show it. So the node trusts only what it has watched itself, and forgets
-//! it when it restarts.
+//! While PostgreSQL is down, its disk can lose writes or be restored from a snapshot, and nothing
+//! on that disk would reveal it. Suppose that n2 confirms a commit at LSN 200 and is then restored
+//! to a snapshot that ends at 150. An election that took n2's position at face value would conclude
+//! that the commit was never confirmed. The node therefore trusts only what it has observed
+//! continuously, and deliberately does not persist that knowledge.
 
 use std::time::Duration;
 
 use crate::ids::{Lsn, Moment, WalPosition};
 use crate::postgres::{Observation, Process, Side};
 
-/// A directory that no server uses for longer may have been unmounted or restored. The node
-/// restarts a server much sooner, and until then the kernel still has everything that it wrote.
+/// A directory left unused for longer than this could have been unmounted or restored. The node
+/// normally restarts a server much sooner, while the kernel still holds everything that the server
+/// wrote.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
 
-/// What the node has seen of its PostgreSQL.
 #[derive(Debug, Default)]
 pub(crate) struct Continuity {
     proof: Proof,
-    /// When the directory was last in use; `None` if it has not been since the node's start.
+    /// When the directory was last seen in use by this node process.
     used_at: Option<Moment>,
-    /// Where a primary was last seen to run, if it still runs or has shut down cleanly since.
+    /// The primary's last observed position, provided that it is still running or has since shut
+    /// down cleanly.
     primary_at: Option<WalPosition>,
 }
 
-/// Why the directory has all WAL that this member ever wrote or confirmed.
+/// Evidence that the directory contains all the WAL that this member has ever written or confirmed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Proof {
     #[default]
     None,
-    /// It will have when it reaches this LSN: an upstream's WAL ended there after the last start.
+    /// The directory will be complete when it reaches this LSN, which the upstream reported after
+    /// the last start.
     CatchingUp(Lsn),
-    /// It had when it ended here, and the server has not stopped since.
+    /// The directory was complete at this position, and the server has been running ever since.
     Complete(WalPosition),
-    /// It had when it ended here. The server has stopped since, and has to show that WAL again.
+    /// The directory was complete at this position, but the server has since stopped, and must show
+    /// that it still has that WAL.
     Restarting(WalPosition),
 }
 
 impl Continuity {
-    /// Takes an observation in. `is_starting` says that the node is preparing the server's start.
+    /// `is_starting` is true while the node is preparing to start the server.
     pub(crate) fn update(&mut self, seen: &Observation, is_starting: bool, now: Moment) {
         let is_down = seen.process.is_down();
         let is_primary = seen.side == Side::Primary;
         self.primary_at = match seen.process {
             Process::Up if is_primary => seen.position(),
             Process::Stopping | Process::Hung => self.primary_at,
-            // A shutdown writes WAL. So no older copy of the directory ends after this position.
+            // A shutdown writes a checkpoint record, so no older copy of the directory can extend
+            // past this position.
             Process::Down { clean: true } if is_primary => {
                 self.primary_at.filter(|running| seen.position() > Some(*running))
             }
@@ -72,19 +78,20 @@ impl Continuity {
         }
     }
 
-    /// Whether the directory certainly has all WAL that this member ever wrote or confirmed.
+    /// Whether the directory is certain to contain all the WAL that this member has ever written or
+    /// confirmed.
     pub(crate) fn has_caught_up(&self) -> bool {
         matches!(self.proof, Proof::Complete(_))
     }
 
-    /// Whether a primary that is down has shut down cleanly while this node watched it.
+    /// Whether this node saw the stopped primary shut down cleanly.
     pub(crate) fn may_resume(&self) -> bool {
         self.primary_at.is_some()
     }
 }
 
 impl Proof {
-    /// The proof once a running server has shown where its WAL ends.
+    /// Updates the evidence with the position of a running server.
     fn at(self, position: WalPosition, upstream_end: Option<Lsn>) -> Self {
         let earlier = match self {
             Self::Complete(_) => return Self::Complete(position),
@@ -109,7 +116,7 @@ mod tests {
     const CRASHED: Process = Process::Down { clean: false };
     const SHUT_DOWN: Process = Process::Down { clean: true };
 
-    /// After these observations, each with its time in milliseconds.
+    /// The state after a series of observations, each given with its time in milliseconds.
     fn after(seen: &[(u64, Observation)]) -> Continuity {
         observe(seen, false)
     }

@@ -1,29 +1,27 @@
-//! What this member knows of its data directory beyond the last observation: it decides whether the
-//! directory can follow the primary as it is, or has to be replaced.
+//! Facts about the data directory that outlive a single observation. They help decide whether the
+//! directory can follow the primary or has to be replaced.
 
 use crate::ha::action::Action;
 use crate::ids::{Lsn, SystemId};
 use crate::postgres::Observation;
 
-/// Facts about the data directory that outlive an observation.
 #[derive(Debug, Default)]
 pub(crate) struct DataDirectory {
-    /// The last known end of its WAL. A server that is down may not be able to tell it, but its WAL
-    /// has not become shorter.
+    /// The last known end of WAL. It serves as a lower bound while the server is down and cannot
+    /// report its position.
     pub(crate) last_flush_lsn: Option<Lsn>,
-    /// An immediate stop interrupted a planned one, so only crash recovery can tell where the WAL
+    /// A clean shutdown was cut short by a kill, so only crash recovery can determine where the WAL
     /// ends.
     pub(crate) shutdown_interrupted: bool,
-    /// A rewind, a start or the stream has failed permanently: only a base backup helps.
+    /// Rewinding, starting or streaming has failed permanently.
     pub(crate) needs_base_backup: bool,
-    /// The upgraded database that cannot be made from this directory.
+    /// The system identifier of an upgraded database that could not be built from this directory.
     pub(crate) cannot_relink: Option<SystemId>,
     /// What the node announced before a rewind or base backup that has not succeeded yet.
     pub(crate) announced: Option<Vec<Action>>,
 }
 
 impl DataDirectory {
-    /// Takes what an observation says of the directory.
     pub(crate) fn update(&mut self, observation: &Observation) {
         if observation.receiver.is_some() {
             self.needs_base_backup = false;
@@ -34,7 +32,6 @@ impl DataDirectory {
         self.last_flush_lsn = observation.flush_lsn.or(self.last_flush_lsn);
     }
 
-    /// A base backup or a rewind has replaced the directory.
     pub(crate) fn note_replaced(&mut self) {
         self.announced = None;
         self.last_flush_lsn = None;

@@ -1,50 +1,48 @@
-//! What PostgreSQL was last told. An observation cannot replace this: a change may still come into
-//! force after the observation, and between two connection attempts a standby shows no upstream.
+//! What PostgreSQL was last told to do. Observations are no substitute for this record, because a
+//! change can take effect after an observation, and a standby shows no upstream between connection
+//! attempts.
 
 use crate::ids::Epoch;
 use crate::postgres::{Observation, Side, StartMode, SyncStandbys, Upstream};
 
 use crate::ha::action::Operation;
 
-/// The instructions that are in force, or may still come into force.
+/// The instructions that are in effect or could still take effect.
 #[derive(Debug, Default)]
 pub(crate) struct Instructions {
-    /// The upstream that the configuration names.
     pub(crate) upstream: ConfiguredUpstream,
-    /// The synchronous standbys that were set last. `None` while they are being set, and after an
-    /// operation whose outcome is unknown: then standbys other than the observed ones may come into
-    /// force.
+    /// The most recently configured synchronous standbys. This is `None` during a change, and after
+    /// a change with an unknown outcome, when the observed set could still be replaced.
     pub(crate) sync_standbys: Option<SyncStandbys>,
-    /// PostgreSQL was told to become primary, and no observation has shown yet what came of it.
     pub(crate) promotion: Option<UnconfirmedPromotion>,
 }
 
-/// The upstream that a standby's configuration names.
+/// The upstream in a standby's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ConfiguredUpstream {
-    /// It may be any: an earlier process of this node may have set it, or an operation that changes
-    /// it is in progress or has ended with an unknown outcome.
+    /// A previous node process may have set an upstream, or an operation that changes it is still
+    /// running or had an unknown outcome.
     #[default]
     Unknown,
-    /// None: the standby was detached, or started without one.
+    /// The standby was detached, or was started without an upstream.
     None,
-    /// This primary at this address, under the name of this epoch.
+    /// The standby connects to this upstream, using a name that includes the epoch.
     Primary(Upstream),
 }
 
-/// A promotion that no observation has confirmed yet. Until then this server counts as a primary,
-/// whatever the last observation shows (I5).
+/// A promotion whose result has not been observed yet. In the meantime the server is treated as a
+/// primary, whatever the last observation shows (I5).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnconfirmedPromotion {
-    /// The epoch for which it was told to become primary.
     pub(crate) epoch: Epoch,
-    /// The operation is in progress, or its outcome is unknown: the server may become primary after
-    /// an observation that still shows a standby.
+    /// The operation is still running or had an unknown outcome, so the server could become a
+    /// primary even after it has been observed as a standby.
     may_still_happen: bool,
 }
 
 impl Instructions {
-    /// An operation begins: until it succeeds, the old or the new instructions may be in force.
+    /// From the start of an operation until it succeeds, either the old or the new instructions may
+    /// be in effect.
     pub(crate) fn begin(&mut self, operation: &Operation, epoch: Epoch) {
         let sets_standbys = matches!(operation, Operation::SetSyncStandbys(_));
         if sets_standbys || operation.makes_primary() {
@@ -58,14 +56,12 @@ impl Instructions {
         }
     }
 
-    /// An operation that makes a primary has ended.
     pub(crate) fn note_promotion_outcome(&mut self, outcome_unknown: bool) {
         if let Some(promotion) = &mut self.promotion {
             promotion.may_still_happen = outcome_unknown;
         }
     }
 
-    /// An operation has succeeded.
     pub(crate) fn succeed(&mut self, operation: &Operation) {
         match operation {
             Operation::Follow(upstream)
@@ -98,12 +94,12 @@ impl Instructions {
         }
     }
 
-    /// Updates the instructions from an observation, while `operation` is in progress. The
-    /// observation was requested after the last change.
+    /// Updates the record from an observation that was requested after the last change. `operation`
+    /// is the one currently running.
     pub(crate) fn confirm(&mut self, observation: &Observation, operation: Option<&Operation>) {
         let down = observation.process.is_down();
-        // The next start clears whatever upstream the configuration names. But an operation that
-        // restarts the server may set the upstream afterwards.
+        // The next start clears any configured upstream, unless a running operation is restarting
+        // the server in order to set one.
         if down && !operation.is_some_and(Operation::changes_upstream) {
             self.upstream = ConfiguredUpstream::None;
         }

@@ -1,9 +1,10 @@
-//! What the agent knows of its PostgreSQL, and how it finds out. Nothing here starts an operation.
+//! The agent's knowledge of PostgreSQL, and how it is gathered. Nothing here starts an operation.
 //!
-//! [`observe`] takes observations, and [`postgres_view`] knows how far the last one still holds.
-//! [`checks`] tries what clients and a failover need. The others remember what no observation
-//! shows: [`instructions`] what PostgreSQL was told, [`data_directory`] whether the directory can
-//! follow the primary, and [`continuity`] whether it can have gone back in time.
+//! [`observe`] requests observations, and [`postgres_view`] tracks whether the latest one is still
+//! valid. [`checks`] tests logins and disks. The remaining modules record what a single observation
+//! cannot show: what PostgreSQL was told to do ([`instructions`]), whether a standby has stalled
+//! ([`streaming`]), and whether the data directory needs replacing ([`data_directory`]) or may have
+//! gone back in time ([`continuity`]).
 
 pub(super) mod checks;
 pub(super) mod continuity;

@@ -1,5 +1,5 @@
-//! Observing PostgreSQL, and the two conclusions that rest on an observation: the guard may be
-//! disarmed, and this member may report itself detached.
+//! Requests and processes observations of PostgreSQL. Two safety decisions depend on an
+//! observation: disarming the guard, and reporting this member as detached.
 
 use std::time::Duration;
 
@@ -27,20 +27,20 @@ impl Agent {
             return;
         }
         if requested.is_some() {
-            self.note_failed_observation(&"it does not answer".into(), cx);
+            self.note_failed_observation(&"it is not responding".into(), cx);
         }
         let id = cx.next_action_id();
         self.postgres.requested = Some((id, cx.now));
         cx.actions.push(Action::Observe { id });
     }
 
-    /// PostgreSQL may have changed a moment ago, so an observation in progress does not count.
+    /// Called when PostgreSQL may have just changed, which makes any observation in progress stale.
     pub(crate) fn observe_again(&mut self, cx: &mut Context) {
         self.postgres.outdated_before = cx.now;
         self.observe(cx);
     }
 
-    /// `is_awaited` says that this member's own coordinator waits for the report.
+    /// `is_awaited` is true if the coordinator on this member is waiting for the report.
     pub(crate) fn on_observed(
         &mut self,
         id: ActionId,
@@ -48,12 +48,11 @@ impl Agent {
         is_awaited: bool,
         cx: &mut Context,
     ) {
-        // An answer that comes after another observation was requested is dropped: it would look
-        // newer than it is.
+        // Drop the result of a superseded request, because it would look more recent than it is.
         let requested = self.postgres.requested.take_if(|(known, _)| *known == id);
         let Some((_, requested)) = requested else { return };
         if self.postgres.is_stopped && !self.postgres.is_current(requested) {
-            // It may show the server that has been stopped since.
+            // The observation may predate the stop.
             return self.observe(cx);
         }
         let was_closed = self.postgres.last().is_some() && !self.postgres.serves_clients();
@@ -64,9 +63,10 @@ impl Agent {
         match outcome {
             Outcome::Done(observation) => self.on_observation(*observation, requested, cx),
             Outcome::Failed(why) => self.on_failed_observation(&why.to_diagnostic(), cx),
-            Outcome::Unknown => self.on_failed_observation(&"it does not answer".into(), cx),
+            Outcome::Unknown => self.on_failed_observation(&"it is not responding".into(), cx),
         }
-        // The history takes the end of an outage from this report.
+        // Report immediately when the primary opens, because that marks the end of the outage in
+        // the history.
         let has_opened = was_closed && self.postgres.serves_clients();
         let is_upgrading = cx.control.upgrade.is_some() && cx.control.has_no_primary();
         if self.leader.awaits_observation || is_awaited || has_opened || is_upgrading {
@@ -122,7 +122,7 @@ impl Agent {
         if let Some(last) = self.postgres.last().filter(|it| it.system_id != observation.system_id)
             && (is_upgraded(last) || is_upgraded(&observation))
         {
-            // An upgrade has exchanged the data directory.
+            // An upgrade has swapped the data directory.
             self.directory = DataDirectory::default();
             self.continuity = Continuity::default();
             self.forget_refusal();
@@ -147,7 +147,7 @@ impl Agent {
         }
     }
 
-    /// In async mode, a primary that is cut off commits until its lease ends.
+    /// In async mode, an isolated primary keeps committing until its lease expires.
     fn note_commit(&mut self, seen: &Observation, cx: &Context) {
         let has_written = self.postgres.last().is_some_and(|last| last.flush_lsn < seen.flush_lsn);
         let commits = has_written && self.postgres.serves_clients() && seen.sync.confirmations == 0;
@@ -159,8 +159,9 @@ impl Agent {
         self.unheard_commit = is_unheard.then_some((lease.epoch, cx.now));
     }
 
-    /// PostgreSQL accepts no writes and is not about to. So the guard forgets a lease that is over
-    /// or belongs to an earlier epoch: it could only kill what follows, a rewind for example.
+    /// Called when PostgreSQL is not writable and is not about to be. An expired or obsolete lease
+    /// then protects nothing, and could only make the guard kill whatever runs next, such as a
+    /// rewind.
     fn disarm_guard(&mut self, cx: &mut Context) {
         let Some(lease) = self.lease else { return };
         if cx.is_elected() && self.has_lease(cx) {
@@ -172,9 +173,10 @@ impl Agent {
         cx.timers.clear(Timer::LeaseEnd);
     }
 
-    /// After an epoch has ended: reports this member as detached once its PostgreSQL receives no
-    /// WAL and cannot write. The observation that shows it was requested after the last operation,
-    /// so the WAL position in the report does not change any more.
+    /// L3: during an election, reports this member as detached once PostgreSQL can neither receive
+    /// nor write WAL. The observation must have been requested after the last operation finished.
+    /// Otherwise n2 could report LSN 100, then receive and confirm a commit at 120, and the
+    /// election could pick a member without that commit.
     pub(crate) fn note_detached(&mut self, cx: &mut Context) {
         let Some(detached) = self.newly_detached(cx) else { return };
         if let RoleState::Electing(electing) = &mut self.state {
@@ -202,11 +204,11 @@ impl Agent {
         if seen.may_write() || (keeps_rules && self.may_receive(seen, cx)) {
             return None;
         }
-        // I3: an unmanaged directory has lost the epochs of its timelines. It would rank last, and
-        // so look as if every other member had all of its commits.
+        // I3: an unmanaged directory has lost the record of its timelines' epochs. It would rank
+        // last, wrongly implying that every other member has all of its commits.
         let has_lost_epochs = self.is_unmanaged() && cx.control.has_had_primary();
-        // A rewound directory that lacks WAL cannot start without an upstream. It says so, or the
-        // election would wait for its position.
+        // A rewound directory that is missing WAL cannot start without an upstream. The member
+        // reports that it has no position, so that the election does not wait for one.
         let cannot_start = !seen.complete && seen.process.is_down();
         if !seen.is_usable() || has_lost_epochs || cannot_start || self.has_former_version(cx) {
             return electing.detached.is_none().then_some(Detached { position: None });

@@ -1,4 +1,4 @@
-//! What this member knows of its own PostgreSQL: the last observation, and how far it still holds.
+//! The latest observation of PostgreSQL, and how far it can still be trusted.
 
 use std::time::Duration;
 
@@ -8,17 +8,18 @@ use crate::postgres::{Observation, Process, Side};
 
 use crate::ha::agent::decide::limits::ANSWER_LIMIT;
 
-/// One record can take seconds to replay, but a failover would have to wait for that, too.
+/// How long replay may stand still before it is reported as stalled. A single record can
+/// legitimately take seconds, but would delay a failover just as much.
 const REPLAY_STALL_LIMIT: Duration = Duration::from_secs(3);
 /// At most one failed observation is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// A speed is measured over at least this time.
+/// The minimum interval over which a WAL rate is measured.
 const SPEED_INTERVAL: Duration = Duration::from_secs(1);
-/// With less WAL to replay, the speed of the replay only shows how fast the primary writes.
+/// With a smaller backlog than this, the replay rate merely reflects how fast the primary is
+/// writing.
 const BUSY_REPLAY_BYTES: u64 = 1 << 20;
 const WAL_PAGE_BYTES: u64 = 8 << 10;
 
-/// The observations of PostgreSQL.
 #[derive(Debug, Default)]
 pub(crate) struct PostgresView {
     /// The last observation, and when it was requested.
@@ -29,20 +30,18 @@ pub(crate) struct PostgresView {
     failing: Option<FailingObservations>,
     /// When a failure was last logged.
     failure_logged_at: Option<Moment>,
-    /// A stop has returned and no newer observation has come: no process runs.
+    /// A stop has completed since the last observation, so no process is running.
     pub(crate) is_stopped: bool,
-    /// An operation has changed PostgreSQL at this moment: an observation that was requested before
-    /// may be outdated.
+    /// When PostgreSQL last changed. Observations requested before this time may be stale.
     pub(crate) outdated_before: Moment,
-    /// Since when the observations have shown the process in its present state.
+    /// When the process was first observed in its current state.
     process_since: Moment,
-    /// When an observation last showed that a copy, a start or a shutdown had gone on.
+    /// When a base backup, startup or shutdown was last seen making progress.
     pub(crate) progressed_at: Moment,
-    /// When an observation last showed that the replay had gone on, or had nothing to do.
+    /// When replay was last seen advancing or idle.
     replayed_at: Moment,
-    /// How fast WAL arrives.
     pub(crate) receiving: WalSpeed,
-    /// How fast WAL is replayed, while there is much of it and nothing holds the replay up.
+    /// Measured only while there is a backlog and nothing is blocking replay.
     pub(crate) replaying: WalSpeed,
 }
 
@@ -50,7 +49,7 @@ pub(crate) struct PostgresView {
 #[derive(Debug, Default)]
 pub(crate) struct WalSpeed {
     start: Option<(Lsn, Moment)>,
-    /// `None` until the LSN was known for a whole interval.
+    /// `None` until the LSN has been known for a whole interval.
     pub(crate) bytes_per_second: Option<u64>,
 }
 
@@ -81,12 +80,13 @@ impl PostgresView {
         self.last.as_ref().map(|(observation, _)| observation)
     }
 
-    /// The last observation, unless later ones have failed for longer than a moment.
+    /// The last observation, unless observations have been failing for longer than
+    /// [`ANSWER_LIMIT`].
     pub(crate) fn trusted(&self, now: Moment) -> Option<&Observation> {
         if self.why_unobservable(now).is_some() { None } else { self.last() }
     }
 
-    /// Since when every observation has failed.
+    /// When the current run of failed observations began.
     pub(crate) fn failing_since(&self) -> Option<Moment> {
         self.failing.as_ref().map(|failing| failing.since)
     }
@@ -96,7 +96,7 @@ impl PostgresView {
         self.last().is_some_and(|seen| seen.process == process)
     }
 
-    /// Since when the process has been in this state, if it is.
+    /// When the process entered this state, if it is currently in it.
     pub(crate) fn since(&self, process: Process) -> Option<Moment> {
         self.is(process).then_some(self.process_since)
     }
@@ -120,13 +120,12 @@ impl PostgresView {
         })
     }
 
-    /// Whether a standby has WAL to replay, and for no known reason does not replay it.
+    /// Whether a standby has WAL to replay but is not replaying it, for no known reason.
     pub(crate) fn is_replay_stalled(&self, now: Moment) -> bool {
         self.last().is_some_and(|seen| seen.replay_hold.is_none())
             && now.since(self.replayed_at) > REPLAY_STALL_LIMIT
     }
 
-    /// Stores an observation.
     pub(crate) fn update(&mut self, observation: Observation, requested: Moment, now: Moment) {
         let last_progress = self.last().and_then(|last| last.progress);
         if observation.progress.is_some() && observation.progress != last_progress {
@@ -146,8 +145,8 @@ impl PostgresView {
         self.last = Some((observation, requested));
     }
 
-    /// An observation has failed. Returns whether to log it: the reason is new, and none was logged
-    /// a moment ago.
+    /// Records a failed observation. Returns true if it should be logged, which requires a new
+    /// reason and no recent log line.
     pub(crate) fn note_failure(&mut self, reason: &Diagnostic, now: Moment) -> bool {
         let before = self.failing.take();
         let since = before.as_ref().map_or(now, |failing| failing.since);
@@ -162,13 +161,13 @@ impl PostgresView {
         is_news
     }
 
-    /// Why PostgreSQL cannot be observed, once that has lasted longer than a moment of high load.
+    /// Why PostgreSQL cannot be observed, once the failures have lasted too long to be a load
+    /// spike.
     pub(crate) fn why_unobservable(&self, now: Moment) -> Option<&Diagnostic> {
         let failing = self.failing.as_ref()?;
         (now.since(failing.since) > ANSWER_LIMIT).then_some(&failing.reason)
     }
 
-    /// A stop has returned: no process runs any more.
     pub(crate) fn note_stopped(&mut self) {
         self.is_stopped = true;
         if let Some((observation, _)) = &mut self.last {
@@ -179,8 +178,8 @@ impl PostgresView {
     }
 }
 
-/// Until a commit needs more, a primary flushes only complete pages. The last record may then be
-/// incomplete for many seconds, and a healthy standby waits for the rest of it.
+/// A primary flushes only full WAL pages until a commit forces out the rest. The last record can
+/// therefore stay incomplete for many seconds, and a healthy standby has to wait for it.
 fn has_nothing_to_replay(seen: &Observation) -> bool {
     let awaits_rest_of_record =
         seen.flush_lsn.zip(seen.replay_lsn).is_some_and(|(end, replayed)| {
