@@ -49,7 +49,8 @@ impl From<tokio_postgres::Error> for Error {
         let Some(of_server) = error.as_db_error() else {
             return Self::Disconnected(error.to_string());
         };
-        let (code, text) = (of_server.code(), of_server.message().to_owned());
+        let code = of_server.code();
+        let text = of_server.message().to_owned();
         if [SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED].contains(code) {
             return Self::Conflict(text);
         }

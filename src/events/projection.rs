@@ -226,7 +226,8 @@ pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> 
         .map(|text| parsed(text))
         .collect::<Result<_, _>>()?;
     let number = |column: &str| checkpoint.first().and_then(|row| row[column].as_i64());
-    let (version, mut position) = (number("version"), number("position").unwrap_or(-1));
+    let version = number("version");
+    let mut position = number("position").unwrap_or(-1);
     if version > Some(P::VERSION.into()) {
         return Err(Error::Outdated(format!(
             "a later version of this program derives the tables of {}: update the program",

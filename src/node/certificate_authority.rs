@@ -131,7 +131,8 @@ pub fn provide_with(
             issue(&issuer, &member_name(*node, &wanted.cluster), own)
         })?;
         if pair.kept {
-            let (ca, key) = (directory.join("ca.crt"), pair.file.with_extension("key"));
+            let ca = directory.join("ca.crt");
+            let key = pair.file.with_extension("key");
             Certificates::read(&ca, &pair.file, &key)?.check_as_member(*node, &wanted.cluster)?;
         }
         provided.push(pair);
@@ -396,7 +397,8 @@ mod tests {
     #[test]
     fn a_member_needs_its_name_as_the_common_name_too() {
         let check = |common_name: &str| {
-            let (params, key) = (authority_params("main"), KeyPair::generate().unwrap());
+            let params = authority_params("main");
+            let key = KeyPair::generate().unwrap();
             let root = params.self_signed(&key).unwrap().pem();
             let mut leaf = CertificateParams::new(["n1.main.pg-replica".into()]).unwrap();
             leaf.distinguished_name.push(DnType::CommonName, common_name);
@@ -422,10 +424,12 @@ mod tests {
     #[test]
     fn the_expiry_is_that_of_the_certificate_or_of_its_ca_if_that_comes_first() {
         let expiry = |of_authority: i32, own: i32| {
-            let (mut params, key) = (authority_params("main"), KeyPair::generate().unwrap());
+            let mut params = authority_params("main");
+            let key = KeyPair::generate().unwrap();
             params.not_after = rcgen::date_time_ymd(of_authority, 1, 1);
             let root = params.self_signed(&key).unwrap().pem();
-            let (mut leaf, own_key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            let mut leaf = CertificateParams::default();
+            let own_key = KeyPair::generate().unwrap();
             leaf.not_after = rcgen::date_time_ymd(own, 1, 1);
             let leaf = leaf.signed_by(&own_key, &Issuer::new(params, key)).unwrap().pem();
             let pem = |text: String| Pem { file: String::new(), text: text.into() };
@@ -453,7 +457,8 @@ mod tests {
 
     #[test]
     fn members_trust_each_other_if_one_knows_the_secret_that_the_other_signs_with() {
-        let (old, new) = ("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp", "Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf");
+        let old = "q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp";
+        let new = "Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf";
         let issue = |text: &str| {
             let secret = SharedSecret::new(text).unwrap();
             secret.issue("main", "n1.main.pg-replica", &["db1"]).unwrap().pem()
@@ -473,7 +478,8 @@ mod tests {
             let issued = SharedSecret::new(secret).unwrap().issue("main", "n1", &[]).unwrap();
             issued.pem()[0].keys_of_authorities()
         };
-        let (one, other) = ("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp", "Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf");
+        let one = "q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp";
+        let other = "Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf";
         assert_eq!(keys(one), keys(one));
         assert_ne!(keys(one), keys(other));
     }

@@ -33,8 +33,8 @@ pub(super) async fn accept_all<S: Sockets, Served>(
 ) where
     Served: Future<Output = io::Result<()>> + Send + 'static,
 {
-    let (slots, warnings) =
-        (ConnectionSlots::new(max), PeerWarnings::<<S::Rt as AsyncRuntime>::Instant>::default());
+    let slots = ConnectionSlots::new(max);
+    let warnings = PeerWarnings::<<S::Rt as AsyncRuntime>::Instant>::default();
     loop {
         let (stream, from) = match S::accept(&listener).await {
             Ok(accepted) => accepted,

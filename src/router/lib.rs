@@ -21,7 +21,8 @@ pub fn parse_in_every_way(bytes: &[u8]) {
     let _ = message::Opening::parse(bytes);
     let greeting = || Greeting::of_test(1);
     let mut session = ClientSession::new(greeting());
-    let (mut of_client, mut of_server) = (Vec::new(), Vec::new());
+    let mut of_client = Vec::new();
+    let mut of_server = Vec::new();
     let mut rest = bytes;
     // Each step is one byte that says what happens, one for a length, and the input.
     while let [what, length, tail @ ..] = rest {

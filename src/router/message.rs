@@ -160,7 +160,8 @@ impl Problem {
 
     /// Appends it as a message. `severity` is `ERROR`, or `FATAL` if the session ends.
     pub(crate) fn put(&self, output: &mut Vec<u8>, severity: &str) {
-        let (code, text) = (self.code, self.text.replace('\0', ""));
+        let code = self.code;
+        let text = self.text.replace('\0', "");
         let body = format!("S{severity}\0V{severity}\0C{code}\0Mpg_replica router: {text}\0\0");
         put(output, server::ERROR, &[body.as_bytes()]);
     }
@@ -208,7 +209,9 @@ impl Opening {
 impl Startup {
     fn parse(version: u32, body: &[u8]) -> Option<Self> {
         let texts: Vec<&[u8]> = body.strip_suffix(b"\0\0")?.split(|byte| *byte == 0).collect();
-        let (mut startup, mut unknown, mut count) = (Self::default(), Vec::new(), 0_u32);
+        let mut startup = Self::default();
+        let mut unknown = Vec::new();
+        let mut count = 0_u32;
         for pair in texts.chunks(2) {
             let &[name @ [_, ..], value] = pair else { return None };
             if name == b"user" {

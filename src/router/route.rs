@@ -119,7 +119,8 @@ impl KnownMembers {
         };
         let is_of_primary = (answer.epoch, Some(answer.member)) == (page.epoch, page.primary);
         if is_of_primary || !new.continues(route) {
-            (new.is_open, new.is_unreachable) = (is_of_primary && answer.is_open, false);
+            new.is_open = is_of_primary && answer.is_open;
+            new.is_unreachable = false;
             self.primary_heard_at = now;
         }
         self.positions.extend(answer.flush_lsn.filter(|_| is_of_primary).map(|lsn| (now, lsn)));
@@ -208,7 +209,8 @@ mod tests {
     fn a_standby_that_is_behind_gets_no_clients() {
         let mut known = KnownMembers::new(vec!["a".into(), "b".into()]);
         let mut offers = |second, replayed| {
-            let (now, route) = (Duration::from_secs(second), &mut Route::default());
+            let now = Duration::from_secs(second);
+            let route = &mut Route::default();
             known.hear("a", &page(1, second), now, route);
             known.hear("b", &page(2, replayed), now, route);
             known.standbys(now) == ["two"]

@@ -104,7 +104,8 @@ impl LogCommand for Deallocate {
     }
 
     fn decide(&self, history: &History) -> Result<Vec<NewEvent>, String> {
-        let (tenant, machine) = (self.tenant.clone(), self.machine.clone());
+        let tenant = self.tenant.clone();
+        let machine = self.machine.clone();
         match used(history.of(&machine))?.get(&tenant) {
             None | Some(0) => Err(format!("{tenant} has no cores on {machine}")),
             Some(&cores) => {
@@ -179,7 +180,8 @@ async fn work(database: Config, number: u64, until: Instant) -> Result<Work, Err
     while Instant::now() < until {
         let id = Uuid::new_v4();
         let random = id.as_u128() as u64;
-        let (tenant, machine) = (tenant(random % TENANTS), machine((random >> 8) % MACHINES));
+        let tenant = tenant(random % TENANTS);
+        let machine = machine((random >> 8) % MACHINES);
         let began = Instant::now();
         let actor = format!("worker {number}");
         let ended = if (random >> 16).is_multiple_of(2) {
@@ -231,7 +233,9 @@ pub(crate) async fn run(
         log.project::<Machines>().await?;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let (mut carried_out, mut refused, mut longest) = (Vec::new(), 0, Duration::ZERO);
+    let mut carried_out = Vec::new();
+    let mut refused = 0;
+    let mut longest = Duration::ZERO;
     for worker in workers {
         let done = worker.await??;
         carried_out.extend(done.carried_out);

@@ -46,7 +46,8 @@ const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 /// of a load balancer need no certificate.
 pub async fn serve<S: Sockets>(listener: S::Listener, router: Router, tls: Option<Certificates>) {
     accept_all::<S, _>(listener, "HTTP API", CONNECTIONS_MAX, |stream, from, slot| {
-        let (router, tls) = (router.clone(), tls.clone());
+        let router = router.clone();
+        let tls = tls.clone();
         async move {
             let handled = handle_connection::<S>(stream, from, router, tls, Arc::new(slot));
             with_timeout::<S::Rt, _>(CONNECTION_MAX, handled).await?

@@ -45,7 +45,8 @@ pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
 #[cfg(fuzzing)]
 pub fn messages_in<T: DeserializeOwned>(bytes: &[u8]) -> impl Iterator<Item = T> {
     use tokio_util::codec::Decoder;
-    let (mut frames, mut buffer) = (frames(), bytes::BytesMut::from(bytes));
+    let mut frames = frames();
+    let mut buffer = bytes::BytesMut::from(bytes);
     std::iter::from_fn(move || frames.decode(&mut buffer).ok()?).filter_map(|frame| {
         drop((decode::<super::Handshake>(&frame), decode::<super::HandshakeReply>(&frame)));
         Some(decode::<super::Envelope<T>>(&frame).ok()?.body)
@@ -67,7 +68,9 @@ mod tests {
         for message in ["first", "", "third"] {
             frames().encode(encode(&message).unwrap(), &mut wire).unwrap();
         }
-        let (mut decoder, mut buffer, mut seen) = (frames(), BytesMut::new(), Vec::new());
+        let mut decoder = frames();
+        let mut buffer = BytesMut::new();
+        let mut seen = Vec::new();
         for byte in wire {
             buffer.extend_from_slice(&[byte]);
             while let Some(frame) = decoder.decode(&mut buffer).unwrap() {

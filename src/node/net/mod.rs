@@ -97,7 +97,8 @@ impl<I> Default for PeerWarnings<I> {
 impl<I: Instant> PeerWarnings<I> {
     /// Logs a warning about `peer`, unless the same one was logged recently.
     pub(crate) fn warn(&self, peer: &str, problem: &str) {
-        let (mut recent, line) = (self.0.lock(), format!("{peer}: {problem}"));
+        let mut recent = self.0.lock();
+        let line = format!("{peer}: {problem}");
         recent.retain(|_, at| at.elapsed() < REPEAT_WARNING_AFTER);
         if !recent.contains_key(&line) && recent.len() < WARNINGS_MAX {
             tracing::warn!("{line}");

@@ -88,7 +88,8 @@ async fn handshake<S: Sockets>(
     network: &Weak<NetworkState<S>>,
 ) -> io::Result<Option<(FramedTls<S::Stream>, AcceptedClient)>> {
     let Some(network) = network.upgrade() else { return Ok(None) };
-    let (source, checked_with) = (stream.peer_address()?.to_string(), network.tls.now());
+    let source = stream.peer_address()?.to_string();
+    let checked_with = network.tls.now();
     let own = network.identity.node;
     let (stream, certificate) = checked_with.accept(stream).await.inspect_err(|why| {
         let problem = format!("{own} refused its connection: TLS handshake failed: {why}");
@@ -104,7 +105,8 @@ async fn handshake<S: Sockets>(
         network.warnings.warn(&source, &format!("{own} refused its connection: {why}"));
     }
     stream.send(encode(&reply)?).await?;
-    let (node, tls) = (handshake.from, network.tls.clone());
+    let node = handshake.from;
+    let tls = network.tls.clone();
     let client = AcceptedClient { node, source, certificate, tls, checked_with };
     Ok(accepted.then_some((stream, client)))
 }
@@ -172,7 +174,8 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
                     drop(permit);
                 });
                 // If the inbox is full, the request is dropped and its caller times out.
-                let (from, source) = (client.node, client.source.clone());
+                let from = client.node;
+                let source = client.source.clone();
                 let _ = inbox.try_send(Incoming { from, source, request: body, reply });
             }
         }

@@ -128,7 +128,9 @@ async fn the_certificate_of_a_removed_member_cannot_keep_a_member_out() {
     serve(two, 2);
     sleep(Duration::from_millis(20)).await;
     let first = serde_json::to_vec(&Handshake { from: NodeId(3), ..handshake() });
-    let (first, removed, mut clients) = (first.unwrap(), tls(3).now(), Vec::new());
+    let first = first.unwrap();
+    let removed = tls(3).now();
+    let mut clients = Vec::new();
     for _ in 0..server::CONNECTIONS_MAX {
         let stream = TcpStream::connect(&to_two.address).await.unwrap();
         stream.set_nodelay(true).unwrap();

@@ -126,8 +126,11 @@ impl Certificates {
 
     /// Takes the CAs, a certificate, and its key.
     pub fn new(pem: [Pem; 3]) -> Result<Self, TlsError> {
-        let (chain, key, roots) = (pem[1].certificates()?, pem[2].key()?, pem[0].certificates()?);
-        let (provider, store) = (provider(), Arc::new(pem[0].root_store()?));
+        let chain = pem[1].certificates()?;
+        let key = pem[2].key()?;
+        let roots = pem[0].certificates()?;
+        let provider = provider();
+        let store = Arc::new(pem[0].root_store()?);
         let asking =
             || WebPkiClientVerifier::builder_with_provider(store.clone(), provider.clone());
         let listening = |verifier: ClientCertVerifierBuilder| {
@@ -139,8 +142,8 @@ impl Certificates {
                 .map_err(mismatch)?;
             Ok(TlsAcceptor::from(Arc::new(server)))
         };
-        let (members_only, any_client) =
-            (listening(asking())?, listening(asking().allow_unauthenticated())?);
+        let members_only = listening(asking())?;
+        let any_client = listening(asking().allow_unauthenticated())?;
         let client = client_config(&pem[0], Some((&pem[1], &pem[2])))?;
         let connector = TlsConnector::from(Arc::new(client));
         let loaded = Loaded { pem, roots, chain, members_only, any_client, connector };
@@ -149,7 +152,8 @@ impl Certificates {
 
     /// From now on these are the same as `new`. Returns whether that is a change.
     pub fn replace(&self, new: &Self) -> bool {
-        let (new, mut present) = (new.now(), self.0.lock());
+        let new = new.now();
+        let mut present = self.0.lock();
         let differs = new.pem != present.pem;
         if differs {
             *present = new;
@@ -183,7 +187,8 @@ impl Certificates {
     /// them.
     pub fn check_as_member(&self, node: NodeId, cluster: &str) -> Result<(), TlsError> {
         self.check_names(&[member_name(node, cluster)])?;
-        let (loaded, name) = (self.now(), member_name(node, cluster));
+        let loaded = self.now();
+        let name = member_name(node, cluster);
         loaded.check(KeyUsage::client_auth())?;
         let parsed = EndEntityCert::try_from(&loaded.chain[0]).map_err(mismatch)?;
         // In DER: the identifier of the common name, a type of string, a length, and the text.
@@ -358,7 +363,8 @@ fn verify_at(
 ) -> Result<(), webpki::Error> {
     let (shown, between) = chain.split_first().ok_or(webpki::Error::BadDer)?;
     let anchors: Result<Vec<_>, _> = roots.iter().map(webpki::anchor_from_trusted_cert).collect();
-    let (shown, algorithms) = (EndEntityCert::try_from(shown)?, webpki::ALL_VERIFICATION_ALGS);
+    let shown = EndEntityCert::try_from(shown)?;
+    let algorithms = webpki::ALL_VERIFICATION_ALGS;
     shown.verify_for_usage(algorithms, &anchors?, between, time, usage, None, None).map(drop)
 }
 

@@ -90,7 +90,8 @@ impl<E: NodeEnv> NodeContext<E> {
     /// Starts a task that is dropped when the node ends. Boxed, because the future is many
     /// kilobytes long and would be copied several times.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let (ended, task) = (self.ended.clone(), Box::pin(task));
+        let ended = self.ended.clone();
+        let task = Box::pin(task);
         drop(E::Rt::spawn(async move {
             drop(select(pin!(ended.acquire()), task).await);
         }));

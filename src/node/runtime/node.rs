@@ -217,7 +217,8 @@ impl<E: NodeEnv> NodeLoop<E> {
     fn step(&mut self, event: Event) {
         #[cfg(feature = "sim")]
         self.assert_consistent();
-        let (now, mut actions) = (self.context.env.clock().now(), Vec::new());
+        let now = self.context.env.clock().now();
+        let mut actions = Vec::new();
         self.core.step(now, event.clone(), &mut actions);
         self.context.observer.stepped(now, &event, &actions, &self.core);
         for action in actions {
@@ -229,7 +230,8 @@ impl<E: NodeEnv> NodeLoop<E> {
 
     #[cfg(feature = "sim")]
     fn assert_consistent(&self) {
-        let (core, raft) = (&self.core, &self.context.raft);
+        let core = &self.core;
+        let raft = &self.context.raft;
         // I8: the core acts only on what a restart cannot undo.
         assert!(core.control().version <= raft.control().version, "the core is ahead of the store");
         assert!(core.raft().term <= raft.term(), "the core knows a term that Raft does not");

@@ -99,7 +99,8 @@ impl ClientSession {
         }
         self.to_server.clear();
         self.held.clear();
-        (self.next_error, self.is_warned) = (None, false);
+        self.next_error = None;
+        self.is_warned = false;
         if let (Link::Up, Loss::Silent, Some(request)) = (&self.link, &loss, &mut self.request) {
             request.losses += u32::from(request.sent.is_some());
         }
@@ -284,7 +285,8 @@ impl ClientSession {
             return self.close("57P01", "the new primary gives the session other settings");
         }
         to.put_parameters(&self.server, &mut self.to_client);
-        (self.server, self.moves) = (to, self.moves + 1);
+        self.server = to;
+        self.moves = self.moves + 1;
         if let Some(request) = &mut self.request {
             if request.is_cancelled && plan.next_error.is_none() {
                 plan.sends_request = false;

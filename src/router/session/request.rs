@@ -207,7 +207,8 @@ impl ClientRequest {
     }
 
     pub(super) fn stop_keeping(&mut self, why: &'static str) {
-        (self.messages, self.not_kept) = (Vec::new(), Some(why));
+        self.messages = Vec::new();
+        self.not_kept = Some(why);
     }
 
     /// The client gets this reply.

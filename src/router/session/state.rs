@@ -57,7 +57,8 @@ impl Greeting {
     #[must_use]
     pub fn parse(key: u64, messages: &[u8]) -> Self {
         let mut greeting = Self::default();
-        (greeting.state.key, greeting.state.answered) = (key, 1);
+        greeting.state.key = key;
+        greeting.state.answered = 1;
         for message in message::messages(messages) {
             if message.kind() == server::PARAMETER {
                 greeting.state.note(message);
@@ -87,7 +88,8 @@ impl Greeting {
 impl SessionState {
     /// Takes a `ParameterStatus`.
     pub(super) fn note(&mut self, message: Message<'_>) {
-        let (name, value) = (message.text(0), message.text(1));
+        let name = message.text(0);
+        let value = message.text(1);
         let text = String::from_utf8_lossy(value);
         let mut numbers = text.split(' ').map(|it| u64::from_str_radix(it, 16).unwrap_or_default());
         let mut number = || numbers.next().unwrap_or_default();

@@ -71,7 +71,8 @@ impl Statements {
             Change::Remove(name) => self.by_name.remove(&key(&name)),
             Change::RemoveAllNamed => {
                 self.by_name.retain(|name, _| name.is_empty());
-                (self.bytes, self.pin) = (self.by_name.values().map(Statement::bytes).sum(), None);
+                self.bytes = self.by_name.values().map(Statement::bytes).sum();
+                self.pin = None;
                 None
             }
             Change::Nothing => None,

@@ -51,7 +51,8 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn new(members: Vec<String>, files: CertificateFiles) -> Result<Self, String> {
         let connectors = files.load(None).map_err(|why| why.to_string())?.into();
-        let (started, known) = (Instant::now(), KnownMembers::new(members).into());
+        let started = Instant::now();
+        let known = KnownMembers::new(members).into();
         let (route, busy, last_error, lsn) = Default::default();
         Ok(Self { route, started, files, connectors, known, busy, last_error, lsn })
     }
@@ -114,7 +115,8 @@ impl Cluster {
         let page: RoutePage = serde_json::from_slice(&answer.body).map_err(|_| {
             format!("{address} answers {}; is it the HTTP port of a member?", answer.status)
         })?;
-        let (mut known, now) = (self.known.lock(), self.started.elapsed());
+        let mut known = self.known.lock();
+        let now = self.started.elapsed();
         if !known.believes(address, &answer.names, &page, now) {
             return Err(format!("{address} is not one of the cluster's members with data"));
         }
@@ -141,8 +143,11 @@ impl Cluster {
 }
 
 pub(super) async fn follow_primary(shared: Arc<Shared>) -> Infallible {
-    let (mut asked_at, mut answered_at) = (Instant::now(), Instant::now());
-    let (mut turn, mut reads, mut calm) = (0, 0, CALM_INTERVAL);
+    let mut asked_at = Instant::now();
+    let mut answered_at = Instant::now();
+    let mut turn = 0;
+    let mut reads = 0;
+    let mut calm = CALM_INTERVAL;
     loop {
         let counts = &shared.counts;
         let now_reads = counts.server_reads.load(Relaxed);
@@ -153,12 +158,14 @@ pub(super) async fn follow_primary(shared: Arc<Shared>) -> Infallible {
         let is_urgent = counts.waiting.get() > 0 && !shared.cluster.route.borrow().is_open;
         let mut addresses = Vec::new();
         if is_urgent || turn == 0 {
-            (addresses, turn) = (shared.cluster.addresses(), turn + 1);
+            addresses = shared.cluster.addresses();
+            turn = turn + 1;
         } else if asked_at.elapsed() >= if is_overdue { OVERDUE_INTERVAL } else { calm } {
             let all = shared.cluster.addresses();
             addresses.extend(all.get(turn % all.len().max(1)).cloned());
             calm = CALM_INTERVAL.min(ROUND.div_f64(all.len().max(1) as f64));
-            (asked_at, turn) = (Instant::now(), turn + 1);
+            asked_at = Instant::now();
+            turn = turn + 1;
         }
         for address in addresses {
             if shared.cluster.busy.lock().insert(address.clone()) {
@@ -177,7 +184,8 @@ async fn ask_and_rest(shared: Arc<Shared>, address: String) {
 }
 
 pub(super) async fn follow_members(shared: Arc<Shared>) {
-    let (cluster, mut has_warned) = (&shared.cluster, false);
+    let cluster = &shared.cluster;
+    let mut has_warned = false;
     for turn in 0.. {
         let addresses = cluster.addresses();
         if let Some(address) = addresses.get(turn % addresses.len().max(1)) {

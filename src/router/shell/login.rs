@@ -73,14 +73,17 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
     mut attempt: impl FnMut(Route, Server) -> F,
 ) -> Result<T, Failure> {
     let _waiting = shared.counts.waiting.enter();
-    let (mut routes, mut last_failure) = (shared.cluster.route.subscribe(), None);
+    let mut routes = shared.cluster.route.subscribe();
+    let mut last_failure = None;
     let attempts = async {
-        let (mut pause, mut failed) = (RETRY_PAUSE, Route::default());
+        let mut pause = RETRY_PAUSE;
+        let mut failed = Route::default();
         loop {
             let _ = timeout(BLIND_INTERVAL, routes.wait_for(|route| route.is_open)).await;
             let route = routes.borrow().clone();
             let Some(primary) = route.primary.clone() else { continue };
-            let (address, tried) = (primary.address.clone(), attempt(route.clone(), primary));
+            let address = primary.address.clone();
+            let tried = attempt(route.clone(), primary);
             let result = tokio::select! {
                 result = timeout(ATTEMPT_LIMIT, tried) => result,
                 _ = routes.wait_for(|now| !now.continues(&route)) => continue,
@@ -154,12 +157,16 @@ impl SavedLogin {
         to: &Server,
         mut client: Option<&mut Connection>,
     ) -> Result<LoggedIn, Failure> {
-        let (mut server, key) = (connect_with_tls(shared, to).await?, random()?);
+        let mut server = connect_with_tls(shared, to).await?;
+        let key = random()?;
         let own = format!("pg_replica.router_key\0{key:x} {:x}\0\0", self.first_process_id);
-        let (mut startup, version) = (Vec::new(), message::VERSION.to_be_bytes());
+        let mut startup = Vec::new();
+        let version = message::VERSION.to_be_bytes();
         message::put_packet(&mut startup, &[&version, &self.startup.parameters, own.as_bytes()]);
         server.send(startup).await?;
-        let (mut said, mut notices, mut scram) = (Vec::new(), Vec::new(), None);
+        let mut said = Vec::new();
+        let mut notices = Vec::new();
+        let mut scram = None;
         while said.len() + notices.len() < KEPT_BYTES_MAX {
             let bytes = server.message().await?;
             match Message(&bytes).kind() {
@@ -202,7 +209,8 @@ impl SavedLogin {
             }
             (CLEAR_TEXT, None) => [&self.password(client).await?[..], b"\0"].concat(),
             (MD5, None) => {
-                let (password, salt) = (self.password(client).await?, data.try_into());
+                let password = self.password(client).await?;
+                let salt = data.try_into();
                 let hash = md5_hash(&self.startup.user, &password, salt.unwrap_or_default());
                 [hash.as_bytes(), b"\0"].concat()
             }

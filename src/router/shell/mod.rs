@@ -93,8 +93,8 @@ struct Shared {
 
 impl Shared {
     fn too_many_sessions(&self) -> Problem {
-        let (most, remedy) =
-            (self.sessions_max, "raise --max-sessions, or the limit on open files");
+        let most = self.sessions_max;
+        let remedy = "raise --max-sessions, or the limit on open files";
         Problem::new("53300", format!("all {most} sessions are in use; {remedy}"))
     }
 
@@ -170,7 +170,8 @@ impl Router {
 
     /// Serves clients until `stop`, and then lets their transactions end.
     pub async fn run(self, stop: impl Future<Output = ()>) {
-        let (shared, mut accepting) = (self.shared, JoinSet::new());
+        let shared = self.shared;
+        let mut accepting = JoinSet::new();
         let room = Arc::new(Semaphore::new((shared.sessions_max + SPARE_CLIENTS) as usize));
         for (listener, service) in self.listeners {
             accepting.spawn(accept(listener, service, shared.clone(), room.clone()));

@@ -57,7 +57,8 @@ pub(super) async fn bind_tcp(
     let mut found: Vec<_> = lookup_host(address.to_string()).await.map_err(cannot)?.collect();
     found.sort();
     found.dedup();
-    let (mut sockets, mut last_error) = (Vec::new(), ErrorKind::AddrNotAvailable.into());
+    let mut sockets = Vec::new();
+    let mut last_error = ErrorKind::AddrNotAvailable.into();
     for at in found {
         match kept.bind(at).await {
             Ok(socket) => sockets.push(socket),

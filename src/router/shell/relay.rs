@@ -49,7 +49,8 @@ pub(super) async fn cancel(key: [u8; 8], shared: &Shared) -> Option<()> {
     let session = shared.cancellations.lock().get(&key)?.clone();
     session.wanted.notify_one();
     let (to, key) = session.target.lock().clone()?;
-    let (mut server, mut request) = (login::connect_with_tls(shared, &to).await.ok()?, Vec::new());
+    let mut server = login::connect_with_tls(shared, &to).await.ok()?;
+    let mut request = Vec::new();
     message::put_packet(&mut request, &[&message::CANCEL_REQUEST.to_be_bytes(), &key]);
     server.send(request).await.ok()?;
     server.receive().await.ok()
@@ -119,11 +120,13 @@ impl Relay<'_> {
     fn attach(&mut self, login: LoggedIn) {
         let target = login.route.primary.clone().map(|to| (to, login.greeting.cancel_key));
         *self.cancellation.target.lock() = target;
-        (self.server, self.route) = (Some(login.server), login.route);
+        self.server = Some(login.server);
+        self.route = login.route;
     }
 
     async fn run(&mut self, credentials: &mut SavedLogin) {
-        let (cancellation, shared) = (self.cancellation.clone(), self.shared);
+        let cancellation = self.cancellation.clone();
+        let shared = self.shared;
         let mut routes = shared.cluster.route.subscribe();
         let mut detached = None;
         loop {
@@ -158,7 +161,8 @@ impl Relay<'_> {
     }
 
     async fn find_server(&mut self, credentials: &mut SavedLogin) -> Result<(), Gone> {
-        let (cancellation, shared) = (self.cancellation.clone(), self.shared);
+        let cancellation = self.cancellation.clone();
+        let shared = self.shared;
         let mut is_cancelled = self.session.is_cancelled();
         let given_up = async {
             if !is_cancelled {

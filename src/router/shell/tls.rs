@@ -38,8 +38,9 @@ impl CertificateFiles {
         let ca = Pem::read(&self.ca)?;
         let (certificate, key) = self.own.clone().unzip();
         let read = |file: Option<PathBuf>| file.map(|file| Pem::read(&file)).transpose();
-        let (server_ca, certificate, key) =
-            (read(self.server_ca.clone())?, read(certificate)?, read(key)?);
+        let server_ca = read(self.server_ca.clone())?;
+        let certificate = read(certificate)?;
+        let key = read(key)?;
         let pems = vec![Some(ca.clone()), server_ca.clone(), certificate.clone(), key.clone()];
         if let Some(same) = present.filter(|present| present.pems == pems) {
             return Ok(same.clone());

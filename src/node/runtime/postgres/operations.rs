@@ -116,8 +116,8 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
         let is_stop = |queued: &QueuedOperation| matches!(queued.operation, Operation::Stop(_));
         assert!(!self.waiting.iter().any(is_stop), "a stop waits for its turn");
         // The ID tells the order in which the core has decided.
-        let (ended, waiting) =
-            (self.ended.iter().map(|it| it.0), self.waiting.iter().map(|it| it.id));
+        let ended = self.ended.iter().map(|it| it.0);
+        let waiting = self.waiting.iter().map(|it| it.id);
         assert!(ended.chain(waiting).is_sorted_by(|a, b| a < b), "operations are out of order");
     }
 
@@ -176,8 +176,10 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
 
     fn call_postgres(&self, queued: QueuedOperation) -> OperationFuture {
         let QueuedOperation { id, epoch, operation } = queued;
-        let (postgres, rules) = (self.postgres.clone(), self.rules);
-        let (generation, own) = (self.generation.clone(), self.generation.load(Ordering::SeqCst));
+        let postgres = self.postgres.clone();
+        let rules = self.rules;
+        let generation = self.generation.clone();
+        let own = self.generation.load(Ordering::SeqCst);
         let is_overtaken = move || generation.load(Ordering::SeqCst) != own;
         Box::pin(async move {
             let result = perform::<Rt>(postgres, rules, epoch, &operation, is_overtaken).await;

@@ -36,7 +36,8 @@ pub(crate) struct WrittenHistory {
 
 pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let Some(postgres) = context.env.postgres() else { return };
-    let (node, clock) = (context.config.node, context.env.clock());
+    let node = context.config.node;
+    let clock = context.env.clock();
     let written = &context.written_history;
     let mut logged = None;
     let mut failures = 0;

@@ -99,7 +99,8 @@ pub(crate) fn untrusted_notice<E: NodeEnv>(
 }
 
 fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
-    let (now, forced_quorums) = (context.env.clock().now(), &context.forced_quorums);
+    let now = context.env.clock().now();
+    let forced_quorums = &context.forced_quorums;
     let was_known = forced_quorums.notice(now).is_some();
     forced_quorums.rivals.lock().entry(rival).or_insert((now, now)).1 = now;
     if let Some(notice) = forced_quorums.notice(now).filter(|_| !was_known) {
@@ -116,7 +117,8 @@ pub(crate) async fn ask_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
 /// Keeps asking. A member that answers with another store ID is asked at once.
 pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let clock = context.env.clock();
-    let (mut turn, mut had_leader_at) = (0, clock.now());
+    let mut turn = 0;
+    let mut had_leader_at = clock.now();
     let mut due = clock.now() + ASK_INTERVAL;
     loop {
         let met = pin!(context.raft.process().met_other_store.notified());
@@ -133,7 +135,8 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             all.extend(lost_with_own_address(&context.raft.control()).into_keys());
             let count = if has_leader { 1 } else { all.len() };
             asked.extend(all.iter().cycle().skip(turn % all.len().max(1)).take(count));
-            (turn, due) = (turn + 1, now + ASK_INTERVAL);
+            turn = turn + 1;
+            due = now + ASK_INTERVAL;
         }
         asked.into_iter().for_each(|node| context.spawn(ask(context.clone(), node)));
         E::Rt::sleep(ASK_PAUSE).await;
@@ -142,7 +145,8 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
 
 /// The members from which this node would accept a recovery.
 fn others<E: NodeEnv>(context: &NodeContext<E>) -> Vec<NodeId> {
-    let (own, control) = (context.config.node, context.raft.control());
+    let own = context.config.node;
+    let control = context.raft.control();
     let asks = control.members.contains_key(&own) && context.config.rules.stop_when_declared_lost();
     control.data_members().filter(|node| asks && *node != own).collect()
 }

@@ -37,7 +37,8 @@ pub(crate) fn begin<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
 }
 
 async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
-    let (own, named) = (context.config.node, &context.config.addresses);
+    let own = context.config.node;
+    let named = &context.config.addresses;
     let mut known: BTreeSet<NodeId> = named.keys().copied().collect();
     let mut removed_by_any = BTreeSet::new();
     while is_before_membership(&context.raft.control(), own) {

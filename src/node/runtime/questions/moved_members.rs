@@ -50,7 +50,8 @@ pub(crate) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
         let may_correct = node != context.config.node || control.members.len() == 1;
         if may_correct && member.address != in_file.node {
             let at = |address: String| Peer { node, address, store_id: member.store_id };
-            let (old, new) = (at(member.address.clone()), at(in_file.node.clone()));
+            let old = at(member.address.clone());
+            let new = at(in_file.node.clone());
             context.spawn(look_for(context.clone(), old, new));
         }
     }
@@ -59,18 +60,21 @@ pub(crate) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
 /// Ends when the record changes: from then on it is newer than the file, which the node has read at
 /// its start.
 async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer) {
-    let (own, node) = (context.config.node, old.node);
+    let own = context.config.node;
+    let node = old.node;
     let is_on_record = || {
         let control = context.raft.control();
         control.members.get(&node).is_some_and(|member| member.address == old.address)
     };
-    let (new_addresses, mut is_refused) = (&context.raft.process().new_addresses.0, false);
+    let new_addresses = &context.raft.process().new_addresses.0;
+    let mut is_refused = false;
     while is_on_record() {
         // The member's own file has to agree, because this node's file may be the outdated one.
         if ask(&context, &old).await.is_some() {
             new_addresses.lock().remove(&node);
         } else if let Some(found) = ask(&context, &new).await.filter(|it| it.node == new.address) {
-            let (from, address) = (old.address.clone(), found.node);
+            let from = old.address.clone();
+            let address = found.node;
             let both = (from.clone(), address.clone());
             if new_addresses.lock().insert(node, both).is_none() {
                 tracing::info!(

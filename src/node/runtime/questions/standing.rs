@@ -51,12 +51,15 @@ pub(crate) struct AwaitedVoters {
 
 /// Asks the other voters how far they are, and keeps the core informed.
 pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
-    let (raft, clock) = (&context.raft, context.env.clock());
+    let raft = &context.raft;
+    let clock = context.env.clock();
     let boot_mark = context.env.disk().boot_mark(FILE);
     let has_booted = boot_mark.is_none() || boot_mark != raft.store().boot_mark();
     let mut unsaved_mark = boot_mark.filter(|_| has_booted);
     context.spawn(ask_voters(context.clone(), has_booted));
-    let (mut stage, mut since, mut told) = (RecallStage::Asking, clock.now(), None);
+    let mut stage = RecallStage::Asking;
+    let mut since = clock.now();
+    let mut told = None;
     loop {
         let recall_changed = pin!(raft.recall_changed());
         raft.review_candidacy();
@@ -113,7 +116,8 @@ fn standing(
 
 /// The voters for which this member has just waited as long as an election would.
 pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
-    let (now, awaited) = (context.env.clock().now(), context.awaited.lock().clone());
+    let now = context.env.clock().now();
+    let awaited = context.awaited.lock().clone();
     let just_over = |until: Moment| until <= now && now.since(until) < context.raft.election_wait();
     awaited.filter(|it| just_over(it.until)).map(|it| it.silent).unwrap_or_default()
 }
@@ -133,7 +137,9 @@ pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Optio
 /// Asks the other voters until enough of them have answered, or the time is over. After a boot,
 /// that time begins with the first sign of another member: alone, this one can do nothing anyway.
 async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) {
-    let (own, raft, clock) = (context.config.node, &context.raft, context.env.clock());
+    let own = context.config.node;
+    let raft = &context.raft;
+    let clock = context.env.clock();
     // The others may have gone on without this member while its host was off.
     let (asked_all, has_asked_all) = oneshot::channel();
     let asker = context.clone();
@@ -154,10 +160,12 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
         let answer = E::Rt::timeout(REVIEW_INTERVAL, asking.next()).await.ok().flatten();
         if let Some((voter, progress)) = answer {
             silent.remove(&voter);
-            (needed, others) = (needed - 1, others.furthest(progress));
+            needed = needed - 1;
+            others = others.furthest(progress);
         }
         if has_booted && (answer.is_some() || raft.was_called()) {
-            let (silent, limit) = (silent.clone(), raft.election_wait());
+            let silent = silent.clone();
+            let limit = raft.election_wait();
             let until = *until.get_or_insert(clock.now() + limit);
             *context.awaited.lock() =
                 (needed > 0).then_some(AwaitedVoters { silent, limit, until });
@@ -201,7 +209,8 @@ mod tests {
         use RecallStage::{Asking, Complete, LacksEntries, LacksEpoch};
         let stages = [Asking, LacksEpoch, LacksEntries, Complete];
         let of = |own: &Standing, waited| stages.map(|it| standing(own.clone(), it, waited, None));
-        let (member, quiet) = (Standing::Member, Standing::Recalling(None));
+        let member = Standing::Member;
+        let quiet = Standing::Recalling(None);
         let at_first = [quiet.clone(), quiet, member.clone(), member.clone()];
         assert_eq!(of(&member, Duration::ZERO), at_first);
         assert_eq!(of(&member, EXPLAIN_AFTER)[1].problem(), Some(LACKS_EPOCH));

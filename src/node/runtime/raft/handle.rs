@@ -133,10 +133,12 @@ impl<E: NodeEnv> RaftHandle<E> {
         observer: Arc<dyn Observer>,
     ) -> Result<Self, OpenError> {
         let library = Arc::new(library_config(&config)?);
-        let (node, rules) = (config.node, config.rules);
+        let node = config.node;
+        let rules = config.rules;
         let process = Arc::new(OwnProcess::new(node, env.entropy().clone()));
         let new_store_id = StoreId(env.entropy().next_u64());
-        let (cluster, release) = (config.cluster.clone(), config.release.clone());
+        let cluster = config.cluster.clone();
+        let release = config.release.clone();
         let owner = StoreOwner { node, cluster, release, new_store_id };
         let (store, stored) = Store::open(env.disk(), owner, rules).await?;
         let present = stored.control.elected.epoch;

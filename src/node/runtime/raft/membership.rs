@@ -42,7 +42,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// the quorum, but could not help to commit.
     async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<(), String> {
         let lagging = || {
-            let (own, behind) = (self.0.config.node, self.view().behind);
+            let own = self.0.config.node;
+            let behind = self.view().behind;
             let mut others = new_voters.iter().map(|id| NodeId(*id)).filter(|id| *id != own);
             others.find(|id| behind.get(id).is_none_or(|lag| *lag > NEAR_ENTRIES_MAX))
         };

@@ -58,7 +58,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         request: RaftRequest,
     ) -> Result<RaftResponse, Box<dyn Error + Send + Sync>> {
         self.admit(&request.call).await?;
-        let (raft, vote) = (&self.0.raft, request.from.into());
+        let raft = &self.0.raft;
+        let vote = request.from.into();
         let voted = |it: VoteResponse<TypesOf<E>>| RaftResponse::Vote {
             ballot: it.vote.into(),
             granted: it.vote_granted,
@@ -66,7 +67,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         };
         Ok(match request.call {
             RaftCall::Append { previous, entries, committed } => {
-                let (prev_log_id, leader_commit) = (convert(previous), convert(committed));
+                let prev_log_id = convert(previous);
+                let leader_commit = convert(committed);
                 #[cfg(feature = "sim")]
                 let entries = entries.into_iter().map(|it| it.read_by(&self.0.config.release));
                 let entries: Vec<_> = entries.into_iter().map(Entry::from).collect();
@@ -75,7 +77,8 @@ impl<E: NodeEnv> RaftHandle<E> {
                     .await?
             }
             RaftCall::Vote { last, asked_by } => {
-                let (last_log_id, leadership_transfer_from) = (convert(last), convert(asked_by));
+                let last_log_id = convert(last);
+                let leadership_transfer_from = convert(asked_by);
                 voted(raft.vote(VoteRequest { vote, last_log_id, leadership_transfer_from }).await?)
             }
             RaftCall::PreVote { last } => {
@@ -99,7 +102,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         &self,
         request: AppendEntriesRequest<TypesOf<E>>,
     ) -> Result<RaftResponse, RaftError<TypesOf<E>>> {
-        let (is_heartbeat, committed) = (request.entries.is_empty(), request.leader_commit);
+        let is_heartbeat = request.entries.is_empty();
+        let committed = request.leader_commit;
         // A majority has already accepted what is committed.
         let entries = request.entries.iter().filter(|entry| Some(entry.log_id) > committed);
         let _changes = self.await_promised(entries.filter_map(|entry| self.decisive(entry))).await;
@@ -125,7 +129,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         &self,
         request: AppendEntriesRequest<TypesOf<E>>,
     ) -> Result<AppendResult<TypesOf<E>>, RaftError<TypesOf<E>>> {
-        let (vote, previous) = (request.vote, request.prev_log_id);
+        let vote = request.vote;
+        let previous = request.prev_log_id;
         let is_heartbeat = request.entries.is_empty();
         let raft = &self.0.raft;
         let mut answer = pin!(raft.append_entries(request));

@@ -116,7 +116,8 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypesOf<E>>, StreamingError<TypesOf<E>>> {
-        let (progress, control) = ((&snapshot.meta).into(), snapshot.snapshot);
+        let progress = (&snapshot.meta).into();
+        let control = snapshot.snapshot;
         let sent = self.call(vote, RaftCall::Snapshot { progress, control }, option.hard_ttl());
         match E::Rt::select2(cancel, sent).await {
             Select2::First(closed) => Err(closed.into()),
@@ -131,7 +132,8 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: TransferLeaderRequest<TypesOf<E>>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypesOf<E>>, RpcFailure<E>> {
-        let (to, last) = (NodeId(*request.to_node_id()), convert(request.last_log_id().copied()));
+        let to = NodeId(*request.to_node_id());
+        let last = convert(request.last_log_id().copied());
         let call = RaftCall::TransferLeader { to, last };
         self.call(*request.from_leader(), call, option.hard_ttl()).await.map(|_| Ok(()))
     }
@@ -155,7 +157,8 @@ impl<E: NodeEnv> RaftConnection<E> {
             RaftCall::TransferLeader { .. } => RPCTypes::TransferLeader,
         };
         let PeerConnector { network, config, process, control, refusing } = &self.connector;
-        let (control, mut peer) = (control.borrow_watched().clone(), self.peer.clone());
+        let control = control.borrow_watched().clone();
+        let mut peer = self.peer.clone();
         if let Some(member) = control.members.get(&peer.node)
             && member.store_id == peer.store_id
         {

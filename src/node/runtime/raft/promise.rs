@@ -143,7 +143,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         &self,
         entries: impl IntoIterator<Item = DecisiveEntry>,
     ) -> Vec<VoterChange<E>> {
-        let (mut changes, mut admitted_at) = (Vec::new(), Moment::default());
+        let mut changes = Vec::new();
+        let mut admitted_at = Moment::default();
         for entry in entries {
             admitted_at =
                 admitted_at.max(self.0.promised.lock().receive(entry, self.0.config.rules));

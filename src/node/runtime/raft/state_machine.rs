@@ -122,7 +122,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
                     applied
                 }
                 EntryPayload::Membership(membership) => {
-                    (progress.group, progress.group_since) = ((&membership).into(), id);
+                    progress.group = (&membership).into();
+                    progress.group_since = id;
                     Applied::Done
                 }
             };

@@ -33,7 +33,8 @@ pub enum PeerKind {
 
 impl PeerKind {
     pub(crate) fn of<E: NodeEnv>(context: &NodeContext<E>, from: NodeId) -> Self {
-        let (raft, control) = (&context.raft, context.raft.control());
+        let raft = &context.raft;
+        let control = context.raft.control();
         let own = context.config.node;
         if from != own
             && is_before_membership(&control, own)
@@ -74,7 +75,8 @@ impl PeerKind {
             ),
             Request::Recall => Ok(()),
             Request::Raft(request) => {
-                let (sender, its_term) = (request.from.node, request.from.term);
+                let sender = request.from.node;
+                let its_term = request.from.term;
                 if sender != from {
                     return Err("the Raft message is in the name of another member");
                 }

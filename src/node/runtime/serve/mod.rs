@@ -32,7 +32,8 @@ const RELAY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Answers requests until the network is shut down.
 pub(crate) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
-    let (store_id, node) = (context.raft.store_id(), Arc::downgrade(&context));
+    let store_id = context.raft.store_id();
+    let node = Arc::downgrade(&context);
     context.env.network().set_known(Box::new(move |from| {
         let kind = node.upgrade().map(|context| PeerKind::of(&context, from));
         !matches!(kind, None | Some(PeerKind::Outsider | PeerKind::NotIntroduced))

@@ -272,7 +272,8 @@ impl Senders {
         self.suspects.retain(|_, it| now.since(it.last) < REPORT_FOR);
         let key = (claim.member.node, claim.source.clone());
         let before = self.suspects.remove(&key).filter(|it| it.process == claim.stamp.process);
-        let (process, address) = (claim.stamp.process, claim.member.address.clone());
+        let process = claim.stamp.process;
+        let address = claim.member.address.clone();
         let first = before.as_ref().map_or(now, |it| it.first);
         let suspect = Suspect { process, address, doubt, first, last: now };
         let is_news = suspect.lasts() && !before.is_some_and(|it| it.lasts());
@@ -424,7 +425,8 @@ mod tests {
 
     #[test]
     fn a_process_hears_that_it_cannot_be_reached_only_if_that_lasts() {
-        let (mut senders, booted) = (Senders::default(), claim(6, "10.0.0.1"));
+        let mut senders = Senders::default();
+        let booted = claim(6, "10.0.0.1");
         for _ in 0..100 {
             senders.refuse(&booted, Doubt::NoAnswerYet, at(1));
         }
@@ -435,7 +437,8 @@ mod tests {
 
     #[test]
     fn a_process_is_confirmed_again_after_its_member_was_moved() {
-        let (mut senders, mut claim) = (Senders::default(), claim(5, "10.0.0.1"));
+        let mut senders = Senders::default();
+        let mut claim = claim(5, "10.0.0.1");
         senders.confirm(&claim);
         claim.member.address = "10.0.0.9:7400".into();
         assert!(!senders.believes(&claim));
@@ -443,7 +446,8 @@ mod tests {
 
     #[test]
     fn only_a_process_that_keeps_being_refused_is_reported() {
-        let (mut senders, clone) = (Senders::default(), claim(6, "10.0.0.9"));
+        let mut senders = Senders::default();
+        let clone = claim(6, "10.0.0.9");
         assert_eq!(senders.refuse(&clone, Doubt::Copy, at(1)), None);
         assert_eq!(senders.notices(at(5)), []);
         let news = senders.refuse(&clone, Doubt::Copy, at(5));

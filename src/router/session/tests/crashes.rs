@@ -257,13 +257,17 @@ const TRANSACTIONS: [&str; 11] = [
 
 /// Returns the world at the end, or what is wrong.
 fn run(seed: u64, faults: &[(usize, Fault)]) -> Result<World, String> {
-    let (mut world, mut client) = (World::new(seed, Vec::new()), Client::default());
+    let mut world = World::new(seed, Vec::new());
+    let mut client = Client::default();
     message::put(&mut world.of_client, client::PARSE, &[b"show\0show\0\0\0"]);
     message::put(&mut world.of_client, client::SYNC, &[]);
     world.answer();
-    (world.steps, world.faults) = (0, faults.to_vec());
+    world.steps = 0;
+    world.faults = faults.to_vec();
     let mut draw = || TRANSACTIONS[world.random.random_range(0..TRANSACTIONS.len())];
-    let (first, second, third) = (draw(), draw(), draw());
+    let first = draw();
+    let second = draw();
+    let third = draw();
     let pin = if seed.is_multiple_of(10) { "listen" } else { "show" };
     let mut rows = 0..;
     'session: for transaction in [first, pin, second, third, "show"] {

@@ -187,7 +187,8 @@ impl Backend {
         }
         let is_unreported = self.setting != self.reported;
         self.report("pinned", if self.listens || is_unreported { "has state" } else { "" });
-        (self.request, self.has_statement) = (self.request + 1, false);
+        self.request = self.request + 1;
+        self.has_statement = false;
         let _ = self.put(server::READY, status);
     }
 }

@@ -7,7 +7,8 @@ use crate::session::{ClientSession, Greeting, Need};
 /// Empty messages of these types. A space separates the client's turn from the server's. Returns
 /// the types that have reached the server, and the session after the loss of the server.
 fn converse(turns: &str) -> (String, ClientSession) {
-    let (mut session, mut of_client) = (ClientSession::new(Greeting::of_test(1)), Vec::new());
+    let mut session = ClientSession::new(Greeting::of_test(1));
+    let mut of_client = Vec::new();
     for (turn, kinds) in turns.split(' ').enumerate() {
         let mut of_server = Vec::new();
         let input = if turn % 2 == 0 { &mut of_client } else { &mut of_server };
@@ -64,7 +65,8 @@ fn a_client_that_has_every_reply_to_its_preparations_waits_for_nothing() {
 #[test]
 fn one_request_cannot_fill_the_memory() {
     let is_pinned_by = |is_of_client: bool, kind: u8, body: &[u8]| {
-        let (mut session, mut input) = (ClientSession::new(Greeting::of_test(1)), Vec::new());
+        let mut session = ClientSession::new(Greeting::of_test(1));
+        let mut input = Vec::new();
         message::put(&mut input, b'B', &[]);
         session.read_client(&mut input);
         for _ in 0..40 {

@@ -23,7 +23,8 @@ pub(super) fn begin_again(
     first: &ControlState,
     identity: &[u8],
 ) -> Result<(), redb::Error> {
-    let (mut meta, mut log) = (transaction.open_table(META)?, transaction.open_table(LOG)?);
+    let mut meta = transaction.open_table(META)?;
+    let mut log = transaction.open_table(LOG)?;
     let mut aside = transaction.open_table(RETAINED)?;
     for row in meta.iter()? {
         let (key, value) = row?;

@@ -210,7 +210,8 @@ impl<D: Disk> Store<D> {
     /// Saves the first control state after a recovery. The store begins again with it when it is
     /// opened the next time.
     pub(crate) async fn save_recovery(&self, first: &ControlState) -> io::Result<()> {
-        let (needs, first) = (first.needs.clone(), serde_json::to_vec(first)?);
+        let needs = first.needs.clone();
+        let first = serde_json::to_vec(first)?;
         self.transact(Durability::Immediate, move |transaction| {
             transaction.open_table(META)?.insert(RECOVERY, first.as_slice())?;
             note_level(transaction, &needs)
@@ -353,7 +354,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         self.cache().entries.extend(entries.into_iter().map(|e| (e.log_id.index, e)));
         // The Raft library does nothing else while this function runs, so a slow disk would delay
         // the renewal of leases.
-        let (store, turn) = (self.clone(), self.store.request.next_turn());
+        let store = self.clone();
+        let turn = self.store.request.next_turn();
         drop(Rt::spawn(async move {
             let insert = move |transaction: &WriteTransaction| {
                 let mut log = transaction.open_table(LOG)?;
