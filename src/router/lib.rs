@@ -1,5 +1,5 @@
 //! `pg_replica router`: a process beside the application that moves its sessions to the next
-//! primary. `docs/applications/router.md` says what it promises.
+//! primary. `docs/applications/router.md` says opcode it promises.
 //!
 //! * [`session`] decides everything about one session, without any input or output.
 //! * [`route`] chooses the primary and the standbys, also without any.
@@ -19,26 +19,26 @@ pub fn parse_in_every_way(bytes: &[u8]) {
     use session::{ClientSession, Greeting};
 
     let _ = message::Opening::parse(bytes);
-    let greeting = || Greeting::of_test(1);
+    let greeting = || Greeting::for_test(1);
     let mut session = ClientSession::new(greeting());
-    let mut of_client = Vec::new();
-    let mut of_server = Vec::new();
+    let mut from_client = Vec::new();
+    let mut from_server = Vec::new();
     let mut rest = bytes;
-    // Each step is one byte that says what happens, one for a length, and the input.
-    while let [what, length, tail @ ..] = rest {
+    // Each step is one byte that says opcode happens, one for a length, and the input.
+    while let [opcode, length, tail @ ..] = rest {
         let input;
         (input, rest) = tail.split_at(tail.len().min(usize::from(*length)));
-        match what % 8 {
-            0..=2 => of_client.extend(input),
-            3..=5 => of_server.extend(input),
+        match opcode % 8 {
+            0..=2 => from_client.extend(input),
+            3..=5 => from_server.extend(input),
             6 => session.cancel(),
             _ => {
-                of_server.clear();
+                from_server.clear();
                 session.lose_server();
-                session.move_to(Greeting::of_test(u64::from(*length)));
+                session.move_to(Greeting::for_test(u64::from(*length)));
             }
         }
-        session.read_server(&mut of_server);
-        session.read_client(&mut of_client);
+        session.read_server(&mut from_server);
+        session.read_client(&mut from_client);
     }
 }

@@ -117,13 +117,15 @@ impl KnownMembers {
             primary: page.primary.and_then(server),
             ..*route
         };
-        let is_of_primary = (answer.epoch, Some(answer.member)) == (page.epoch, page.primary);
-        if is_of_primary || !new.continues(route) {
-            new.is_open = is_of_primary && answer.is_open;
+        let is_from_primary = (answer.epoch, Some(answer.member)) == (page.epoch, page.primary);
+        if is_from_primary || !new.continues(route) {
+            new.is_open = is_from_primary && answer.is_open;
             new.is_unreachable = false;
             self.primary_heard_at = now;
         }
-        self.positions.extend(answer.flush_lsn.filter(|_| is_of_primary).map(|lsn| (now, lsn)));
+        if is_from_primary && let Some(lsn) = answer.flush_lsn {
+            self.positions.push_back((now, lsn));
+        }
         self.review_standby(at, answer, now);
         std::mem::replace(route, new) != *route
     }
@@ -165,8 +167,8 @@ impl KnownMembers {
     #[must_use]
     pub fn addresses(&self, now: Duration) -> Vec<String> {
         let mut addresses: BTreeSet<&String> = self.apis.values().collect();
-        let lacks_some = self.page.postgres.keys().any(|node| !self.apis.contains_key(node));
-        if addresses.is_empty() || lacks_some || self.is_silent_for(SILENCE_MAX, now) {
+        let is_incomplete = self.page.postgres.keys().any(|node| !self.apis.contains_key(node));
+        if addresses.is_empty() || is_incomplete || self.is_silent_for(SILENCE_MAX, now) {
             addresses.extend(&self.named);
         }
         addresses.into_iter().cloned().collect()

@@ -115,7 +115,9 @@ async fn drill(
         allows_weak_logins: false,
         sessions_max: SESSIONS_MAX,
     };
-    drop(tokio::spawn(Router::open(options).await?.run(std::future::pending())));
+    drop(tokio::spawn(
+        Router::open(options).await.map_err(|why| format!("{why:#}"))?.run(std::future::pending()),
+    ));
     execute(&local, &format!("{DROP}; {CREATE}")).await?;
     let faults = async {
         let crash =

@@ -97,7 +97,8 @@ impl RouterArgs {
             let on = |kind| signal(kind).map_err(|why| CliError::failed(why.to_string()));
             // The first process of a container ignores the signals that it does not handle.
             let (mut term, mut int) = (on(SignalKind::terminate())?, on(SignalKind::interrupt())?);
-            let router = Router::open(options).await.map_err(CliError::usage)?;
+            let router =
+                Router::open(options).await.map_err(|why| CliError::usage(format!("{why:#}")))?;
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
             router.run(async { _ = select(pin!(term.recv()), pin!(int.recv())).await }).await;
             Ok(())

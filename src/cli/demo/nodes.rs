@@ -207,7 +207,12 @@ impl DemoCluster {
             allows_weak_logins: false,
             sessions_max: SESSIONS_MAX,
         };
-        drop(tokio::spawn(Router::open(options).await?.run(std::future::pending())));
+        drop(tokio::spawn(
+            Router::open(options)
+                .await
+                .map_err(|why| format!("{why:#}"))?
+                .run(std::future::pending()),
+        ));
         Ok(())
     }
 

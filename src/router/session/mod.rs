@@ -197,11 +197,15 @@ impl ClientSession {
     /// Ends the session, because it cannot go on for this reason. The error says what is known
     /// about the open request; `code` applies if no request can have committed.
     pub fn close(&mut self, code: &'static str, why: &str) {
-        let known = self.request.as_ref().map(|it| (it.committed, it.sent.is_some()));
-        let known = self.pin.map(|_| (Committed::Perhaps, true)).or(known);
+        let known = if self.pin.is_some() {
+            // Requests are no longer being tracked, so assume the worst.
+            Some((Committed::Unknown, true))
+        } else {
+            self.request.as_ref().map(|request| (request.committed, request.sent.is_some()))
+        };
         self.end(match known {
             None | Some((Committed::Nothing, false)) => Problem::new(code, why),
-            Some((Committed::Nothing | Committed::Perhaps, _)) => Problem::new(
+            Some((Committed::Nothing | Committed::Unknown, _)) => Problem::new(
                 MAY_HAVE_COMMITTED,
                 format!("the last request may have committed; {why}"),
             ),
@@ -274,9 +278,10 @@ impl ClientSession {
     /// Whether this message is next. If so, it becomes a part of the open request.
     fn admits(&mut self, kind: u8, size: usize, whole: Option<Message<'_>>) -> bool {
         let is_up = self.is_up();
-        let is_of_copy = matches!(kind, client::COPY_DATA | client::COPY_DONE | client::COPY_FAIL);
+        let is_copy_message =
+            matches!(kind, client::COPY_DATA | client::COPY_DONE | client::COPY_FAIL);
         let open = self.request.as_ref();
-        if let Some(request) = open.filter(|it| it.is_complete() && !is_of_copy) {
+        if let Some(request) = open.filter(|it| it.is_complete() && !is_copy_message) {
             if request.may_be_stuck() {
                 self.pin.get_or_insert("has mixed messages whose answers cannot be counted");
             } else if self.pin.is_none() {
@@ -289,12 +294,12 @@ impl ClientSession {
             self.close("57P01", "the server was lost during an unfinished request; connect again");
             return false;
         }
-        let can_be_kept = open.is_none_or(|request| request.has_room_for(size) && !is_of_copy);
+        let can_be_kept = open.is_none_or(|request| request.has_room_for(size) && !is_copy_message);
         self.has_large_input = !is_up && (whole.is_none() || !can_be_kept);
         if self.has_large_input || kind == client::TERMINATE {
             return !self.has_large_input;
         }
-        if is_of_copy {
+        if is_copy_message {
             // Outside a request, the server ignores it.
             if let Some(request) = &mut self.request {
                 request.stop_keeping("was in a COPY");

@@ -6,7 +6,7 @@
 use crate::message::{self, Message, Problem, client, server};
 use crate::route::{Route, WAIT_LIMIT};
 
-use super::replies::is_farewell;
+use super::replies::is_shutdown_error;
 use super::request::{ClientRequest, Committed, Seen, Sent};
 use super::rules::Rule;
 use super::state::{Greeting, SessionState};
@@ -104,10 +104,14 @@ impl ClientSession {
         if let (Link::Up, Loss::Silent, Some(request)) = (&self.link, &loss, &mut self.request) {
             request.losses += u32::from(request.sent.is_some());
         }
-        let pin = self.why_pinned().filter(|_| Rule::ClosePinnedSession.holds());
-        match pin.map(|why| format!("the server is gone, and a session that {why} cannot move")) {
-            Some(why) => self.close("57P01", &why),
-            None => self.link = Link::Lost(loss),
+        match self.why_pinned() {
+            Some(pin) if Rule::ClosePinnedSession.holds() => {
+                let why = format!(
+                    "the server connection was lost, and the session cannot move because it {pin}"
+                );
+                self.close("57P01", &why);
+            }
+            Some(_) | None => self.link = Link::Lost(loss),
         }
     }
 
@@ -136,24 +140,24 @@ impl ClientSession {
         let is_same_start = self.server.start.is_some_and(|lost| lost.id == start.id);
         if is_same_start && self.rules.move_only_to_another_start() {
             // The old session may still run.
-            let Loss::Announced(Some(farewell)) = loss else {
+            let Loss::Announced(Some(fatal_error)) = loss else {
                 return self.close("08006", "the connection to the server broke");
             };
-            self.to_client.append(farewell);
+            self.to_client.append(fatal_error);
             self.link = Link::Ended(None);
             return;
         }
         if to.identity != self.server.identity {
             return self.close("57P01", "another role or database now has the session's name");
         }
-        let step = Move { to, awaited: 1, committed: Committed::Perhaps, plan: None };
+        let step = Move { to, awaited: 1, committed: Committed::Unknown, plan: None };
         let sent = self.request.as_ref().and_then(|request| request.sent);
-        match sent.filter(|_| self.rules.ask_what_was_committed()) {
-            Some(Sent { key, number, after }) => {
+        match sent {
+            Some(Sent { key, number, after }) if self.rules.ask_what_was_committed() => {
                 self.command("find_commit", &format!("{key:x} {number:x} {:x}", after.0));
                 self.link = Link::Moving(step);
             }
-            None => self.restore(Move { committed: Committed::Nothing, ..step }),
+            Some(_) | None => self.restore(Move { committed: Committed::Nothing, ..step }),
         }
     }
 
@@ -161,7 +165,7 @@ impl ClientSession {
     pub(super) fn continue_move(&mut self, message: Message<'_>) {
         let Link::Moving(step) = &mut self.link else { return };
         match message.kind() {
-            _ if is_farewell(message) => self.lose(Loss::Announced(None)),
+            _ if is_shutdown_error(message) => self.lose(Loss::Announced(None)),
             // Probably from `FAILING`. If not, the status of the transaction will be wrong.
             server::ERROR if message.code() == b"42601" && self.status == FAILED => {}
             server::ERROR => {
@@ -174,7 +178,7 @@ impl ClientSession {
                     b"commit" => Committed::ByCommit,
                     b"result" => Committed::WithResult,
                     b"state" => Committed::WithState,
-                    _ => Committed::Perhaps,
+                    _ => Committed::Unknown,
                 };
             }
             server::PARAMETER => step.to.note(message),
@@ -211,7 +215,9 @@ impl ClientSession {
             Ok(plan) => plan,
             Err((code, why)) => return self.close(code, why),
         };
-        if let Some(request) = self.request.as_mut().filter(|_| !plan.sends_request) {
+        if !plan.sends_request
+            && let Some(request) = &mut self.request
+        {
             request.take_changes().into_iter().for_each(|change| self.statements.apply(change));
         }
         self.command("restore_settings", &String::from_utf8_lossy(&self.server.settings.clone()));
@@ -245,17 +251,27 @@ impl ClientSession {
         let has_results = request.seen >= Seen::Results && Rule::NeverRepeatResults.holds();
         let is_in_transaction = self.is_in_transaction() || request.seen == Seen::Begin;
         match request.committed {
-            Committed::Perhaps => close("the new primary cannot tell"),
+            Committed::Unknown => close("the new primary cannot tell"),
+            // Example: `SET search_path = a; INSERT ...` committed, but the server crashed before
+            // reporting the new setting. The router could restore only the old value.
             Committed::WithState => close("it has changed the session, which cannot move"),
+            // The client saw its transaction end, but the settings report that follows never
+            // arrived.
             _ if request.seen == Seen::EndOfTransaction => {
                 close("the server is gone, and the session's settings are not known")
             }
+            // The client's `COMMIT` took effect. Replay it in an empty transaction to get the
+            // reply.
             Committed::ByCommit if !has_results && request.losses < LOSSES_MAX => {
                 plan(Transaction::Empty, true, HAS_COMMITTED, result_lost)
             }
+            // Example: `COMMIT; BEGIN; ...` in one request. The router cannot tell which
+            // transaction status the client expects now.
             Committed::ByCommit | Committed::WithResult if is_in_transaction => {
                 close("a transaction that it may have begun afterwards is lost")
             }
+            // Example: an autocommit `INSERT ... RETURNING id`. The result cannot be reproduced
+            // without inserting the row a second time.
             Committed::ByCommit | Committed::WithResult => {
                 plan(Transaction::None, false, HAS_COMMITTED, result_lost)
             }
@@ -272,7 +288,10 @@ impl ClientSession {
             Committed::Nothing if request.is_cancelled => {
                 plan(Transaction::None, false, "57014", "the request was cancelled")
             }
+            // The client already has part of the result, and a retry would deliver those rows
+            // twice.
             Committed::Nothing if has_results => plan(Transaction::None, false, "40001", lost),
+            // Nothing was committed and no results were delivered, so a retry is safe.
             Committed::Nothing => {
                 Ok(Plan { transaction: Transaction::None, sends_request: true, next_error: None })
             }
@@ -286,7 +305,7 @@ impl ClientSession {
         }
         to.put_parameters(&self.server, &mut self.to_client);
         self.server = to;
-        self.moves = self.moves + 1;
+        self.moves += 1;
         if let Some(request) = &mut self.request {
             if request.is_cancelled && plan.next_error.is_none() {
                 plan.sends_request = false;

@@ -13,10 +13,10 @@ const HELD_BYTES_MAX: usize = 16 << 10;
 
 /// With these codes a server announces its end: a shutdown, a crash, no lease, and a commit that
 /// the commit fence does not confirm.
-const FAREWELLS: [&[u8]; 4] = [b"57P01", b"57P02", b"57P03", b"08007"];
+const SHUTDOWN_CODES: [&[u8]; 4] = [b"57P01", b"57P02", b"57P03", b"08007"];
 
-pub(super) fn is_farewell(message: Message<'_>) -> bool {
-    message.is_fatal() && FAREWELLS.contains(&message.code())
+pub(super) fn is_shutdown_error(message: Message<'_>) -> bool {
+    message.is_fatal() && SHUTDOWN_CODES.contains(&message.code())
 }
 
 impl ClientSession {
@@ -75,26 +75,28 @@ impl ClientSession {
         };
         let is_report = message.kind() == server::PARAMETER;
         self.is_terminated |= is_report && message.text(0) == b"pg_replica.terminated";
-        if let Some(request) = self.request.as_mut().filter(|_| is_report)
+        if is_report
+            && let Some(request) = &mut self.request
             && message.text(0) == b"pg_replica.uncommitted"
         {
             // The next server need not be asked. After a major upgrade, it could not tell.
             request.sent.take_if(|sent| message.text(1) == format!("{:x}", sent.number).as_bytes());
         }
-        if is_farewell(message) && !self.is_terminated {
+        if is_shutdown_error(message) && !self.is_terminated {
             return self.lose(Loss::Announced(Some(message.0.to_vec())));
         }
         // A warning that precedes the end. It would release the replies.
-        if message.kind() == NOTICE && FAREWELLS[..2].contains(&message.code()) {
-            return self.is_warned = true;
+        if message.kind() == NOTICE && SHUTDOWN_CODES[..2].contains(&message.code()) {
+            self.is_warned = true;
+            return;
         }
         self.held.extend_from_slice(message.0);
         let is_urgent = matches!(
             message.kind(),
             READY | NOTICE | NOTIFICATION | COPY_IN | COPY_OUT | COPY_BOTH | COPY_DATA | COPY_DONE
         );
-        let can_wait =
-            self.pin.is_none() && self.request.as_ref().is_some_and(ClientRequest::is_patient);
+        let can_wait = self.pin.is_none()
+            && self.request.as_ref().is_some_and(ClientRequest::can_buffer_replies);
         if is_report && self.held.len() > 2 * KEPT_BYTES_MAX {
             self.pin = Some(TOO_MANY_CHANGES);
             return self.release();

@@ -21,7 +21,7 @@ pub(super) enum Committed {
     /// A commit after which the session differs from what the router knows.
     WithState,
     /// The server cannot tell.
-    Perhaps,
+    Unknown,
 }
 
 /// Where the commit markers of a request are.
@@ -121,7 +121,7 @@ impl ClientRequest {
     }
 
     /// Whether the client needs no reply before `ReadyForQuery`.
-    pub(super) fn is_patient(&self) -> bool {
+    pub(super) fn can_buffer_replies(&self) -> bool {
         self.is_simple() || (self.ending == Some(client::SYNC) && !self.has_flush)
     }
 
@@ -189,9 +189,13 @@ impl ClientRequest {
         let statement = whole.and_then(|it| it.text(0).strip_prefix(b"S"));
         let change = match (kind, whole, statement) {
             (client::SYNC | client::QUERY | client::FUNCTION_CALL, ..) => {
-                return self.ending = Some(kind);
+                self.ending = Some(kind);
+                return;
             }
-            (client::FLUSH, ..) => return self.has_flush = true,
+            (client::FLUSH, ..) => {
+                self.has_flush = true;
+                return;
+            }
             // After an error the server confirms nothing, however much the client sends.
             _ if self.has_seen_error => return,
             (client::PARSE, Some(parse), _) => {

@@ -78,7 +78,7 @@ impl Greeting {
     }
 
     #[cfg(any(fuzzing, test))]
-    pub(crate) fn of_test(id: u64) -> Self {
+    pub(crate) fn for_test(id: u64) -> Self {
         let mut greeting = Self::parse(id, b"");
         greeting.state.start = Some(ServerStart { id, epoch: Epoch(1) });
         greeting

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use parking_lot::Mutex;
 use pg_replica_node::api::RoutePage;
 use pg_replica_protocol::ids::Lsn;
@@ -18,10 +19,10 @@ use crate::session::{ClientSession, ServerStart};
 use super::tls::{CertificateFiles, Connectors};
 use super::{Shared, connection};
 
-/// How often the router decides whom to ask. While clients wait for a primary, it asks all.
+/// How often the router decides whom to poll. While clients wait for a primary, it asks all.
 const TICK: Duration = Duration::from_millis(25);
 /// Otherwise it asks one member so often, or more often if that is needed for [`ROUND`].
-const CALM_INTERVAL: Duration = Duration::from_secs(1);
+const NORMAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Each member is asked within this time.
 const ROUND: Duration = Duration::from_secs(3);
 /// If requests are open and the primary says nothing for so long, its host may be lost.
@@ -30,8 +31,8 @@ const OVERDUE: std::ops::Range<Duration> = Duration::from_millis(300)..Duration:
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(75);
 /// A member rests for this multiple of the time that its answer took. So many routers together
 /// cannot overload it.
-const REST_FACTOR: u32 = 4;
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const BACKOFF_FACTOR: u32 = 4;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often it asks for the members' addresses, and reads its certificates.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -49,12 +50,18 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(members: Vec<String>, files: CertificateFiles) -> Result<Self, String> {
-        let connectors = files.load(None).map_err(|why| why.to_string())?.into();
-        let started = Instant::now();
-        let known = KnownMembers::new(members).into();
-        let (route, busy, last_error, lsn) = Default::default();
-        Ok(Self { route, started, files, connectors, known, busy, last_error, lsn })
+    pub(super) fn new(members: Vec<String>, files: CertificateFiles) -> anyhow::Result<Self> {
+        let connectors = files.load(None)?.into();
+        Ok(Self {
+            route: watch::Sender::default(),
+            started: Instant::now(),
+            files,
+            connectors,
+            known: KnownMembers::new(members).into(),
+            busy: Mutex::default(),
+            last_error: Mutex::default(),
+            lsn: Mutex::default(),
+        })
     }
 
     pub(super) fn connectors(&self) -> Connectors {
@@ -71,7 +78,7 @@ impl Cluster {
 
     /// Why there is no route, for a client whose time is up.
     pub(super) fn why_no_primary(&self) -> String {
-        if self.is_silent_for(CALM_INTERVAL + ANSWER_LIMIT) {
+        if self.is_silent_for(NORMAL_INTERVAL + RESPONSE_TIMEOUT) {
             return format!("no member answers ({})", self.last_error.lock());
         }
         "`pg_replica status` says why".into()
@@ -98,27 +105,31 @@ impl Cluster {
         self.known.lock().addresses(self.started.elapsed())
     }
 
-    async fn ask(&self, address: &str, path: &str) {
-        if let Err(why) = self.try_to_ask(address, path).await {
+    async fn poll(&self, address: &str, path: &str) {
+        if let Err(why) = self.try_poll(address, path).await {
             self.known.lock().miss(address);
-            *self.last_error.lock() = why;
+            *self.last_error.lock() = format!("{why:#}");
         }
     }
 
-    async fn try_to_ask(&self, address: &str, path: &str) -> Result<(), String> {
+    async fn try_poll(&self, address: &str, path: &str) -> anyhow::Result<()> {
         // A position counts only for a start of the server that was known before the question.
         let start = self.lsn.lock().0;
         let api = self.connectors.lock().api.clone();
-        let answer = timeout(ANSWER_LIMIT, api.get(address, path, ANSWER_LIMIT)).await;
-        let answer = answer.map_err(|_| format!("{address}: no response in time"))?;
-        let answer = answer.map_err(|why| why.to_string())?;
+        let answer = timeout(RESPONSE_TIMEOUT, api.get(address, path, RESPONSE_TIMEOUT)).await;
+        let answer =
+            answer.map_err(|_| anyhow!("{address}: timed out waiting for a response"))??;
         let page: RoutePage = serde_json::from_slice(&answer.body).map_err(|_| {
-            format!("{address} answers {}; is it the HTTP port of a member?", answer.status)
+            let status = answer.status;
+            anyhow!(
+                "unexpected response from {address} (HTTP {status}); check that this is \
+                 a member's HTTP port"
+            )
         })?;
         let mut known = self.known.lock();
         let now = self.started.elapsed();
         if !known.believes(address, &answer.names, &page, now) {
-            return Err(format!("{address} is not one of the cluster's members with data"));
+            bail!("{address} is not a data member of this cluster");
         }
         let mut lsn = self.lsn.lock();
         if lsn.0 == start && start.epoch == page.epoch {
@@ -147,7 +158,7 @@ pub(super) async fn follow_primary(shared: Arc<Shared>) -> Infallible {
     let mut answered_at = Instant::now();
     let mut turn = 0;
     let mut reads = 0;
-    let mut calm = CALM_INTERVAL;
+    let mut interval = NORMAL_INTERVAL;
     loop {
         let counts = &shared.counts;
         let now_reads = counts.server_reads.load(Relaxed);
@@ -159,27 +170,27 @@ pub(super) async fn follow_primary(shared: Arc<Shared>) -> Infallible {
         let mut addresses = Vec::new();
         if is_urgent || turn == 0 {
             addresses = shared.cluster.addresses();
-            turn = turn + 1;
-        } else if asked_at.elapsed() >= if is_overdue { OVERDUE_INTERVAL } else { calm } {
+            turn += 1;
+        } else if asked_at.elapsed() >= if is_overdue { OVERDUE_INTERVAL } else { interval } {
             let all = shared.cluster.addresses();
             addresses.extend(all.get(turn % all.len().max(1)).cloned());
-            calm = CALM_INTERVAL.min(ROUND.div_f64(all.len().max(1) as f64));
+            interval = NORMAL_INTERVAL.min(ROUND.div_f64(all.len().max(1) as f64));
             asked_at = Instant::now();
-            turn = turn + 1;
+            turn += 1;
         }
         for address in addresses {
             if shared.cluster.busy.lock().insert(address.clone()) {
-                tokio::spawn(ask_and_rest(shared.clone(), address));
+                tokio::spawn(poll_and_back_off(shared.clone(), address));
             }
         }
         sleep(TICK).await;
     }
 }
 
-async fn ask_and_rest(shared: Arc<Shared>, address: String) {
+async fn poll_and_back_off(shared: Arc<Shared>, address: String) {
     let begun = Instant::now();
-    shared.cluster.ask(&address, "/route").await;
-    sleep((begun.elapsed() * REST_FACTOR).min(CALM_INTERVAL)).await;
+    shared.cluster.poll(&address, "/route").await;
+    sleep((begun.elapsed() * BACKOFF_FACTOR).min(NORMAL_INTERVAL)).await;
     shared.cluster.busy.lock().remove(&address);
 }
 
@@ -189,7 +200,7 @@ pub(super) async fn follow_members(shared: Arc<Shared>) {
     for turn in 0.. {
         let addresses = cluster.addresses();
         if let Some(address) = addresses.get(turn % addresses.len().max(1)) {
-            cluster.ask(address, "/route?apis").await;
+            cluster.poll(address, "/route?apis").await;
         }
         sleep(MEMBERS_INTERVAL).await;
         match cluster.files.load(Some(&cluster.connectors())) {

@@ -36,8 +36,8 @@ pub(super) async fn serve(mut client: Connection, prefers_standby: bool, shared:
                 _ = routes.wait_for(|now| !now.continues(&used) || now.is_unreachable) => {}
             }
         }
-        Err(Failure::Own(problem)) => refuse(client, &problem, shared).await,
-        Err(Failure::Passing(_) | Failure::Refused(_)) => {}
+        Err(Failure::Router(problem)) => refuse(client, &problem, shared).await,
+        Err(Failure::Transient(_) | Failure::Refused(_)) => {}
     }
 }
 

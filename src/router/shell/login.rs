@@ -18,8 +18,8 @@ use crate::session::Greeting;
 use super::Shared;
 use super::connection::{self, CLIENT_LIMIT, Connection};
 
-/// The primary is tried so often although its node has not said that it is open. The node may be
-/// down, or its port closed.
+/// The primary is tried so often although its node has not received that it is open. The node may
+/// be down, or its port closed.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);
 /// The first pause between two attempts at one primary. It doubles, up to [`PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -55,15 +55,15 @@ pub(super) struct LoggedIn {
 
 pub(super) enum Failure {
     /// Another attempt may succeed.
-    Passing(String),
+    Transient(String),
     /// The server's error message.
     Refused(Vec<u8>),
-    Own(Problem),
+    Router(Problem),
 }
 
 impl From<io::Error> for Failure {
     fn from(why: io::Error) -> Self {
-        Self::Passing(why.to_string())
+        Self::Transient(why.to_string())
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
                 _ = routes.wait_for(|now| !now.continues(&route)) => continue,
             };
             let why = match result {
-                Ok(Err(Failure::Passing(why))) => why,
+                Ok(Err(Failure::Transient(why))) => why,
                 Ok(result) => return result,
                 Err(_) => "no answer in time".into(),
             };
@@ -106,7 +106,7 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
     result.unwrap_or_else(|_| {
         let why = last_failure.unwrap_or_else(|| shared.cluster.why_no_primary());
         let text = format!("no primary for {} s: {why}", limit.as_secs());
-        Err(Failure::Own(Problem::new("57P03", text)))
+        Err(Failure::Router(Problem::new("57P03", text)))
     })
 }
 
@@ -134,7 +134,7 @@ impl SavedLogin {
         Self { startup, password: None, has_asked_client: false, first_process_id: 0 }
     }
 
-    /// `client` can be asked for its password; `None` once its session has begun.
+    /// `client` can be asked for its password; `None` once its session has exchange.
     pub(super) async fn log_in(
         &mut self,
         shared: &Shared,
@@ -164,41 +164,41 @@ impl SavedLogin {
         let version = message::VERSION.to_be_bytes();
         message::put_packet(&mut startup, &[&version, &self.startup.parameters, own.as_bytes()]);
         server.send(startup).await?;
-        let mut said = Vec::new();
+        let mut received = Vec::new();
         let mut notices = Vec::new();
         let mut scram = None;
-        while said.len() + notices.len() < KEPT_BYTES_MAX {
+        while received.len() + notices.len() < KEPT_BYTES_MAX {
             let bytes = server.message().await?;
             match Message(&bytes).kind() {
                 server::AUTHENTICATION => {
-                    let question = Message(&bytes).body();
+                    let challenge = Message(&bytes).body();
                     let answer =
-                        self.answer(shared, question, &mut scram, client.as_deref_mut()).await?;
+                        self.answer(shared, challenge, &mut scram, client.as_deref_mut()).await?;
                     server.send(answer).await?;
                 }
                 server::ERROR => return Err(refusal(bytes, &route)),
                 server::NOTICE => notices.extend(bytes),
                 server::READY => break,
-                _ => said.extend(bytes),
+                _ => received.extend(bytes),
             }
         }
-        let greeting = Greeting::parse(key, &said);
+        let greeting = Greeting::parse(key, &received);
         if !greeting.is_of_primary(route.epoch) {
-            return Err(Failure::Passing(format!("it is not the primary of {}", route.epoch)));
+            return Err(Failure::Transient(format!("it is not the primary of {}", route.epoch)));
         }
         greeting.state.start.inspect(|start| shared.cluster.note_login(*start));
         Ok(LoggedIn { server, greeting, notices, route })
     }
 
-    /// The message that answers the server's question; empty if it needs none.
+    /// The message that answers the server's challenge; empty if it needs none.
     async fn answer(
         &mut self,
         shared: &Shared,
-        question: &[u8],
+        challenge: &[u8],
         scram: &mut Option<ScramSha256>,
         client: Option<&mut Connection>,
     ) -> Result<Vec<u8>, Failure> {
-        let (kind, data) = question.split_first_chunk().unwrap_or((&[0xff; 4], &[]));
+        let (kind, data) = challenge.split_first_chunk().unwrap_or((&[0xff; 4], &[]));
         let body = match (u32::from_be_bytes(*kind), scram.take()) {
             (ACCEPTED, None) => return Ok(Vec::new()),
             (CLEAR_TEXT | MD5, None) if !shared.allows_weak_logins => {
@@ -222,17 +222,18 @@ impl SavedLogin {
                 let length = u32::try_from(first.message().len()).unwrap_or_default().to_be_bytes();
                 [SCRAM_SHA_256.as_bytes(), b"\0", &length, first.message()].concat()
             }
-            (SCRAM_CONTINUE, Some(mut begun)) => {
+            (SCRAM_CONTINUE, Some(mut exchange)) => {
                 // It takes milliseconds, in which other sessions must go on.
                 let data = data.to_vec();
-                let updated = spawn_blocking(move || begun.update(&data).map(|()| begun)).await;
+                let updated =
+                    spawn_blocking(move || exchange.update(&data).map(|()| exchange)).await;
                 scram
                     .insert(updated.map_err(io::Error::other)?.map_err(unsupported)?)
                     .message()
                     .to_vec()
             }
-            (SCRAM_FINAL, Some(mut begun)) => {
-                return begun.finish(data).map(|()| Vec::new()).map_err(unsupported);
+            (SCRAM_FINAL, Some(mut exchange)) => {
+                return exchange.finish(data).map(|()| Vec::new()).map_err(unsupported);
             }
             _ => {
                 let text = "the server asks for a login that the router does not support, such as \
@@ -249,13 +250,13 @@ impl SavedLogin {
         if let Some(password) = &self.password {
             return Ok(password.clone());
         }
-        let missing = |text| Failure::Own(Problem::new("28P01", text));
+        let missing = |text| Failure::Router(Problem::new("28P01", text));
         let client = client.ok_or(missing("the new primary asks for a password"))?;
         let ask = async {
             if !std::mem::replace(&mut self.has_asked_client, true) {
-                let mut question = Vec::new();
-                message::put(&mut question, server::AUTHENTICATION, &[&CLEAR_TEXT.to_be_bytes()]);
-                client.send(question).await?;
+                let mut challenge = Vec::new();
+                message::put(&mut challenge, server::AUTHENTICATION, &[&CLEAR_TEXT.to_be_bytes()]);
+                client.send(challenge).await?;
             }
             client.message().await
         };
@@ -270,7 +271,7 @@ impl SavedLogin {
 
 /// A failure that no further attempt can mend.
 fn unsupported(why: impl ToString) -> Failure {
-    Failure::Own(Problem::new("28000", why.to_string()))
+    Failure::Router(Problem::new("28000", why.to_string()))
 }
 
 fn refusal(error: Vec<u8>, route: &Route) -> Failure {
@@ -278,7 +279,9 @@ fn refusal(error: Vec<u8>, route: &Route) -> Failure {
     // error to 57P03, but only if `log_min_messages` lets the error be logged.
     let code = Message(&error).code();
     if code.starts_with(b"57P0") || (code == b"28000" && !route.is_open) {
-        return Failure::Passing(String::from_utf8_lossy(Message(&error).field(b'M')).into_owned());
+        return Failure::Transient(
+            String::from_utf8_lossy(Message(&error).field(b'M')).into_owned(),
+        );
     }
     Failure::Refused(error)
 }

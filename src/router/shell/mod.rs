@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use parking_lot::Mutex;
 use pg_replica_node::http;
 use pg_replica_node::sockets::Tcp;
@@ -129,7 +130,7 @@ pub struct Router {
 
 impl Router {
     /// Reads the certificates and opens the ports. An error is a sentence for the user.
-    pub async fn open(options: Options) -> Result<Self, String> {
+    pub async fn open(options: Options) -> anyhow::Result<Self> {
         let mut kept = KeptSockets::take();
         let cluster = Cluster::new(options.members, options.tls)?;
         let mut listeners = Vec::new();
@@ -152,8 +153,7 @@ impl Router {
             Vec::new()
         };
         let tls = options.offers_tls.then(tls::self_signed).transpose();
-        let tls =
-            tls.map_err(|why| format!("cannot make a certificate for --listen-tls: {why}"))?;
+        let tls = tls.context("could not generate a certificate for --listen-tls")?;
         let sessions_max = possible_sessions(options.sessions_max.into(), !metrics.is_empty());
         let shared = Shared {
             cluster,
@@ -213,8 +213,8 @@ fn with_service(socket: TcpListener, mut service: Service) -> (Listener, Service
         );
         service = Service::CopyToPrimary;
     }
-    let whom = if service == Service::CopyToStandby { "a standby" } else { "the primary" };
-    tracing::info!("clients reach {whom} at {at}");
+    let target = if service == Service::CopyToStandby { "a standby" } else { "the primary" };
+    tracing::info!("clients reach {target} at {at}");
     (Listener::Tcp(socket), service)
 }
 

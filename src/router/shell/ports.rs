@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, FromRawFd};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
+use anyhow::anyhow;
 use pg_replica_protocol::address::Address;
 use sd_notify::NotifyState::{FdName, FdStore, FdStoreRemove};
 use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
@@ -52,9 +53,10 @@ fn name_of(at: SocketAddr) -> String {
 pub(super) async fn bind_tcp(
     address: &Address,
     kept: &mut KeptSockets,
-) -> Result<Vec<TcpListener>, String> {
-    let cannot = |why| format!("cannot listen on {address}: {why}; choose another address");
-    let mut found: Vec<_> = lookup_host(address.to_string()).await.map_err(cannot)?.collect();
+) -> anyhow::Result<Vec<TcpListener>> {
+    let listen_error =
+        |why| anyhow!("could not listen on {address}: {why}; choose another address");
+    let mut found: Vec<_> = lookup_host(address.to_string()).await.map_err(listen_error)?.collect();
     found.sort();
     found.dedup();
     let mut sockets = Vec::new();
@@ -62,22 +64,23 @@ pub(super) async fn bind_tcp(
     for at in found {
         match kept.bind(at).await {
             Ok(socket) => sockets.push(socket),
-            Err(why) if why.kind() == ErrorKind::AddrInUse => return Err(cannot(why)),
+            Err(why) if why.kind() == ErrorKind::AddrInUse => return Err(listen_error(why)),
             // `localhost` names ::1 also on hosts without IPv6.
             Err(why) => last_error = why,
         }
     }
-    if sockets.is_empty() { Err(cannot(last_error)) } else { Ok(sockets) }
+    if sockets.is_empty() { Err(listen_error(last_error)) } else { Ok(sockets) }
 }
 
-pub(super) async fn bind_unix(path: &Path) -> Result<UnixListener, String> {
+pub(super) async fn bind_unix(path: &Path) -> anyhow::Result<UnixListener> {
     let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
     // An earlier router has left it behind.
     if is_socket && UnixStream::connect(path).await.is_err() {
         let _ = std::fs::remove_file(path);
     }
-    let cannot = |why| format!("cannot listen on {}: {why}; choose another path", path.display());
-    let socket = UnixListener::bind(path).map_err(cannot)?;
+    let listen_error =
+        |why| anyhow!("could not listen on {}: {why}; choose another path", path.display());
+    let socket = UnixListener::bind(path).map_err(listen_error)?;
     tracing::info!("clients connect at {}", path.display());
     Ok(socket)
 }

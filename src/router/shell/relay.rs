@@ -67,8 +67,8 @@ async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
     let login = match Box::pin(credentials.log_in(shared, Some(&mut client))).await {
         Ok(login) => login,
         Err(Failure::Refused(error)) => return client.end_with(error).await,
-        Err(Failure::Own(problem)) => return shared.refuse(client, &problem).await,
-        Err(Failure::Passing(_)) => return,
+        Err(Failure::Router(problem)) => return shared.refuse(client, &problem).await,
+        Err(Failure::Transient(_)) => return,
     };
     // The process ID is that of the first server. The secret is the router's own.
     let Ok(secret) = login::random() else { return };
@@ -170,7 +170,7 @@ impl Relay<'_> {
                 is_cancelled = true;
             }
             sleep(CANCEL_LIMIT).await;
-            Failure::Own(Problem::new(
+            Failure::Router(Problem::new(
                 "57014",
                 "the request was cancelled, and there is no primary",
             ))
@@ -194,8 +194,8 @@ impl Relay<'_> {
                 self.session.move_to(login.greeting.clone());
                 self.attach(login);
             }
-            Err(Failure::Own(problem)) => self.session.close(problem.code, &problem.text),
-            Err(Failure::Passing(why)) => self.session.close("57P03", &why),
+            Err(Failure::Router(problem)) => self.session.close(problem.code, &problem.text),
+            Err(Failure::Transient(why)) => self.session.close("57P03", &why),
             Err(Failure::Refused(error)) => {
                 let why = String::from_utf8_lossy(Message(&error).field(b'M'));
                 self.session.close("57P01", &format!("the new primary refuses the login: {why}"));
@@ -261,7 +261,7 @@ impl Relay<'_> {
     fn count(&mut self, is_open: bool) {
         let counts = &self.shared.counts;
         self.session.errors.drain(..).for_each(|code| counts.errors.add(code, 1));
-        let pin = self.session.why_pinned().filter(|_| is_open);
+        let pin = if is_open { self.session.why_pinned() } else { None };
         if pin != self.counted_pin.as_deref() {
             pin.inspect(|new| counts.pinned.add(new, 1));
             let old = std::mem::replace(&mut self.counted_pin, pin.map(String::from));
@@ -277,7 +277,12 @@ impl Relay<'_> {
             tracing::info!("closed a session with {}: {}", problem.code, problem.text);
         }
         // Unsent requests of a closed session must not run: the client has got its error.
-        let server = server.filter(|_| session.problem().is_none());
+        let server = if session.problem().is_none() {
+            server
+        } else {
+            drop(server);
+            None
+        };
         let ClientSession { to_client, to_server, .. } = session;
         client.end_with(to_client).await;
         if let Some(server) = server {

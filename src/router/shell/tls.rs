@@ -56,11 +56,12 @@ impl CertificateFiles {
 }
 
 /// For clients that insist on TLS. They are on this host, so the certificate has nothing to prove.
-pub(super) fn self_signed() -> Result<TlsAcceptor, Box<dyn std::error::Error>> {
+pub(super) fn self_signed() -> anyhow::Result<TlsAcceptor> {
     let own = rcgen::generate_simple_self_signed(["localhost".into()])?;
+    let key = own.signing_key.serialize_der().try_into().map_err(anyhow::Error::msg)?;
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
-        .with_single_cert(vec![own.cert.into()], own.signing_key.serialize_der().try_into()?)?;
+        .with_single_cert(vec![own.cert.into()], key)?;
     Ok(Arc::new(config).into())
 }

@@ -4,6 +4,7 @@
 //! A seed draws the requests of a client. Each run loses the server at another step, and in some
 //! runs the next server as well. The client then compares what it was told with the database.
 
+use anyhow::{Context, anyhow, bail};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -34,8 +35,8 @@ struct World {
     orphan: Option<(Backend, Vec<u8>)>,
     start: u64,
     logins: u64,
-    of_client: Vec<u8>,
-    of_server: Vec<u8>,
+    from_client: Vec<u8>,
+    from_server: Vec<u8>,
     steps: usize,
     faults: Vec<(usize, Fault)>,
 }
@@ -63,8 +64,8 @@ impl World {
             orphan: None,
             start: 1,
             logins: 1,
-            of_client: Vec::new(),
-            of_server: Vec::new(),
+            from_client: Vec::new(),
+            from_server: Vec::new(),
             steps: 0,
             faults,
         }
@@ -72,7 +73,7 @@ impl World {
 
     /// One message moves, or a fault happens. Returns false if nothing is left to do.
     fn step(&mut self) -> bool {
-        self.session.read_client(&mut self.of_client);
+        self.session.read_client(&mut self.from_client);
         self.steps += 1;
         if let Some(&(_, fault)) = self.faults.iter().find(|(step, _)| *step == self.steps) {
             self.lose_server(fault);
@@ -85,8 +86,8 @@ impl World {
             return false;
         } else if let Next::Whole(message) = message::next(&self.backend.output) {
             let size = message.0.len();
-            self.of_server.extend(self.backend.output.drain(..size));
-            self.session.read_server(&mut self.of_server);
+            self.from_server.extend(self.backend.output.drain(..size));
+            self.session.read_server(&mut self.from_server);
         } else if let Next::Whole(message) = message::next(&self.session.to_server) {
             let size = message.0.len();
             self.backend.take(&mut self.database, message);
@@ -123,26 +124,27 @@ impl World {
         let form = self.random.random_range(0..4);
         if form == 0 {
             let query = statements.join("; ");
-            message::put(&mut self.of_client, client::QUERY, &[query.as_bytes(), b"\0"]);
+            message::put(&mut self.from_client, client::QUERY, &[query.as_bytes(), b"\0"]);
         }
         let mut parses = 0;
-        for statement in statements.iter().filter(|_| form > 0) {
+        let extended = if form > 0 { statements } else { &[] };
+        for statement in extended {
             // `show` was prepared at the beginning.
             let name: &[u8] = if statement == "show" { b"show\0" } else { b"\0" };
             if statement != "show" {
                 let parse = [name, statement.as_bytes(), &[0; 3]];
-                message::put(&mut self.of_client, client::PARSE, &parse);
+                message::put(&mut self.from_client, client::PARSE, &parse);
                 parses += 1;
             }
             if form == 3 {
-                message::put(&mut self.of_client, client::FLUSH, &[]);
+                message::put(&mut self.from_client, client::FLUSH, &[]);
                 self.settle();
             }
-            message::put(&mut self.of_client, client::BIND, &[b"\0", name, &[0; 6]]);
-            message::put(&mut self.of_client, client::EXECUTE, &[&[0; 5]]);
+            message::put(&mut self.from_client, client::BIND, &[b"\0", name, &[0; 6]]);
+            message::put(&mut self.from_client, client::EXECUTE, &[&[0; 5]]);
         }
         if form > 0 {
-            message::put(&mut self.of_client, client::SYNC, &[]);
+            message::put(&mut self.from_client, client::SYNC, &[]);
         }
         (self.answer(), parses)
     }
@@ -183,9 +185,9 @@ struct Client {
 
 impl Client {
     /// Returns whether the session goes on.
-    fn ask(&mut self, world: &mut World, statements: &[String]) -> Result<bool, String> {
+    fn ask(&mut self, world: &mut World, statements: &[String]) -> anyhow::Result<bool> {
         let (answer, parses) = world.ask(statements);
-        let wrong = |what: &str| Err(format!("{what}: {statements:?} got {answer:?}"));
+        let wrong = |what: &str| Err(anyhow!("{what}: {statements:?} got {answer:?}"));
         if answer.parsed > parses || answer.tags.len() > statements.len() {
             return wrong("a reply came twice");
         }
@@ -223,11 +225,11 @@ impl Client {
         if self.listens && !world.backend.listens && world.session.need() != Need::End {
             return wrong("the session has moved without its LISTEN");
         }
-        let goes_on = world.session.need() != Need::End;
-        if goes_on && answer.status != Some(b'I') && !answer.errors.is_empty() {
+        let is_open = world.session.need() != Need::End;
+        if is_open && answer.status != Some(b'I') && !answer.errors.is_empty() {
             return self.ask(world, &["rollback".into()]);
         }
-        Ok(goes_on)
+        Ok(is_open)
     }
 
     fn end_transaction(&mut self, commits: bool) {
@@ -256,11 +258,11 @@ const TRANSACTIONS: [&str; 11] = [
 ];
 
 /// Returns the world at the end, or what is wrong.
-fn run(seed: u64, faults: &[(usize, Fault)]) -> Result<World, String> {
+fn run(seed: u64, faults: &[(usize, Fault)]) -> anyhow::Result<World> {
     let mut world = World::new(seed, Vec::new());
     let mut client = Client::default();
-    message::put(&mut world.of_client, client::PARSE, &[b"show\0show\0\0\0"]);
-    message::put(&mut world.of_client, client::SYNC, &[]);
+    message::put(&mut world.from_client, client::PARSE, &[b"show\0show\0\0\0"]);
+    message::put(&mut world.from_client, client::SYNC, &[]);
     world.answer();
     world.steps = 0;
     world.faults = faults.to_vec();
@@ -293,19 +295,19 @@ fn run(seed: u64, faults: &[(usize, Fault)]) -> Result<World, String> {
         stored.iter().position(|it| it == row).map(|at| stored.remove(at));
     }
     if stored != client.committed {
-        return Err(format!("told {:?}, stored {:?}", client.committed, world.database.rows));
+        bail!("told {:?}, stored {:?}", client.committed, world.database.rows);
     }
     Ok(world)
 }
 
 /// Runs a seed with a fault at each step, and with a second crash at each of the next steps.
-fn check(seed: u64) -> Result<(), String> {
+fn check(seed: u64) -> anyhow::Result<()> {
     for step in 1..=run(seed, &[])?.steps {
         let single = [Fault::Crash, Fault::BrokenConnection, Fault::CrashAndRevoke];
         let second = (1..30).skip(usize::try_from(seed % 3).unwrap()).step_by(3);
         let double = second.map(|later| vec![(step, Fault::Crash), (step + later, Fault::Crash)]);
         for faults in single.into_iter().map(|fault| vec![(step, fault)]).chain(double) {
-            run(seed, &faults).map_err(|why| format!("seed {seed}, {faults:?}: {why}"))?;
+            run(seed, &faults).with_context(|| format!("seed {seed}, {faults:?}"))?;
         }
     }
     Ok(())
@@ -313,7 +315,7 @@ fn check(seed: u64) -> Result<(), String> {
 
 #[test]
 fn what_a_client_is_told_is_true_wherever_the_server_is_lost() {
-    assert_eq!((0..SEEDS).try_for_each(check), Ok(()));
+    (0..SEEDS).try_for_each(check).unwrap();
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub(super) struct Backend {
 
 impl Backend {
     pub(super) fn log_in(start: u64, key: u64) -> (Self, Greeting) {
-        let mut greeting = Greeting::of_test(start);
+        let mut greeting = Greeting::for_test(start);
         greeting.state.key = key;
         (Self { key, request: 1, ..Self::default() }, greeting)
     }
@@ -120,7 +120,8 @@ impl Backend {
                 self.commit(database, is_first && self.transaction.is_block)?;
             }
             ["commit" | "rollback"] => {
-                (self.transaction, tag) = (<_>::default(), "ROLLBACK".into())
+                self.transaction = Transaction::default();
+                tag = "ROLLBACK".into();
             }
             _ if self.transaction.has_failed => return Err("25P02"),
             _ if self.transaction.is_lost => return Err("40001"),
@@ -187,7 +188,7 @@ impl Backend {
         }
         let is_unreported = self.setting != self.reported;
         self.report("pinned", if self.listens || is_unreported { "has state" } else { "" });
-        self.request = self.request + 1;
+        self.request += 1;
         self.has_statement = false;
         let _ = self.put(server::READY, status);
     }

@@ -7,14 +7,14 @@ use crate::session::{ClientSession, Greeting, Need};
 /// Empty messages of these types. A space separates the client's turn from the server's. Returns
 /// the types that have reached the server, and the session after the loss of the server.
 fn converse(turns: &str) -> (String, ClientSession) {
-    let mut session = ClientSession::new(Greeting::of_test(1));
-    let mut of_client = Vec::new();
+    let mut session = ClientSession::new(Greeting::for_test(1));
+    let mut from_client = Vec::new();
     for (turn, kinds) in turns.split(' ').enumerate() {
-        let mut of_server = Vec::new();
-        let input = if turn % 2 == 0 { &mut of_client } else { &mut of_server };
+        let mut from_server = Vec::new();
+        let input = if turn % 2 == 0 { &mut from_client } else { &mut from_server };
         kinds.bytes().for_each(|kind| message::put(input, kind, &[]));
-        session.read_server(&mut of_server);
-        session.read_client(&mut of_client);
+        session.read_server(&mut from_server);
+        session.read_client(&mut from_client);
     }
     let passed = message::messages(&session.to_server).map(|it| char::from(it.kind())).collect();
     session.lose_server();
@@ -64,14 +64,14 @@ fn a_client_that_has_every_reply_to_its_preparations_waits_for_nothing() {
 
 #[test]
 fn one_request_cannot_fill_the_memory() {
-    let is_pinned_by = |is_of_client: bool, kind: u8, body: &[u8]| {
-        let mut session = ClientSession::new(Greeting::of_test(1));
+    let is_pinned_by = |is_from_client: bool, kind: u8, body: &[u8]| {
+        let mut session = ClientSession::new(Greeting::for_test(1));
         let mut input = Vec::new();
         message::put(&mut input, b'B', &[]);
         session.read_client(&mut input);
         for _ in 0..40 {
             message::put(&mut input, kind, &[body, &vec![b'x'; 500_000], b"\0"]);
-            if is_of_client {
+            if is_from_client {
                 session.read_client(&mut input)
             } else {
                 session.read_server(&mut input)
