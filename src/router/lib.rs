@@ -1,10 +1,12 @@
-//! `pg_replica router`: a process beside the application that moves its sessions to the next
-//! primary. `docs/applications/router.md` says opcode it promises.
+//! `pg_replica router` is a proxy that runs on the application's host and moves client sessions to
+//! the new primary after a failover or switchover. Its guarantees are documented in
+//! `docs/applications/router.md`.
 //!
-//! * [`session`] decides everything about one session, without any input or output.
-//! * [`route`] chooses the primary and the standbys, also without any.
-//! * [`message`] splits and builds the messages of PostgreSQL's protocol.
-//! * `shell` has the sockets: it listens, follows the cluster, logs in, and drives the sessions.
+//! - [`session`] is the state machine for one client session. It performs no I/O.
+//! - [`route`] selects the primary and the usable standbys, also without I/O.
+//! - [`message`] parses and builds PostgreSQL wire protocol messages.
+//! - `shell` owns the sockets. It accepts clients, polls the cluster, logs in to servers and drives
+//!   the sessions.
 
 pub mod message;
 pub mod route;
@@ -13,7 +15,7 @@ mod shell;
 
 pub use shell::{CertificateFiles, Listen, Options, Router, SESSIONS_MAX};
 
-/// Gives the bytes to each parser, for `tests/fuzz`.
+/// Feeds arbitrary bytes to every parser in this crate. This is the entry point for `tests/fuzz`.
 #[cfg(any(fuzzing, test))]
 pub fn parse_in_every_way(bytes: &[u8]) {
     use session::{ClientSession, Greeting};
@@ -24,7 +26,7 @@ pub fn parse_in_every_way(bytes: &[u8]) {
     let mut from_client = Vec::new();
     let mut from_server = Vec::new();
     let mut rest = bytes;
-    // Each step is one byte that says opcode happens, one for a length, and the input.
+    // Each step is encoded as an opcode byte, a length byte and a payload.
     while let [opcode, length, tail @ ..] = rest {
         let input;
         (input, rest) = tail.split_at(tail.len().min(usize::from(*length)));

@@ -1,12 +1,15 @@
-//! The messages of PostgreSQL's protocol, version 3.0, as far as the router looks into them.
+//! The subset of PostgreSQL's wire protocol (version 3.0) that the router needs to understand.
 //!
-//! A message is one byte for its type, four for its length, and a body. The length counts itself.
+//! A message consists of a type byte, a four-byte length and a body. The length includes its own
+//! four bytes, but not the type byte.
 
-/// The router keeps a message, or a request, of at most this size. Larger ones pass in pieces.
+/// Maximum size of a buffered message or request. Anything larger is streamed through, and
+/// therefore cannot be resent after a failover.
 pub(crate) const KEPT_BYTES_MAX: usize = 1 << 20;
-/// The type and the length.
+/// One type byte plus a four-byte length.
 pub(crate) const HEADER_BYTES: usize = 5;
-/// PostgreSQL's own limit for the first packet of a connection, less what the router adds to it.
+/// PostgreSQL's limit on the startup packet size, minus room for the parameter that the router
+/// adds.
 pub(crate) const OPENING_BYTES_MAX: usize = 10_000 - 64;
 
 pub(crate) const VERSION: u32 = 3 << 16;
@@ -14,7 +17,7 @@ pub(crate) const CANCEL_REQUEST: u32 = 80_877_102;
 pub(crate) const TLS_REQUEST: u32 = 80_877_103;
 const KERBEROS_REQUEST: u32 = 80_877_104;
 
-/// The types of a client's messages.
+/// Frontend message types.
 pub(crate) mod client {
     pub(crate) const BIND: u8 = b'B';
     pub(crate) const CLOSE: u8 = b'C';
@@ -32,7 +35,7 @@ pub(crate) mod client {
     pub(crate) const TERMINATE: u8 = b'X';
 }
 
-/// The types of a server's messages.
+/// Backend message types.
 pub(crate) mod server {
     pub(crate) const AUTHENTICATION: u8 = b'R';
     pub(crate) const BACKEND_KEY: u8 = b'K';
@@ -62,14 +65,14 @@ pub(crate) mod server {
 #[derive(Clone, Copy, Debug)]
 pub struct Message<'a>(pub(crate) &'a [u8]);
 
-/// What some input begins with.
+/// The result of parsing the start of an input buffer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Next<'a> {
     Whole(Message<'a>),
-    /// A message that is too large to be kept, with its type and its size.
+    /// The type and size of a message that is too large to buffer.
     Large(u8, usize),
     Incomplete,
-    /// A length that no message can have.
+    /// The length field is out of range.
     Invalid,
 }
 
@@ -86,7 +89,7 @@ pub(crate) fn next(input: &[u8]) -> Next<'_> {
     }
 }
 
-/// The complete messages at the beginning of `input`.
+/// Iterates over the complete messages at the start of `input`.
 pub fn messages(mut input: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let Next::Whole(message) = next(input) else { return None };
@@ -96,7 +99,7 @@ pub fn messages(mut input: &[u8]) -> impl Iterator<Item = Message<'_>> {
 }
 
 impl<'a> Message<'a> {
-    /// Its type.
+    /// Returns the message type byte, such as `b'Q'` for a simple query.
     #[must_use]
     pub fn kind(self) -> u8 {
         self.0[0]
@@ -106,7 +109,8 @@ impl<'a> Message<'a> {
         &self.0[HEADER_BYTES..]
     }
 
-    /// One of the texts that the body begins with; empty if there are fewer.
+    /// Returns the null-terminated string at `index` in the body, or an empty slice if there is
+    /// none.
     #[must_use]
     pub fn text(self, index: usize) -> &'a [u8] {
         self.body().split(|byte| *byte == 0).nth(index).unwrap_or_default()
@@ -118,7 +122,7 @@ impl<'a> Message<'a> {
         self.field(b'C')
     }
 
-    /// Whether it is an error that ends the session.
+    /// Whether this message is an error that terminates the session.
     pub(crate) fn is_fatal(self) -> bool {
         self.kind() == server::ERROR && matches!(self.field(b'V'), b"FATAL" | b"PANIC")
     }
@@ -129,13 +133,13 @@ impl<'a> Message<'a> {
     }
 }
 
-/// Appends a message whose body consists of these parts.
+/// Appends a message whose body is the concatenation of `parts`.
 pub fn put(output: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
     output.push(kind);
     put_packet(output, parts);
 }
 
-/// The same without a type, as the first packet of a connection is.
+/// Like [`put`], but omits the type byte, as the startup packet format requires.
 pub(crate) fn put_packet(output: &mut Vec<u8>, parts: &[&[u8]]) {
     let length = 4 + parts.iter().map(|part| part.len()).sum::<usize>();
     output.extend(u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
@@ -144,12 +148,12 @@ pub(crate) fn put_packet(output: &mut Vec<u8>, parts: &[&[u8]]) {
     }
 }
 
-/// An error of the router's own.
+/// An error raised by the router itself, rather than relayed from a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The SQLSTATE.
+    /// The five-character SQLSTATE, which clients use to decide whether a retry is safe.
     pub code: &'static str,
-    /// What has happened, and what the client can do.
+    /// The error message shown to the client.
     pub text: String,
 }
 
@@ -158,7 +162,8 @@ impl Problem {
         Self { code, text: text.into() }
     }
 
-    /// Appends it as a message. `severity` is `ERROR`, or `FATAL` if the session ends.
+    /// Appends this error as an `ErrorResponse`. `severity` is `FATAL` if the session is being
+    /// closed, and `ERROR` otherwise.
     pub(crate) fn put(&self, output: &mut Vec<u8>, severity: &str) {
         let code = self.code;
         let text = self.text.replace('\0', "");
@@ -170,27 +175,28 @@ impl Problem {
 /// The first packet of a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Opening {
-    /// The client asks for TLS, and sends another packet after the answer.
+    /// An `SSLRequest`. The client sends another opening packet once it has our response.
     Tls,
-    /// The same for Kerberos.
+    /// A `GSSENCRequest`, which is also followed by another opening packet.
     Kerberos,
-    /// It wants to cancel the request of the session with this key.
+    /// A `CancelRequest`, carrying the target session's cancel key.
     Cancel([u8; 8]),
     Startup(Startup),
 }
 
-/// What a client says about the session that it wants.
+/// A parsed `StartupMessage`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Startup {
     pub(crate) user: Vec<u8>,
-    /// The names and values for the server, each followed by a zero byte.
+    /// The parameters to forward to the server, as null-terminated names and values.
     pub(crate) parameters: Vec<u8>,
-    /// The answer to a client that has asked for more than version 3.0; otherwise empty.
+    /// The `NegotiateProtocolVersion` response if the client requested a version above 3.0 or any
+    /// protocol options; otherwise empty.
     pub(crate) negotiation: Vec<u8>,
 }
 
 impl Opening {
-    /// Reads a packet without its length.
+    /// Parses a packet whose length prefix has already been removed.
     pub(crate) fn parse(packet: &[u8]) -> Result<Self, Problem> {
         let invalid = || Problem::new("08P01", "invalid startup packet");
         let (code, body) = packet.split_first_chunk().ok_or_else(invalid)?;

@@ -1,8 +1,8 @@
-//! The choice of the primary and of the standbys, from the members' answers to `GET /route`. It has
-//! no input or output, and reads no clock.
+//! Selects the primary and the usable standbys from the members' responses to `GET /route`. This
+//! module performs no I/O and never reads a clock.
 //!
-//! The router believes the newest control state that a member with data has shown it. If no member
-//! answers, it changes nothing.
+//! The router follows the newest control state reported by any data member. If no member responds,
+//! the last known route stays in effect.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,12 +13,14 @@ use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, NodeId};
 
 /// How long a request waits for a primary.
 pub const WAIT_LIMIT: Duration = Duration::from_secs(30);
-/// A standby gets no new clients while it lacks what the primary had so long ago.
+/// A standby receives no new connections until it has replayed the WAL that the primary had flushed
+/// this long ago.
 const STANDBY_LAG_MAX: Duration = Duration::from_secs(3);
-/// After this silence, the members of the command line are asked again.
+/// If no member responds for this long, the router also polls the addresses given in `--members`
+/// again.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// The way to the primary.
+/// The router's current view of which server is the primary, and whether it is usable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Route {
     pub(crate) cluster: ClusterId,
@@ -26,21 +28,23 @@ pub struct Route {
     pub epoch: Epoch,
     pub(crate) last_lossy_epoch: Epoch,
     pub(crate) last_crashed_epoch: Epoch,
-    /// While a major upgrade is in progress, requests wait so much longer than [`WAIT_LIMIT`].
+    /// Extra time, on top of [`WAIT_LIMIT`], that requests may wait during a major upgrade.
     pub(crate) pause: Duration,
     /// `None` once the epoch has ended.
     pub primary: Option<Server>,
-    /// Whether the primary's node has said that it takes clients, and no login has failed since.
+    /// Whether the primary has reported that it is accepting clients, and no login has failed
+    /// since.
     pub is_open: bool,
-    /// Whether neither its node nor its PostgreSQL could be reached for [`WAIT_LIMIT`].
+    /// Whether both the primary's node and its PostgreSQL server have been unreachable for
+    /// [`WAIT_LIMIT`].
     pub(crate) is_unreachable: bool,
 }
 
-/// A member's PostgreSQL.
+/// The address and TLS identity of a member's PostgreSQL server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     pub(crate) address: String,
-    /// The name in its member's certificate.
+    /// The name expected in the member's certificate.
     pub name: String,
 }
 
@@ -52,31 +56,35 @@ impl Route {
     }
 }
 
-/// What the members have answered. All times count from the start of the router.
+/// The state accumulated from polling the members. All times are measured from router startup.
 #[derive(Debug, Default)]
 pub struct KnownMembers {
-    /// The addresses of the command line.
+    /// The seed addresses given in `--members`.
     named: Vec<String>,
-    /// The newest answer.
+    /// The response with the highest control state version so far.
     page: RoutePage,
     apis: BTreeMap<NodeId, String>,
-    /// The standbys that take clients, by the address of their last answer.
+    /// The standbys that are eligible for new connections, keyed by the API address that was
+    /// polled.
     standbys: BTreeMap<String, NodeId>,
-    /// The primary's recent positions, oldest first.
+    /// The primary's recent WAL flush positions, oldest first.
     positions: VecDeque<(Duration, Lsn)>,
     heard_at: Option<Duration>,
     pub(crate) primary_heard_at: Duration,
 }
 
 impl KnownMembers {
-    /// Nothing is known but the addresses that the operator has named.
+    /// Creates the initial state, in which only the seed addresses are known.
     #[must_use]
     pub fn new(named: Vec<String>) -> Self {
         Self { named, ..Self::default() }
     }
 
-    /// Whether to believe an answer from a host whose certificate has these names. Any member may
-    /// have passed on the address, so only the certificate says who answers there.
+    /// Whether to trust a response from a host whose certificate contains `names`.
+    ///
+    /// The address proves nothing, because any member could have supplied it. The certificate must
+    /// therefore belong to a known data member of this cluster. The exception is a seed address at
+    /// startup or after a long silence, since all the members may have been replaced by then.
     #[must_use]
     pub fn believes(&self, at: &str, names: &[String], page: &RoutePage, now: Duration) -> bool {
         let is_certified = |cluster: &str| {
@@ -91,7 +99,7 @@ impl KnownMembers {
             && self.page.postgres.contains_key(&page.member)
     }
 
-    /// Takes an answer that it believes. Returns whether the route has changed.
+    /// Updates `route` from a trusted response, and returns whether the route changed.
     pub fn hear(&mut self, at: &str, answer: &RoutePage, now: Duration, route: &mut Route) -> bool {
         if answer.cluster_id != self.page.cluster_id {
             *self = Self::new(std::mem::take(&mut self.named));
@@ -135,7 +143,8 @@ impl KnownMembers {
         while self.positions.get(1).filter(is_due).is_some() {
             self.positions.pop_front();
         }
-        // A router that has just started has only later positions, and none at first.
+        // Just after startup, no sample is `STANDBY_LAG_MAX` old yet, so use the oldest one
+        // available, if any.
         let needed = self.positions.front().map(|(_, lsn)| *lsn);
         if answer.is_open && answer.replay_lsn >= needed && (needed.is_some() || now > SILENCE_MAX)
         {
@@ -145,7 +154,7 @@ impl KnownMembers {
         }
     }
 
-    /// No standby that takes clients has answered at this address.
+    /// Stops sending new connections to the standby at this address, if there is one.
     pub(crate) fn miss(&mut self, at: &str) {
         self.standbys.remove(at);
     }
@@ -154,7 +163,7 @@ impl KnownMembers {
         self.heard_at.is_none_or(|at| at + time < now)
     }
 
-    /// The addresses of the standbys that take clients.
+    /// Returns the PostgreSQL addresses of the standbys that are eligible for new connections.
     pub(crate) fn standbys(&self, now: Duration) -> Vec<String> {
         let asked = self.addresses(now);
         let nodes: BTreeSet<&NodeId> =
@@ -163,7 +172,7 @@ impl KnownMembers {
         standbys.filter_map(|node| self.page.postgres.get(node).cloned()).collect()
     }
 
-    /// The HTTP interfaces to ask.
+    /// Returns the HTTP API addresses to poll.
     #[must_use]
     pub fn addresses(&self, now: Duration) -> Vec<String> {
         let mut addresses: BTreeSet<&String> = self.apis.values().collect();

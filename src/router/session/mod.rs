@@ -1,15 +1,21 @@
-//! One session of a client, across servers. It takes bytes and events, and gives bytes.
+//! The state machine for one client session, which can outlive its server connection. It consumes
+//! bytes and events and produces bytes; the caller performs all I/O.
 //!
-//! 1. A *request* is what a client sends until the server answers with `ReadyForQuery`. The router
-//!    lets one request through at a time, and keeps it until then (`request`).
-//! 2. It holds the replies back until they are complete, as far as the client can bear that. So
-//!    after a crash the client has usually seen none of them (`replies`).
-//! 3. The extension reports the session's settings, and what *pins* it to its server (`state`).
-//! 4. When the server is lost, the session waits for its client's next request, and for a primary.
-//! 5. It asks the next server what the open request has committed, restores the state there, and
-//!    sends the request again or makes it fail (`moving`).
+//! 1. A *request* is everything a client sends up to the point where the server responds with
+//!    `ReadyForQuery`. The router forwards one request at a time, and keeps a copy until the
+//!    request completes (`request`).
+//! 2. Replies are buffered until the request completes, unless the client needs them sooner or they
+//!    grow too large. If the server crashes, the client has therefore usually seen nothing, and the
+//!    request can be retried transparently (`replies`).
+//! 3. The extension reports the session's settings, and any state that *pins* the session to its
+//!    server, such as a temporary table (`state`).
+//! 4. Sessions move lazily. After losing its server, a session reconnects only once the client has
+//!    a request pending and a primary is available.
+//! 5. The router asks the new server whether the in-flight request committed, restores the session
+//!    state, and then either resends the request or fails it (`moving`).
 //!
-//! After a move, a session behaves exactly as it would have on one server, or it gets an error.
+//! After a move, a session either behaves exactly as it would have on a single server, or receives
+//! an error.
 
 mod moving;
 mod replies;
@@ -31,29 +37,29 @@ use request::{ClientRequest, Committed};
 pub use state::{Greeting, ServerStart, SessionState};
 use statements::Statements;
 
-/// The SQLSTATE for a request that has committed, and whose result is lost. The standard leaves
-/// codes with this letter to implementations.
+/// The SQLSTATE for a request that committed but whose result was lost. The SQL standard reserves
+/// subclasses starting with `R` for implementation-defined conditions.
 pub const HAS_COMMITTED: &str = "08R01";
-/// The SQLSTATE for a request that may have committed. After any other error of the router, it has
-/// not.
+/// The SQLSTATE for a request whose outcome is unknown. Every router error other than this one and
+/// [`HAS_COMMITTED`] guarantees that the request did not commit.
 pub const MAY_HAVE_COMMITTED: &str = "08007";
 
 /// The status in `ReadyForQuery` outside a transaction.
 const IDLE: u8 = b'I';
 
-/// Why a session is pinned whose request would take too much of the router's memory.
+/// The pin reason for a session whose request would take too much memory to track.
 const TOO_MANY_CHANGES: &str = "has prepared or removed too many statements in one request";
 
 /// What a session needs from the shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Its bytes are to be carried to and from client and server.
+    /// The shell must relay bytes between the session, the client and the server.
     Relay,
-    /// It has no server, and needs none until its client sends a request.
+    /// The session has no server, and does not need one until the client sends a request.
     Nothing,
-    /// A login to the primary, for [`ClientSession::move_to`].
+    /// The shell must log in to the primary and call [`ClientSession::move_to`].
     Server,
-    /// It has ended. The rest of its output is still to be sent.
+    /// The session is closed. The shell must still flush any remaining output.
     End,
 }
 
@@ -62,48 +68,54 @@ enum Link {
     Up,
     Lost(Loss),
     Moving(Move),
-    /// With the router's error, if the router has ended it.
+    /// Carries the error if the session was closed by the router.
     Ended(Option<Problem>),
 }
 
-/// A client's session.
+/// Everything the router must track in order to move one client's session to another server.
 #[derive(Debug)]
 pub struct ClientSession {
-    /// Bytes for the client. The shell removes what it has sent.
+    /// Pending output for the client. The shell removes bytes as it sends them.
     pub to_client: Vec<u8>,
-    /// The same for the server.
+    /// Pending output for the server. The shell removes bytes as it sends them.
     pub to_server: Vec<u8>,
-    /// The SQLSTATE of each error of the router. The shell removes what it has counted.
+    /// The SQLSTATEs of errors raised by the router. The shell drains them into its metrics.
     pub errors: Vec<&'static str>,
-    /// All are kept, except in a simulation.
+    /// The safety rules in effect. Only the simulator ever disables one.
     pub rules: Rules,
     link: Link,
-    /// Whether the server has warned that it is about to end.
+    /// Whether the server has sent a warning that it is about to close the connection.
     is_warned: bool,
-    /// Whether somebody ends this session on purpose, while the server goes on.
+    /// Whether this backend is being terminated deliberately, for example by
+    /// `pg_terminate_backend`, while the server keeps running.
     is_terminated: bool,
-    /// The session on its server. During a move, that is still the lost one.
+    /// The state reported by the server. Until a move completes, this still describes the old
+    /// server.
     server: SessionState,
     statements: Statements,
-    /// The status of the transaction, as the client was last told.
+    /// The transaction status in the last `ReadyForQuery` sent to the client.
     status: u8,
     request: Option<ClientRequest>,
-    /// Replies that the client has not got yet.
+    /// Buffered replies that have not been released to the client yet.
     held: Vec<u8>,
-    /// What the client gets in place of the server's next error, unless a statement succeeds first.
+    /// The error to substitute for the server's next error, unless a statement succeeds first.
     next_error: Option<Problem>,
-    /// Why the router has lost track of the session, for good. It then lets every message through.
+    /// The reason why the router can no longer track this session. Once this is set, the session is
+    /// pinned permanently and all messages are passed straight through.
     pin: Option<&'static str>,
-    /// How much is still to come of a large message of the client, and of the server.
+    /// The number of bytes remaining in an oversized message that is being streamed from the client
+    /// or the server, respectively.
     rest_of_client: usize,
     rest_of_server: usize,
-    /// Whether input waits that can only be passed to a server, because it cannot be kept.
+    /// Whether client input is blocked until a server is available, because the input cannot be
+    /// buffered.
     has_large_input: bool,
     moves: u64,
 }
 
 impl ClientSession {
-    /// A session that has just logged in. Its client gets the server's parameters.
+    /// Creates a session after a successful login, and queues the server's `ParameterStatus`
+    /// messages for the client.
     #[must_use]
     pub fn new(greeting: Greeting) -> Self {
         let mut to_client = Vec::new();
@@ -130,7 +142,7 @@ impl ClientSession {
         }
     }
 
-    /// What it needs now.
+    /// Returns what the shell must do next for this session.
     #[must_use]
     pub fn need(&self) -> Need {
         match self.link {
@@ -141,44 +153,48 @@ impl ClientSession {
         }
     }
 
-    /// Whether its client waits for an answer.
+    /// Whether the client is waiting for a response.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         self.request.is_some() || self.has_large_input
     }
 
-    /// Whether its requests reach a server.
+    /// Whether the session is connected to a server and is not in the middle of a move.
     #[must_use]
     pub fn is_up(&self) -> bool {
         matches!(self.link, Link::Up)
     }
 
-    /// Whether its client has an open transaction.
+    /// Whether a transaction block is open, from the client's point of view.
     #[must_use]
     pub fn is_in_transaction(&self) -> bool {
         self.status != IDLE
     }
 
-    /// Whether its client waits for a request that it has cancelled.
+    /// Whether the client has asked to cancel the in-flight request.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.request.as_ref().is_some_and(|request| request.is_cancelled)
     }
 
-    /// How often it has moved to another server.
+    /// The number of times this session has moved to another server.
     #[must_use]
     pub fn moves(&self) -> u64 {
         self.moves
     }
 
-    /// The error with which the router has ended it.
+    /// Returns the fatal error, if the router has closed this session.
     #[must_use]
     pub fn problem(&self) -> Option<&Problem> {
         if let Link::Ended(problem) = &self.link { problem.as_ref() } else { None }
     }
 
-    /// Takes a position that another source has seen on the same start of the server, and returns
-    /// the later one. The search for a commit begins there, so a later one makes it shorter.
+    /// Merges in a WAL position observed elsewhere during the same server run, and returns the
+    /// later of the two positions.
+    ///
+    /// After a failover, the search for a commit marker starts at the position that was known when
+    /// the request was sent. Without sharing, a session that had been idle for an hour would force
+    /// the new primary to scan an hour of WAL.
     pub fn share_lsn(&mut self, start: ServerStart, lsn: Lsn) -> Lsn {
         if self.server.start != Some(start) {
             return lsn;
@@ -187,15 +203,18 @@ impl ClientSession {
         self.server.lsn
     }
 
-    /// The client wants its request to be cancelled. It is never sent again.
+    /// Marks the in-flight request as cancelled, so that it is not re-executed after a move.
     pub fn cancel(&mut self) {
         if let Some(request) = &mut self.request {
             request.is_cancelled = true;
         }
     }
 
-    /// Ends the session, because it cannot go on for this reason. The error says what is known
-    /// about the open request; `code` applies if no request can have committed.
+    /// Closes the session with a fatal error that states the outcome of the in-flight request.
+    ///
+    /// `code` is used only if nothing can have committed. For example, if no primary appears in
+    /// time, a request that was never sent fails with `57P03`. A request that was sent to the old
+    /// primary fails with [`MAY_HAVE_COMMITTED`] instead, because retrying it might not be safe.
     pub fn close(&mut self, code: &'static str, why: &str) {
         let known = if self.pin.is_some() {
             // Requests are no longer being tracked, so assume the worst.
@@ -212,7 +231,7 @@ impl ClientSession {
             Some((Committed::ByCommit | Committed::WithResult | Committed::WithState, _)) => {
                 Problem::new(
                     HAS_COMMITTED,
-                    format!("the last request has committed a transaction; {why}"),
+                    format!("the last request committed a transaction; {why}"),
                 )
             }
         });
@@ -222,7 +241,8 @@ impl ClientSession {
         if matches!(self.link, Link::Ended(_)) {
             return;
         }
-        // In the middle of another message, the client would take the error for a part of it.
+        // If a large message is only partly sent, the client would parse the error as part of that
+        // message.
         if self.rest_of_server == 0 {
             problem.put(&mut self.to_client, "FATAL");
         }
@@ -230,8 +250,9 @@ impl ClientSession {
         self.link = Link::Ended(Some(problem));
     }
 
-    /// Takes as much of the client's input as it can now, and removes that. Call it again after
-    /// every other event: a request waits until the one before it is answered.
+    /// Consumes as much client input as possible, removing it from `input`. Call this again after
+    /// any other event, because a pipelined request stays in `input` until the previous one
+    /// completes.
     pub fn read_client(&mut self, input: &mut Vec<u8>) {
         let mut taken = 0;
         while !matches!(self.link, Link::Ended(_)) {
@@ -244,7 +265,7 @@ impl ClientSession {
         input.drain(..taken);
     }
 
-    /// Returns how many bytes it has taken.
+    /// Returns the number of bytes consumed.
     fn take_from_client(&mut self, input: &[u8]) -> usize {
         if self.rest_of_client > 0 {
             let count = self.rest_of_client.min(input.len());
@@ -257,7 +278,7 @@ impl ClientSession {
             Next::Large(kind, size) => (kind, size, None),
             Next::Incomplete => return 0,
             Next::Invalid => {
-                self.close("08P01", "the client has sent a message with an invalid length");
+                self.close("08P01", "invalid message length received from the client");
                 return 0;
             }
         };
@@ -275,7 +296,7 @@ impl ClientSession {
         count
     }
 
-    /// Whether this message is next. If so, it becomes a part of the open request.
+    /// Decides whether this message can be consumed now, and if so adds it to the current request.
     fn admits(&mut self, kind: u8, size: usize, whole: Option<Message<'_>>) -> bool {
         let is_up = self.is_up();
         let is_copy_message =
@@ -283,15 +304,19 @@ impl ClientSession {
         let open = self.request.as_ref();
         if let Some(request) = open.filter(|it| it.is_complete() && !is_copy_message) {
             if request.may_be_stuck() {
-                self.pin.get_or_insert("has mixed messages whose answers cannot be counted");
+                self.pin.get_or_insert("has sent a message sequence that cannot be tracked");
             } else if self.pin.is_none() {
                 return false;
             }
         }
         let is_simple = matches!(kind, client::QUERY | client::FUNCTION_CALL);
         if is_simple && open.is_some_and(|it| it.needs_sync && !it.is_complete()) {
-            // Until a `Sync`, the server ignores this message, so the client would hang.
-            self.close("57P01", "the server was lost during an unfinished request; connect again");
+            // The server would ignore this message while waiting for a `Sync`, so the client would
+            // hang.
+            self.close(
+                "57P01",
+                "the server connection was lost partway through a request; please reconnect",
+            );
             return false;
         }
         let can_be_kept = open.is_none_or(|request| request.has_room_for(size) && !is_copy_message);
@@ -300,7 +325,7 @@ impl ClientSession {
             return !self.has_large_input;
         }
         if is_copy_message {
-            // Outside a request, the server ignores it.
+            // The server ignores COPY messages that arrive outside a request.
             if let Some(request) = &mut self.request {
                 request.stop_keeping("was in a COPY");
                 request.awaits_copy_end &= kind == client::COPY_DATA;

@@ -1,7 +1,27 @@
-//! The move of a session to the next server. [`ClientSession::plan`] has the decision.
+//! Moves a session to a new server. The decision table is in [`ClientSession::plan`].
 //!
-//! The router sends the next server three things, each after the answer to the one before: the
-//! question what the open request has committed; the session's state; and the request.
+//! A move takes up to three round trips:
+//!
+//! 1. If a request was in flight, ask the new server whether that request committed.
+//! 2. Restore the session's settings, prepared statements and transaction status.
+//! 3. Resend the request, or send a deliberately failing statement in its place.
+//!
+//! # Example
+//!
+//! A client runs `BEGIN`, `INSERT` and `COMMIT` on n1, which crashes before acknowledging the
+//! `COMMIT`. Say the `COMMIT` was request 7 of the session with key 42. Before committing, the
+//! extension writes a marker containing (42, 7) to the WAL, so any server that has the commit
+//! record also has the marker. Once n2 has been promoted, the router asks it to search for that
+//! marker.
+//!
+//! - If n2 finds that the marked transaction committed, the router opens an empty transaction on n2
+//!   and resends the `COMMIT`. The client receives a normal success response.
+//! - Otherwise the `INSERT` is lost. The router opens a transaction in which only `ROLLBACK` can
+//!   succeed, and resends the `COMMIT`. The client receives SQLSTATE 40001, and can retry the
+//!   transaction on the same connection.
+//!
+//! In both cases PostgreSQL generates the replies, so the router never has to emulate the server
+//! side of the protocol.
 
 use crate::message::{self, Message, Problem, client, server};
 use crate::route::{Route, WAIT_LIMIT};
@@ -12,83 +32,96 @@ use super::rules::Rule;
 use super::state::{Greeting, SessionState};
 use super::{ClientSession, HAS_COMMITTED, Link};
 
-/// A request may also be what kills whole hosts. It fails once so many were lost while they had it.
+/// A request is abandoned after this many servers have disappeared while executing it, because the
+/// request itself may be bringing the hosts down.
 const LOSSES_MAX: u32 = 3;
 
-/// The first `COMMANDS_VERSION` of the extension that has `pg_replica.repeated_request`.
+/// The first `COMMANDS_VERSION` in which the extension supports `pg_replica.repeated_request`.
 const REPEATED_REQUEST_SINCE: u64 = 2;
 
 /// The status in `ReadyForQuery` after an error in a transaction.
 const FAILED: u8 = b'E';
 
-/// The name of the router's own prepared statement. The client's unnamed one must survive.
+/// The router uses a named prepared statement so that it does not overwrite the client's unnamed
+/// one.
 const OWN_STATEMENT: &[u8] = b"pg_replica_router\0";
 
-/// A statement that fails in every state. The server log shows it.
-const FAILING: &[u8] = b"pg_replica router fails a request that was lost with its server\0";
+/// A deliberate syntax error, which fails in any transaction state. The text appears in the server
+/// log, so it is worded as an explanation.
+const FAILING: &[u8] =
+    b"pg_replica router is failing a request that was interrupted by server loss\0";
 
-/// The end of a connection to a server.
+/// How a server connection was lost.
 #[derive(Debug)]
 pub(super) enum Loss {
     Silent,
-    /// With the server's last error; `None` if it has only warned.
+    /// The server gave notice. Carries its fatal error, or `None` if there is no error to relay.
     Announced(Option<Vec<u8>>),
 }
 
 /// A move in progress.
 #[derive(Debug)]
 pub(super) struct Move {
-    /// The session on the next server.
+    /// The session state reported by the new server.
     to: SessionState,
-    /// How many `ReadyForQuery` are still to come in this step.
+    /// The number of `ReadyForQuery` messages still expected in this round trip.
     awaited: usize,
-    /// The server's answer to the question.
+    /// The result of the commit lookup.
     committed: Committed,
-    /// `None` while the question is open.
+    /// `None` until the commit lookup has finished.
     plan: Option<Plan>,
 }
 
-/// How a session goes on.
+/// How to resume a session on the new server.
 #[derive(Debug)]
 struct Plan {
     transaction: Transaction,
-    /// Whether the request is sent again. Otherwise a failing statement replaces it.
+    /// Whether to resend the request. If not, a failing statement is sent in its place.
     sends_request: bool,
-    /// What the client gets in place of the next error.
+    /// The error to show the client instead of the server's next error.
     next_error: Option<Problem>,
 }
 
-/// What the router opens on the next server.
+/// The kind of placeholder transaction that the router opens on the new server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Transaction {
     None,
-    /// One for a `COMMIT` that has happened. The server then sends what the client waits for.
+    /// Stands in for a transaction that has already committed. Resending the `COMMIT` then produces
+    /// the reply that the client is waiting for, without changing any data.
     Empty,
-    /// One in which only `ROLLBACK` succeeds.
+    /// Stands in for a transaction that was lost. Only `ROLLBACK` succeeds in it.
     Lost,
-    /// The same for a transaction in which the client has seen an error.
+    /// Like `Lost`, but already aborted, because the client saw an error in the original
+    /// transaction.
     Failed,
 }
 
 impl ClientSession {
-    /// Does what the newest route means for a session whose last login has `used` another one.
+    /// Reacts to a route change. `used` is the route at the session's last login, and `now` is the
+    /// current route.
+    ///
+    /// After a failover that may have lost commits, the session is closed rather than moved.
+    /// Otherwise a client could insert a row, be moved without noticing, and then find that the row
+    /// is gone.
     pub fn follow(&mut self, used: &Route, now: &Route) {
         let is_lossy = now.cluster != used.cluster || now.last_lossy_epoch > used.epoch;
         if is_lossy && self.rules.close_sessions_after_loss() {
-            let why = "a failover may have lost commits that this session has seen; connect again";
+            let why =
+                "a failover may have lost commits that this session has seen; please reconnect";
             self.close("57P01", why);
         } else if !now.continues(used) || (now.is_unreachable && !self.is_waiting()) {
             self.lose_server();
         } else if now.is_unreachable && !matches!(self.link, Link::Lost(_)) {
             let seconds = WAIT_LIMIT.as_secs();
-            self.close("57P03", &format!("the primary has been silent for {seconds} s"));
+            self.close("57P03", &format!("the primary has not responded for {seconds} s"));
         }
         if let (Link::Lost(Loss::Silent), Some(request)) = (&self.link, &mut self.request) {
             request.is_suspect |= request.sent.is_some() && now.last_crashed_epoch == used.epoch;
         }
     }
 
-    /// The connection to the server has ended, or the cluster has given that server up.
+    /// Detaches the session from its server, because the connection was closed or the server is no
+    /// longer the primary.
     pub fn lose_server(&mut self) {
         self.lose(if self.is_warned { Loss::Announced(None) } else { Loss::Silent });
     }
@@ -115,7 +148,7 @@ impl ClientSession {
         }
     }
 
-    /// What the session has that cannot move to another server.
+    /// Returns the reason why this session cannot move to another server, if there is one.
     #[must_use]
     pub fn why_pinned(&self) -> Option<&str> {
         let is_in_message = self.rest_of_client + self.rest_of_server > 0;
@@ -125,30 +158,35 @@ impl ClientSession {
             self.pin,
             self.statements.pin,
             self.request.as_ref().and_then(|request| request.not_kept),
-            is_in_message.then_some("was in a message of over 1 MiB"),
+            is_in_message.then_some("was transferring a message of over 1 MiB"),
         ];
         reasons.into_iter().flatten().next()
     }
 
-    /// Goes on with a new login to the primary.
+    /// Starts moving the session to the primary that the shell has just logged in to.
     pub fn move_to(&mut self, greeting: Greeting) {
         let Link::Lost(loss) = &mut self.link else { return };
         let to = greeting.state;
         let Some(start) = to.start else {
-            return self.close("57P01", "the new primary does not report the state of sessions");
+            return self.close("57P01", "the new primary does not report session state");
         };
         let is_same_start = self.server.start.is_some_and(|lost| lost.id == start.id);
         if is_same_start && self.rules.move_only_to_another_start() {
-            // The old session may still run.
+            // The server has not restarted, so the old backend may still be executing the request.
+            // A lookup could report "not committed" just before that backend commits, and resending
+            // the request would then apply it twice. Close the session instead.
             let Loss::Announced(Some(fatal_error)) = loss else {
-                return self.close("08006", "the connection to the server broke");
+                return self.close("08006", "the connection to the server was lost");
             };
             self.to_client.append(fatal_error);
             self.link = Link::Ended(None);
             return;
         }
         if to.identity != self.server.identity {
-            return self.close("57P01", "another role or database now has the session's name");
+            return self.close(
+                "57P01",
+                "the session's role or database has been replaced by another with the same name",
+            );
         }
         let step = Move { to, awaited: 1, committed: Committed::Unknown, plan: None };
         let sent = self.request.as_ref().and_then(|request| request.sent);
@@ -161,16 +199,21 @@ impl ClientSession {
         }
     }
 
-    /// Takes a message of the next server.
+    /// Handles a message that the new server sends during the move.
     pub(super) fn continue_move(&mut self, message: Message<'_>) {
         let Link::Moving(step) = &mut self.link else { return };
         match message.kind() {
             _ if is_shutdown_error(message) => self.lose(Loss::Announced(None)),
-            // Probably from `FAILING`. If not, the status of the transaction will be wrong.
+            // This syntax error is expected, because `restore` sends `FAILING` to abort the
+            // transaction. If another statement caused it, `next_step` will detect the wrong
+            // transaction status.
             server::ERROR if message.code() == b"42601" && self.status == FAILED => {}
             server::ERROR => {
                 let why = String::from_utf8_lossy(message.field(b'M'));
-                self.close("57P01", &format!("the session cannot move to the new primary: {why}"));
+                self.close(
+                    "57P01",
+                    &format!("could not move the session to the new primary: {why}"),
+                );
             }
             server::PARAMETER if message.text(0) == b"pg_replica.committed" => {
                 step.committed = match message.text(1) {
@@ -198,13 +241,18 @@ impl ClientSession {
         match step.plan.take() {
             None => self.restore(step),
             Some(plan) if has_failed != (plan.transaction == Transaction::Failed) => {
-                self.close("57P01", "the new primary cannot begin a transaction");
+                self.close("57P01", "could not restore the transaction state on the new primary");
             }
             Some(plan) => self.resume(step.to, plan),
         }
     }
 
-    /// Sends the session's state.
+    /// Records the result of the commit lookup, and sends the session state to the new server.
+    ///
+    /// The result is merged with those of earlier moves. Suppose a `COMMIT` took effect on n1, was
+    /// resent to n2 in an empty transaction, and then n2 crashed as well. The lookup on n3 covers
+    /// only the session on n2, and finds nothing. If the router forgot the first result, it would
+    /// tell the client to retry a transaction that has already committed.
     fn restore(&mut self, step: Move) {
         if let Some(request) = &mut self.request {
             let earlier = Rule::RememberWhatWasCommitted.holds().then_some(request.committed);
@@ -238,7 +286,10 @@ impl ClientSession {
         self.link = Link::Moving(Move { plan: Some(plan), awaited: 2, ..step });
     }
 
-    /// How the session goes on, or the SQLSTATE and the reason with which it is closed.
+    /// Decides how to resume the session, or returns the SQLSTATE and reason for closing it.
+    ///
+    /// The decision depends on what the request committed and on how much of the response the
+    /// client has seen. The order of the match arms matters.
     fn plan(&self) -> Result<Plan, (&'static str, &'static str)> {
         let none = ClientRequest::default();
         let request = self.request.as_ref().unwrap_or(&none);
@@ -246,19 +297,23 @@ impl ClientSession {
             Ok(Plan { transaction, sends_request, next_error: Some(Problem::new(code, text)) })
         };
         let close = |why| Err(("57P01", why));
-        let result_lost = "the request has committed a transaction; then its server was lost";
-        let lost = "the transaction was lost with its server, and nothing was committed; repeat it";
+        let result_lost =
+            "the request committed a transaction, but the server was lost before it responded";
+        let lost = "the server was lost during the transaction, and nothing was committed; retry \
+                    the transaction";
         let has_results = request.seen >= Seen::Results && Rule::NeverRepeatResults.holds();
         let is_in_transaction = self.is_in_transaction() || request.seen == Seen::Begin;
         match request.committed {
-            Committed::Unknown => close("the new primary cannot tell"),
+            Committed::Unknown => close("the new primary could not determine the outcome"),
             // Example: `SET search_path = a; INSERT ...` committed, but the server crashed before
             // reporting the new setting. The router could restore only the old value.
-            Committed::WithState => close("it has changed the session, which cannot move"),
+            Committed::WithState => {
+                close("it also changed the session state, so the session cannot move")
+            }
             // The client saw its transaction end, but the settings report that follows never
             // arrived.
             _ if request.seen == Seen::EndOfTransaction => {
-                close("the server is gone, and the session's settings are not known")
+                close("the server connection was lost before the session's settings were reported")
             }
             // The client's `COMMIT` took effect. Replay it in an empty transaction to get the
             // reply.
@@ -268,7 +323,7 @@ impl ClientSession {
             // Example: `COMMIT; BEGIN; ...` in one request. The router cannot tell which
             // transaction status the client expects now.
             Committed::ByCommit | Committed::WithResult if is_in_transaction => {
-                close("a transaction that it may have begun afterwards is lost")
+                close("any transaction that it started afterwards was lost")
             }
             // Example: an autocommit `INSERT ... RETURNING id`. The result cannot be reproduced
             // without inserting the row a second time.
@@ -276,10 +331,12 @@ impl ClientSession {
                 plan(Transaction::None, false, HAS_COMMITTED, result_lost)
             }
             Committed::Nothing if request.is_suspect || request.losses >= LOSSES_MAX => {
-                Err(("57P02", "the request may have crashed its server; nothing was committed"))
+                Err(("57P02", "the request may have crashed the server; nothing was committed"))
             }
             Committed::Nothing if is_in_transaction && self.rules.fail_lost_transaction() => {
-                // The request may be a ROLLBACK, or a COMMIT, which ends the transaction.
+                // The transaction's earlier statements are lost. Resend the request if possible
+                // anyway, because it may be a `ROLLBACK`, which should succeed, or a `COMMIT`,
+                // which must fail but still end the transaction.
                 let is_fresh = request.seen == Seen::Nothing && !request.is_cancelled;
                 let kind =
                     if self.status == FAILED { Transaction::Failed } else { Transaction::Lost };
@@ -298,10 +355,10 @@ impl ClientSession {
         }
     }
 
-    /// Checks the restored session, and sends the request.
+    /// Verifies the restored settings, then sends either the request or its failing replacement.
     fn resume(&mut self, to: SessionState, mut plan: Plan) {
         if to.settings != self.server.settings && Rule::CompareSettings.holds() {
-            return self.close("57P01", "the new primary gives the session other settings");
+            return self.close("57P01", "the session's settings differ on the new primary");
         }
         to.put_parameters(&self.server, &mut self.to_client);
         self.server = to;
@@ -326,13 +383,14 @@ impl ClientSession {
         self.next_error = plan.next_error;
     }
 
-    /// Sends one of the extension's commands, as a request of its own.
+    /// Sends an extension command as a separate simple query.
     fn command(&mut self, name: &str, value: &str) {
         let query = format!("set pg_replica.{name} = '{value}'\0");
         message::put(&mut self.to_server, client::QUERY, &[query.as_bytes()]);
     }
 
-    /// Sends a statement in the extended protocol. A `Query` would drop the unnamed statement.
+    /// Sends a statement using the extended protocol, because a simple `Query` would destroy the
+    /// client's unnamed prepared statement.
     fn execute(&mut self, statement: &str) {
         let output = &mut self.to_server;
         message::put(output, client::PARSE, &[OWN_STATEMENT, statement.as_bytes(), &[0; 3]]);
@@ -342,8 +400,9 @@ impl ClientSession {
     }
 }
 
-/// The server then does what follows an error: it skips the rest of the request, and marks an open
-/// transaction as failed.
+/// Provokes a real error on the server in place of the client's request. PostgreSQL's normal error
+/// handling then skips the rest of the request and aborts any open transaction, so the router only
+/// has to replace the error message.
 fn put_failing_request(to_server: &mut Vec<u8>, ending: Option<u8>) {
     message::put(to_server, client::PARSE, &[OWN_STATEMENT, FAILING, &[0; 2]]);
     if ending.is_some() {

@@ -1,4 +1,9 @@
-//! The way of a server's messages to the client.
+//! Buffers the server's replies and forwards them to the client.
+//!
+//! A request can be retried transparently only if the client has seen none of its results, so
+//! replies are held back until `ReadyForQuery` whenever possible. The router's record of the
+//! session is updated when replies are released, not when they arrive, so that it always matches
+//! what the client has seen.
 
 use crate::message::{self, KEPT_BYTES_MAX, Message, Next, server};
 
@@ -8,11 +13,12 @@ use super::state::REPORT;
 use super::statements::Change;
 use super::{ClientSession, IDLE, Link, TOO_MANY_CHANGES};
 
-/// Replies are held back up to this size. PostgreSQL's own buffer has half of it.
+/// Replies are released early once they exceed this size, which is twice that of PostgreSQL's send
+/// buffer.
 const HELD_BYTES_MAX: usize = 16 << 10;
 
-/// With these codes a server announces its end: a shutdown, a crash, no lease, and a commit that
-/// the commit fence does not confirm.
+/// The SQLSTATEs that mean the server is going away: a shutdown, a crash, a missing lease, and a
+/// commit that the commit fence refused to acknowledge.
 const SHUTDOWN_CODES: [&[u8]; 4] = [b"57P01", b"57P02", b"57P03", b"08007"];
 
 pub(super) fn is_shutdown_error(message: Message<'_>) -> bool {
@@ -20,7 +26,7 @@ pub(super) fn is_shutdown_error(message: Message<'_>) -> bool {
 }
 
 impl ClientSession {
-    /// Takes the server's input, and removes all but an incomplete message.
+    /// Consumes input from the server, leaving any incomplete message in `input`.
     pub fn read_server(&mut self, input: &mut Vec<u8>) {
         let mut taken = 0;
         while matches!(self.link, Link::Up | Link::Moving(_)) {
@@ -33,7 +39,7 @@ impl ClientSession {
         input.drain(..taken);
     }
 
-    /// Returns how many bytes it has taken.
+    /// Returns the number of bytes consumed.
     fn take_from_server(&mut self, input: &[u8]) -> usize {
         if self.rest_of_server == 0 {
             match message::next(input) {
@@ -47,7 +53,7 @@ impl ClientSession {
                 }
                 Next::Large(kind, size) if self.is_up() => self.begin_large_reply(kind, size),
                 Next::Large(..) | Next::Invalid => {
-                    self.close("08P01", "the server has sent a message with an invalid length");
+                    self.close("08P01", "invalid message length received from the server");
                 }
                 Next::Incomplete => {}
             }
@@ -79,13 +85,16 @@ impl ClientSession {
             && let Some(request) = &mut self.request
             && message.text(0) == b"pg_replica.uncommitted"
         {
-            // The next server need not be asked. After a major upgrade, it could not tell.
+            // The old server confirms that this request committed nothing, so the commit lookup can
+            // be skipped. This matters in a major upgrade, where the new server cannot search the
+            // old WAL.
             request.sent.take_if(|sent| message.text(1) == format!("{:x}", sent.number).as_bytes());
         }
         if is_shutdown_error(message) && !self.is_terminated {
             return self.lose(Loss::Announced(Some(message.0.to_vec())));
         }
-        // A warning that precedes the end. It would release the replies.
+        // Suppress the warning that precedes a shutdown or crash restart. Forwarding it would also
+        // release the buffered replies, which could prevent a retry.
         if message.kind() == NOTICE && SHUTDOWN_CODES[..2].contains(&message.code()) {
             self.is_warned = true;
             return;
@@ -101,7 +110,8 @@ impl ClientSession {
             self.pin = Some(TOO_MANY_CHANGES);
             return self.release();
         }
-        // The reports before `ReadyForQuery` count only together with it.
+        // State reports must take effect together with the `ReadyForQuery` that follows them, so a
+        // report never triggers a release.
         let is_due = !is_report && (!can_wait || self.held.len() > HELD_BYTES_MAX);
         if is_urgent || is_due || message.is_fatal() {
             self.release();
@@ -124,7 +134,8 @@ impl ClientSession {
     fn deliver(&mut self, message: Message<'_>) {
         let passes = match message.kind() {
             server::NOTICE | server::NOTIFICATION => true,
-            // It is a part of the reply to a `Parse`, which the next server has to repeat.
+            // The shape report is treated as part of the reply to `Parse`, so a new server must
+            // reproduce it if the request is resent.
             server::PARAMETER if message.text(0) == b"pg_replica.shape" => {
                 self.note_reply(message);
                 false
@@ -141,7 +152,7 @@ impl ClientSession {
         }
     }
 
-    /// Returns whether the client gets it.
+    /// Records a `ParameterStatus` message, and returns whether to forward it to the client.
     fn note_parameter(&mut self, message: Message<'_>) -> bool {
         self.server.note(message);
         let change = match (message.text(0), message.text(1)) {
@@ -155,7 +166,7 @@ impl ClientSession {
         !message.text(0).starts_with(REPORT)
     }
 
-    /// Returns whether the client gets it.
+    /// Records a reply to the current request, and returns whether to forward it to the client.
     fn note_reply(&mut self, message: Message<'_>) -> bool {
         let Some(request) = &mut self.request else {
             if message.kind() == server::READY {
@@ -165,7 +176,10 @@ impl ClientSession {
         };
         if let Some(is_same) = request.repeats(message) {
             if !is_same {
-                self.close("57P01", "the new primary answers the request in another way");
+                self.close(
+                    "57P01",
+                    "the new primary responded differently when the request was resent",
+                );
             }
             return false;
         }
@@ -179,7 +193,9 @@ impl ClientSession {
             server::COPY_IN | server::COPY_OUT | server::COPY_BOTH => {
                 request.stop_keeping("was in a COPY");
                 request.awaits_copy_end = message.kind() != server::COPY_OUT;
-                // The server ignores a Sync that it reads during the COPY, and answers any other.
+                // The server ignores a `Sync` that it reads during COPY, but responds to one that
+                // it reads afterwards. The router cannot tell which will happen, so it can no
+                // longer match replies to requests.
                 if request.awaits_copy_end && !request.is_simple() {
                     self.pin = Some("has used COPY FROM in the extended protocol");
                 }
@@ -206,7 +222,8 @@ impl ClientSession {
         self.forget_request();
     }
 
-    /// After each message: ends a request that needs no `ReadyForQuery`, and limits its memory.
+    /// Enforces the request's memory limit, and completes the request if no `ReadyForQuery` is
+    /// expected. Called after every message.
     pub(super) fn review_request(&mut self) {
         let Some(request) = &self.request else { return };
         if request.has_too_many_changes() {

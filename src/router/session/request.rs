@@ -1,4 +1,5 @@
-//! The open request of a session: what the client has sent, and which replies it has got.
+//! Tracks a session's in-flight request: the messages the client has sent and the replies it has
+//! received.
 
 use std::collections::VecDeque;
 
@@ -9,22 +10,23 @@ use crate::message::{self, KEPT_BYTES_MAX, Message, client, server};
 use super::state::SessionState;
 use super::statements::{Change, STATEMENT_BYTES_MAX, Statement};
 
-/// What a request has committed on servers that are lost. A later value overrides an earlier one.
+/// What a request committed before its server was lost. When several results are merged, the
+/// variant declared last wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Committed {
     #[default]
     Nothing,
-    /// Its first statement was `COMMIT`, and nothing else was committed.
+    /// The request's first statement was a successful `COMMIT`, and nothing else was committed.
     ByCommit,
-    /// Any other commit. Its result is lost.
+    /// The request committed in some other way, such as autocommit, and its result was lost.
     WithResult,
-    /// A commit after which the session differs from what the router knows.
+    /// The request committed, and also changed session state that was never reported to the router.
     WithState,
-    /// The server cannot tell.
+    /// The new server could not determine the outcome.
     Unknown,
 }
 
-/// Where the commit markers of a request are.
+/// The information needed to find a request's commit markers in the WAL.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sent {
     pub(super) key: u64,
@@ -33,73 +35,78 @@ pub(super) struct Sent {
     pub(super) after: Lsn,
 }
 
-/// How much of the answer the client has. A later value overrides an earlier one.
+/// How much of the response the client has received. This only ever advances, in declaration order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Seen {
     #[default]
     Nothing,
-    /// Replies that any server would give, such as `ParseComplete`.
+    /// Only replies that another server can reproduce, such as `ParseComplete`.
     Preliminaries,
-    /// A row, the end of a statement, or an error.
+    /// A row, a `CommandComplete` or an error.
     Results,
-    /// The end of a `BEGIN`.
+    /// The `CommandComplete` for a `BEGIN`.
     Begin,
-    /// The end of a transaction, whose settings were not reported any more.
+    /// The end of a transaction, which may have changed settings that have not been reported yet.
     EndOfTransaction,
 }
 
 #[derive(Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(super) struct ClientRequest {
-    /// The client's messages so far; empty if the request is not kept.
+    /// A copy of the client's messages, for resending. Empty if `not_kept` is set.
     pub(super) messages: Vec<u8>,
-    /// Why it is not kept, and so can never be sent again.
+    /// The reason why the request could not be buffered, and therefore cannot be resent.
     pub(super) not_kept: Option<&'static str>,
-    /// The type of the message after which the server sends `ReadyForQuery`; `None` before it.
+    /// The type of the request's final message (`Sync`, `Query` or `FunctionCall`), once it has
+    /// arrived.
     pub(super) ending: Option<u8>,
-    /// Whether the client wants replies before the end.
+    /// Whether the client sent `Flush`, and may therefore be waiting for intermediate replies.
     has_flush: bool,
-    /// Whether it has a message of the extended protocol.
+    /// Whether the request contains any extended-protocol message.
     is_extended: bool,
-    /// Whether it has a message that does more than prepare, describe or close.
+    /// Whether the request does more than prepare, describe or close statements.
     runs_statement: bool,
-    /// How many `Parse`, `Bind`, `Describe`, `Execute` and `Close` it has.
+    /// The number of `Parse`, `Bind`, `Describe`, `Execute` and `Close` messages in the request.
     steps: usize,
-    /// How many of those have a complete reply.
+    /// The number of steps whose replies are complete.
     answered: usize,
-    /// Whether the router has made it fail before its end, so that the server skips to a `Sync`.
+    /// Whether the router injected an error before the request was complete, leaving the server to
+    /// discard messages until the next `Sync`.
     pub(super) needs_sync: bool,
-    /// Whether the server reads the data of a COPY, and the client has not ended them.
+    /// Whether the server is reading COPY data and the client has not yet sent `CopyDone` or
+    /// `CopyFail`.
     pub(super) awaits_copy_end: bool,
     pub(super) is_cancelled: bool,
-    /// `None` while `committed` has everything that any server did with it.
+    /// Set while the request has been sent to a server whose outcome is not yet reflected in
+    /// `committed`.
     pub(super) sent: Option<Sent>,
-    /// Whether the request has been sent to any server, even one that has committed nothing.
+    /// Whether the request was ever sent to a server, regardless of the outcome.
     pub(super) was_ever_sent: bool,
     pub(super) committed: Committed,
-    /// How many servers were lost without a word while they had it.
+    /// The number of servers that disappeared without warning while executing this request.
     pub(super) losses: u32,
-    /// Whether PostgreSQL has crashed on one of them. It warns every session but the one that has
-    /// caused the crash.
+    /// Whether this request may have crashed PostgreSQL. After a backend crash, PostgreSQL sends a
+    /// warning to all other sessions, so a session that received no warning is the likely cause.
     pub(super) is_suspect: bool,
     pub(super) seen: Seen,
     pub(super) has_seen_error: bool,
-    /// The first replies that the client has got.
+    /// A copy of the preliminary replies already delivered to the client.
     replies: Vec<u8>,
-    /// How many bytes of those the present server has still to repeat.
+    /// The number of bytes at the end of `replies` that the new server has yet to reproduce.
     to_repeat: usize,
-    /// What the messages do that have no reply yet, each with the number of its step.
+    /// Prepared statement changes that the server has not acknowledged yet, with their step
+    /// numbers.
     unconfirmed: VecDeque<(usize, Change)>,
-    /// What the client knows to be done.
+    /// Prepared statement changes that have been acknowledged to the client.
     pub(super) changes: Vec<Change>,
-    /// The memory of all changes so far.
+    /// Total memory used by this request's prepared statement changes.
     change_bytes: usize,
 }
 
-/// So many bytes of replies are kept. A request with more is not sent again.
+/// Maximum size of the saved preliminary replies. A request that exceeds it is never resent.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
-/// The replies that end a step.
+/// The message types that complete the reply to a step.
 const LAST_REPLIES: [u8; 8] = [
     server::PARSE_COMPLETE,
     server::BIND_COMPLETE,
@@ -120,7 +127,7 @@ impl ClientRequest {
         self.is_complete() && !self.is_extended
     }
 
-    /// Whether the client needs no reply before `ReadyForQuery`.
+    /// Whether replies can be held until `ReadyForQuery` without blocking the client.
     pub(super) fn can_buffer_replies(&self) -> bool {
         self.is_simple() || (self.ending == Some(client::SYNC) && !self.has_flush)
     }
@@ -132,19 +139,20 @@ impl ClientRequest {
         self.awaits_copy_end || (ends_with_query && self.has_seen_error)
     }
 
-    /// Whether it has only prepared statements, and the client has every reply. Such a client waits
-    /// for nothing, although it has sent no `Sync`. asyncpg does that.
+    /// Whether the request only prepared statements and all its replies have been delivered. The
+    /// client is then idle even though it has not sent `Sync`; asyncpg behaves this way.
     pub(super) fn is_settled(&self) -> bool {
         let is_answered = self.answered >= self.steps;
         !self.runs_statement && is_answered && !self.has_seen_error && !self.needs_sync
     }
 
-    /// Whether it is only a `Sync`, with which some drivers test their connection.
+    /// Whether the request is a bare `Sync`, which some drivers use to test the connection.
     pub(super) fn is_ping(&self) -> bool {
         self.messages.first() == Some(&client::SYNC)
     }
 
-    /// What has happened to the prepared statements, if the request runs no further.
+    /// Returns the request's effect on the prepared statements, assuming that it executes no
+    /// further.
     pub(super) fn take_changes(&mut self) -> Vec<Change> {
         // A `Query` removes the unnamed statement, and so does a `Parse` that fails.
         let next = self.unconfirmed.front().filter(|(step, _)| *step == self.answered + 1);
@@ -159,7 +167,7 @@ impl ClientRequest {
         self.change_bytes > STATEMENT_BYTES_MAX
     }
 
-    /// The server has reported this change.
+    /// Records a change reported by the server, such as the effect of `DEALLOCATE`.
     pub(super) fn note_change(&mut self, change: Change) {
         self.change_bytes += change.bytes();
         self.changes.push(change);
@@ -175,12 +183,13 @@ impl ClientRequest {
         self.was_ever_sent = true;
     }
 
-    /// Adds a message of the client; `whole` is `None` for a large one.
+    /// Adds a client message to the request. `whole` is `None` if the message is too large to
+    /// buffer.
     pub(super) fn add(&mut self, kind: u8, whole: Option<Message<'_>>) {
         match whole.filter(|message| self.has_room_for(message.0.len())) {
             Some(message) if self.not_kept.is_none() => self.messages.extend_from_slice(message.0),
             Some(_) => {}
-            None => self.stop_keeping("was in a request of over 1 MiB"),
+            None => self.stop_keeping("was sending a request of over 1 MiB"),
         }
         self.is_extended |= !matches!(kind, client::QUERY | client::FUNCTION_CALL);
         let prepares = matches!(kind, client::PARSE | client::DESCRIBE | client::CLOSE);
@@ -196,7 +205,8 @@ impl ClientRequest {
                 self.has_flush = true;
                 return;
             }
-            // After an error the server confirms nothing, however much the client sends.
+            // After an error the server discards messages until `Sync`, so there are no changes to
+            // track.
             _ if self.has_seen_error => return,
             (client::PARSE, Some(parse), _) => {
                 let statement = Statement { text: parse.text(1).to_vec(), shape: Vec::new() };
@@ -215,7 +225,7 @@ impl ClientRequest {
         self.not_kept = Some(why);
     }
 
-    /// The client gets this reply.
+    /// Records a reply that is being delivered to the client.
     pub(super) fn note_reply(&mut self, reply: Message<'_>) {
         let seen = match (reply.kind(), reply.body()) {
             (server::PARSE_COMPLETE | server::CLOSE_COMPLETE, _) => {
@@ -248,12 +258,18 @@ impl ClientRequest {
         }
     }
 
-    /// A request that is sent again gets its first replies again. The client must not see them.
+    /// Prepares to suppress the duplicate replies to a resent request.
+    ///
+    /// Suppose a client sends `Parse`, `Bind` and `Flush`, receives `ParseComplete` and
+    /// `BindComplete`, and then loses its server. The router resends all three messages, so the new
+    /// server produces both replies again. The duplicates must match the originals and must not
+    /// reach the client.
     pub(super) fn expect_replies_again(&mut self, is_sent_again: bool) {
         self.to_repeat = if is_sent_again { self.replies.len() } else { 0 };
     }
 
-    /// `None` if the client lacks this reply. Otherwise, whether it has got the same one.
+    /// If a duplicate reply is expected, returns whether `reply` matches the original. Returns
+    /// `None` if the reply is new to the client.
     pub(super) fn repeats(&mut self, reply: Message<'_>) -> Option<bool> {
         let earlier =
             message::messages(&self.replies[self.replies.len() - self.to_repeat..]).next()?;

@@ -1,16 +1,16 @@
-//! The rules that the tests of this crate break, and have to notice. The rules of I12, which the
-//! simulator breaks, are in `pg_replica_protocol::rules`.
+//! Safety rules that this crate's tests disable one at a time, to prove that each violation is
+//! detected. The rules for invariant I12, which the simulator tests in the same way, are in
+//! `pg_replica_protocol::rules`.
 
-/// A rule of the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// What a request has committed counts for good, also if the next server is lost as well.
+    /// A request's commit is remembered even if the new server is lost as well.
     RememberWhatWasCommitted,
-    /// A request is not sent again if the client has a part of its result.
+    /// A request is never resent once the client has received part of its result.
     NeverRepeatResults,
-    /// A session goes on only with the settings that it had.
+    /// A session resumes only if its settings were restored exactly.
     CompareSettings,
-    /// A session that has something which cannot move is closed.
+    /// A pinned session is closed when its server is lost.
     ClosePinnedSession,
 }
 

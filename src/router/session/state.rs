@@ -1,6 +1,6 @@
-//! What a server has reported about a session.
+//! Session state as reported by the server.
 //!
-//! `extension/routed_session.c` writes the reports.
+//! `extension/routed_session.c` sends the reports as `ParameterStatus` messages.
 
 use std::collections::BTreeMap;
 
@@ -8,34 +8,36 @@ use pg_replica_protocol::ids::{Epoch, Lsn};
 
 use crate::message::{self, Message, server};
 
-/// What the names of the extension's reports begin with.
+/// The name prefix that distinguishes the extension's reports from ordinary parameters.
 pub(super) const REPORT: &[u8] = b"pg_replica.";
 
-/// One start of a server. A session of an earlier start can commit nothing any more.
+/// Identifies one run of a server, from startup to shutdown. Backends from an earlier run can no
+/// longer commit anything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerStart {
-    /// A number that the server chooses at each start.
+    /// An identifier that the server generates at startup.
     pub id: u64,
-    /// The epoch of its lease at the login; zero without a lease.
+    /// The epoch of the server's lease at login time, or zero if it had no lease.
     pub epoch: Epoch,
 }
 
-/// A session on one server.
+/// The state of the backend that is serving a session.
 #[derive(Clone, Debug, Default)]
 pub struct SessionState {
-    /// The random number by which the commit markers name the session.
+    /// The random key that identifies this session in commit markers.
     pub key: u64,
-    /// `None` until the server has reported it.
+    /// The server run that the backend belongs to, or `None` if the server has not reported it.
     pub start: Option<ServerStart>,
-    /// The OIDs of its role and its database. Commit markers count only for the same ones.
+    /// The session's role and database OIDs. A commit lookup matches only markers with the same
+    /// OIDs.
     pub(super) identity: u64,
     /// The extension's `COMMANDS_VERSION`.
     pub(super) commands_version: u64,
-    /// How many requests the server has answered. The login is the first.
+    /// The number of requests the server has completed, counting the login as the first.
     pub(super) answered: u64,
-    /// A position that the WAL has reached.
+    /// A lower bound on the server's current WAL position.
     pub(super) lsn: Lsn,
-    /// The settings, in hexadecimal digits that only the extension reads.
+    /// The session's settings, hex-encoded and opaque to the router.
     pub(super) settings: Vec<u8>,
     /// Why the session cannot move, such as "has temporary tables"; empty if it can.
     pub(super) pin: String,
@@ -43,17 +45,17 @@ pub struct SessionState {
     parameters: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// What a server says between the password and its first `ReadyForQuery`.
+/// The information that a server sends between authentication and its first `ReadyForQuery`.
 #[derive(Clone, Debug, Default)]
 pub struct Greeting {
-    /// The new session.
+    /// The initial state of the new backend.
     pub state: SessionState,
-    /// With this key, the server cancels a request.
+    /// The process ID and secret from `BackendKeyData`, needed to cancel a query.
     pub cancel_key: [u8; 8],
 }
 
 impl Greeting {
-    /// Reads these messages, for a session that has logged in with this key.
+    /// Parses the server's startup messages for a session that logged in with `key`.
     #[must_use]
     pub fn parse(key: u64, messages: &[u8]) -> Self {
         let mut greeting = Self::default();
@@ -86,7 +88,7 @@ impl Greeting {
 }
 
 impl SessionState {
-    /// Takes a `ParameterStatus`.
+    /// Updates the state from a `ParameterStatus` message.
     pub(super) fn note(&mut self, message: Message<'_>) {
         let name = message.text(0);
         let value = message.text(1);
@@ -107,7 +109,7 @@ impl SessionState {
         }
     }
 
-    /// Appends the parameters that differ from what the client knows.
+    /// Appends a `ParameterStatus` message for each parameter whose value differs from `known`.
     pub(super) fn put_parameters(&self, known: &Self, to_client: &mut Vec<u8>) {
         for (name, value) in &self.parameters {
             if known.parameters.get(name) != Some(value) {

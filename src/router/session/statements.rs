@@ -1,39 +1,40 @@
-//! The prepared statements of a session. `extension/statement_shapes.c` restores them.
+//! Tracks a session's prepared statements, so that `extension/statement_shapes.c` can restore them
+//! after a move.
 
 use std::collections::BTreeMap;
 use std::io::Write;
 
 use crate::message::{self, client};
 
-/// A session with more bytes of prepared statements is pinned.
+/// A session is pinned once its prepared statements exceed this total size.
 pub(super) const STATEMENT_BYTES_MAX: usize = 16 << 20;
-/// PostgreSQL ignores the rest of a name.
+/// PostgreSQL truncates statement names to this length.
 const NAME_BYTES_MAX: usize = 63;
 
-/// What a message does to the prepared statements.
+/// A message's effect on the session's prepared statements.
 #[derive(Debug)]
 pub(super) enum Change {
-    /// With the statement's name.
+    /// Creates or replaces the statement with the given name.
     Prepare(Vec<u8>, Statement),
     Remove(Vec<u8>),
     RemoveAllNamed,
-    /// It has closed a portal.
+    /// The message closed a portal, which does not affect any statement.
     Nothing,
 }
 
 #[derive(Debug)]
 pub(super) struct Statement {
     pub(super) text: Vec<u8>,
-    /// Its parameters and columns, in hexadecimal digits that only the extension reads.
+    /// The statement's parameters and result columns, hex-encoded and opaque to the router.
     pub(super) shape: Vec<u8>,
 }
 
-/// The prepared statements by their names. The unnamed one is among them.
+/// A session's prepared statements, keyed by name. The unnamed statement has the empty name.
 #[derive(Debug, Default)]
 pub(super) struct Statements {
     by_name: BTreeMap<Vec<u8>, Statement>,
     bytes: usize,
-    /// Why they cannot be restored.
+    /// The reason why the statements cannot be restored, if any.
     pub(super) pin: Option<&'static str>,
 }
 
@@ -44,7 +45,7 @@ impl Statement {
 }
 
 impl Change {
-    /// How much memory it needs.
+    /// Estimates the memory used by this change.
     pub(super) fn bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
@@ -80,7 +81,11 @@ impl Statements {
         self.bytes -= replaced.map_or(0, |old| old.bytes());
     }
 
-    /// Appends the messages that restore them.
+    /// Appends the `Parse` messages that recreate the statements on a new server.
+    ///
+    /// Each statement is encoded in an SQL comment for the extension to decode, and is not checked
+    /// until its first use. A statement that refers to a dropped table therefore cannot make the
+    /// whole move fail.
     pub(super) fn put(&self, to_server: &mut Vec<u8>) {
         for (name, Statement { text, shape }) in &self.by_name {
             let mut comment = [b"-- pg_replica restores ", &shape[..]].concat();

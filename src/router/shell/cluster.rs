@@ -1,4 +1,7 @@
-//! Following the cluster: when the router asks which member for `GET /route`.
+//! Tracks the cluster by polling the members with `GET /route`.
+//!
+//! Polling is slow while the primary is healthy, speeds up when the primary stops responding, and
+//! covers all members at once while clients are waiting for a new primary.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -19,21 +22,23 @@ use crate::session::{ClientSession, ServerStart};
 use super::tls::{CertificateFiles, Connectors};
 use super::{Shared, connection};
 
-/// How often the router decides whom to poll. While clients wait for a primary, it asks all.
+/// The period of the polling loop. While clients are waiting for a primary, all members are polled
+/// at this rate.
 const TICK: Duration = Duration::from_millis(25);
-/// Otherwise it asks one member so often, or more often if that is needed for [`ROUND`].
+/// The normal interval between polls, shortened if necessary to cover all members within [`ROUND`].
 const NORMAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Each member is asked within this time.
+/// Every member is polled at least once in this period.
 const ROUND: Duration = Duration::from_secs(3);
-/// If requests are open and the primary says nothing for so long, its host may be lost.
+/// If requests are in flight and the primary has been silent for a duration in this range, its host
+/// may have failed.
 const OVERDUE: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_secs(5);
-/// During that time, it asks one member so often.
+/// The polling interval while the primary's replies are [`OVERDUE`].
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(75);
-/// A member rests for this multiple of the time that its answer took. So many routers together
-/// cannot overload it.
+/// After each poll, the router leaves the member alone for this multiple of its response time, so
+/// that a large number of routers cannot overload it.
 const BACKOFF_FACTOR: u32 = 4;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often it asks for the members' addresses, and reads its certificates.
+/// How often the router refreshes the members' addresses and reloads its certificates.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct Cluster {
@@ -42,10 +47,10 @@ pub(super) struct Cluster {
     files: CertificateFiles,
     connectors: Mutex<Connectors>,
     known: Mutex<KnownMembers>,
-    /// The addresses that are not asked now: a question is on its way, or the member rests.
+    /// Addresses to skip, because a poll is in flight or its backoff has not expired.
     busy: Mutex<BTreeSet<String>>,
     last_error: Mutex<String>,
-    /// A position of the WAL on the start of the server to which the last login went.
+    /// The latest known WAL position of the server run that accepted the most recent login.
     lsn: Mutex<(ServerStart, Lsn)>,
 }
 
@@ -76,12 +81,12 @@ impl Cluster {
         self.known.lock().is_silent_for(time, self.started.elapsed())
     }
 
-    /// Why there is no route, for a client whose time is up.
+    /// Returns the error detail for a client that timed out waiting for a primary.
     pub(super) fn why_no_primary(&self) -> String {
         if self.is_silent_for(NORMAL_INTERVAL + RESPONSE_TIMEOUT) {
-            return format!("no member answers ({})", self.last_error.lock());
+            return format!("no member is responding ({})", self.last_error.lock());
         }
-        "`pg_replica status` says why".into()
+        "run `pg_replica status` to see why".into()
     }
 
     pub(super) fn note_login(&self, start: ServerStart) {
@@ -91,7 +96,8 @@ impl Cluster {
         }
     }
 
-    /// Other clients then wait until the primary's node says again that it is open.
+    /// Marks the primary as closed, so that other clients wait until it reports that it is
+    /// accepting connections again.
     pub(super) fn note_failed_login(&self, used: &Route) {
         self.route.send_if_modified(|it| it.continues(used) && std::mem::take(&mut it.is_open));
     }
@@ -113,7 +119,8 @@ impl Cluster {
     }
 
     async fn try_poll(&self, address: &str, path: &str) -> anyhow::Result<()> {
-        // A position counts only for a start of the server that was known before the question.
+        // Note the server run before polling. If a new run is discovered while the poll is in
+        // flight, the returned WAL position might belong to the old run and must be ignored.
         let start = self.lsn.lock().0;
         let api = self.connectors.lock().api.clone();
         let answer = timeout(RESPONSE_TIMEOUT, api.get(address, path, RESPONSE_TIMEOUT)).await;
@@ -139,7 +146,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Marks a silent primary as unreachable. Without a failover, nothing else ends its requests.
+    /// Probes a primary that has stopped responding, and marks it unreachable if the probe fails.
+    /// If no failover happens, its in-flight requests would otherwise hang.
     async fn check_silent_primary(&self) {
         let route = self.route.borrow().clone();
         let Some(primary) = &route.primary else { return };
@@ -205,12 +213,14 @@ pub(super) async fn follow_members(shared: Arc<Shared>) {
         sleep(MEMBERS_INTERVAL).await;
         match cluster.files.load(Some(&cluster.connectors())) {
             Ok(connectors) => *cluster.connectors.lock() = connectors,
-            Err(why) => tracing::warn!("keeping the present certificates: {why}"),
+            Err(why) => {
+                tracing::warn!("could not reload the certificates: {why}; keeping the current ones")
+            }
         }
         cluster.check_silent_primary().await;
         let is_silent = cluster.is_silent_for(MEMBERS_INTERVAL);
         if !std::mem::replace(&mut has_warned, is_silent) && is_silent {
-            tracing::warn!("{}; the router keeps asking", cluster.why_no_primary());
+            tracing::warn!("{}; retrying", cluster.why_no_primary());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A connection to a client or a server, with what it has received.
+//! A buffered connection to a client or a server.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,15 +16,17 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::message::{self, Next, OPENING_BYTES_MAX, Opening, Problem};
 
-/// One read takes at most so much.
+/// Maximum number of bytes per read.
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
-/// An empty buffer keeps at most so much memory, so that idle sessions are small.
+/// An empty buffer with a larger capacity than this is freed, so that idle sessions use little
+/// memory.
 const IDLE_BYTES_MAX: usize = 2 << 10;
-/// How long a TCP connection may take.
+/// Timeout for establishing a TCP connection.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// After this silence the kernel asks whether the other host is there, three times in a row.
+/// The TCP keepalive idle time and probe interval. Three failed probes close the connection.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// How long a client may take for its first packet, its password, or the router's last words.
+/// Timeout for a client to send its startup packet or password, or to read the router's final
+/// output.
 pub(super) const CLIENT_LIMIT: Duration = Duration::from_secs(10);
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -37,7 +39,8 @@ pub(super) async fn connect(address: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// An error means that the connection has ended already, which the next read notices.
+/// Enables `TCP_NODELAY` and keepalives. Errors are ignored because they mean that the connection
+/// is already closed, which the next read will detect.
 pub(super) fn tune(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(stream, true);
@@ -55,7 +58,7 @@ pub(super) fn shrink(buffer: &mut Vec<u8>) {
 pub(super) struct Connection {
     pub(super) stream: Box<dyn Stream>,
     pub(super) input: Vec<u8>,
-    /// Whether TLS may still hold bytes that were written.
+    /// Whether written data may still be buffered in the TLS layer.
     is_unflushed: bool,
 }
 
@@ -64,7 +67,7 @@ impl Connection {
         Self { stream, input: Vec::new(), is_unflushed: false }
     }
 
-    /// Adds to the input. The end of the connection is an error.
+    /// Reads more data into `input`. EOF is reported as an error.
     pub(super) fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut space = [MaybeUninit::uninit(); CHUNK_BYTES];
         let mut chunk = ReadBuf::uninit(&mut space);
@@ -74,7 +77,7 @@ impl Connection {
         Poll::Ready(if chunk.filled().is_empty() { Err(ended()) } else { Ok(()) })
     }
 
-    /// Sends all of the output, and removes what is sent.
+    /// Writes and flushes `output`, removing bytes as they are sent.
     pub(super) fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
@@ -100,7 +103,7 @@ impl Connection {
         poll_fn(|cx| self.poll_receive(cx)).await
     }
 
-    /// The next message of a login. Nothing is lost if the future is dropped.
+    /// Reads the next complete message during login. This method is cancellation-safe.
     pub(super) async fn message(&mut self) -> io::Result<Vec<u8>> {
         loop {
             match message::next(&self.input) {
@@ -114,7 +117,7 @@ impl Connection {
         }
     }
 
-    /// The first packet of a client that is not a request for encryption.
+    /// Negotiates encryption if the client requests it, and returns the startup or cancel packet.
     pub(super) async fn opening(
         &mut self,
         mut tls: Option<&TlsAcceptor>,
@@ -146,7 +149,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the last bytes, as far as the other side takes them in time.
+    /// Sends the remaining output and closes the connection, giving up after [`CLIENT_LIMIT`].
     pub(super) async fn end_with(mut self, output: Vec<u8>) {
         let end = async {
             self.send(output).await?;

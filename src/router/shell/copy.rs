@@ -1,5 +1,6 @@
-//! Connections whose bytes the router only copies: those to standbys, and those of other hosts.
-//! Client and server do TLS and the login with each other, and no session moves.
+//! Plain TCP proxying, used for standby connections and for listeners that other hosts can reach.
+//! The client negotiates TLS and authenticates directly with the server, so these sessions cannot
+//! move.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,7 +15,7 @@ use super::Shared;
 use super::connection::{CLIENT_LIMIT, Connection, connect};
 use super::login::{Failure, with_primary};
 
-/// A standby that has not taken what was sent to it for so long counts as lost.
+/// A standby connection is dropped if sent data remains unacknowledged for this long.
 const STANDBY_SILENCE_MS: u32 = 10_000;
 
 pub(super) async fn serve(mut client: Connection, prefers_standby: bool, shared: &Shared) {
@@ -42,12 +43,13 @@ pub(super) async fn serve(mut client: Connection, prefers_standby: bool, shared:
 }
 
 async fn refuse(mut client: Connection, problem: &Problem, shared: &Shared) {
-    // A client shows no error in answer to its request for TLS.
+    // Wait for the startup packet, because clients do not display an error sent in response to an
+    // `SSLRequest`.
     let _ = timeout(CLIENT_LIMIT, client.opening(None)).await;
     shared.refuse(client, problem).await;
 }
 
-/// The standbys take turns.
+/// Connects to the next reachable standby in round-robin order.
 async fn next_standby(shared: &Shared) -> Option<TcpStream> {
     let standbys = shared.cluster.standbys();
     let turn = shared.counts.standby_turn.fetch_add(1, Relaxed) % standbys.len().max(1);

@@ -1,4 +1,4 @@
-//! Logging in to the primary in a client's name, however long it takes to find one.
+//! Logs in to the primary on a client's behalf, waiting for a primary if there is none.
 
 use std::io;
 use std::time::Duration;
@@ -18,16 +18,16 @@ use crate::session::Greeting;
 use super::Shared;
 use super::connection::{self, CLIENT_LIMIT, Connection};
 
-/// The primary is tried so often although its node has not received that it is open. The node may
-/// be down, or its port closed.
+/// How often to try a primary that has not reported that it is accepting clients. PostgreSQL may be
+/// usable even if its node is down or the HTTP port is blocked.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);
-/// The first pause between two attempts at one primary. It doubles, up to [`PAUSE_MAX`].
+/// The initial backoff between login attempts on the same primary. It doubles up to [`PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
-/// How long one attempt may take.
+/// Timeout for a single login attempt.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(15);
 
-/// What follows the type of an authentication message.
+/// Authentication request codes, as defined by the wire protocol.
 const ACCEPTED: u32 = 0;
 const CLEAR_TEXT: u32 = 3;
 const MD5: u32 = 5;
@@ -35,20 +35,21 @@ const SCRAM: u32 = 10;
 const SCRAM_CONTINUE: u32 = 11;
 const SCRAM_FINAL: u32 = 12;
 
-/// What the router needs to log in again. It has no `Debug`, so that no log can show the password.
+/// The credentials needed to log in again after a failover. This type deliberately does not
+/// implement `Debug`, so that the password cannot end up in a log.
 pub(super) struct SavedLogin {
     pub(super) startup: Startup,
-    /// `None` until a server has asked for it.
+    /// `None` until a server requests a password.
     password: Option<Vec<u8>>,
     has_asked_client: bool,
-    /// The process ID that the client was told; zero before that.
+    /// The backend process ID reported to the client, or zero during the first login.
     pub(super) first_process_id: u32,
 }
 
 pub(super) struct LoggedIn {
     pub(super) server: Connection,
     pub(super) greeting: Greeting,
-    /// The notices of the login.
+    /// Any notices that the server sent during login.
     pub(super) notices: Vec<u8>,
     pub(super) route: Route,
 }
@@ -56,7 +57,7 @@ pub(super) struct LoggedIn {
 pub(super) enum Failure {
     /// Another attempt may succeed.
     Transient(String),
-    /// The server's error message.
+    /// The server rejected the login with this `ErrorResponse`.
     Refused(Vec<u8>),
     Router(Problem),
 }
@@ -67,7 +68,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Repeats the attempt until it succeeds or is refused, or until the time is over.
+/// Retries `attempt` against the current primary until it succeeds, fails permanently or times out.
 pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
     shared: &Shared,
     mut attempt: impl FnMut(Route, Server) -> F,
@@ -91,9 +92,9 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
             let why = match result {
                 Ok(Err(Failure::Transient(why))) => why,
                 Ok(result) => return result,
-                Err(_) => "no answer in time".into(),
+                Err(_) => "timed out".into(),
             };
-            last_failure = Some(format!("cannot log in to {address}: {why}"));
+            last_failure = Some(format!("could not log in to {address}: {why}"));
             shared.cluster.note_failed_login(&route);
             let is_repeated = route.is_open && route.continues(&failed);
             pause = if is_repeated { PAUSE_MAX.min(2 * pause) } else { RETRY_PAUSE };
@@ -105,7 +106,7 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
     let result = timeout(limit, attempts).await;
     result.unwrap_or_else(|_| {
         let why = last_failure.unwrap_or_else(|| shared.cluster.why_no_primary());
-        let text = format!("no primary for {} s: {why}", limit.as_secs());
+        let text = format!("no primary became available within {} s; {why}", limit.as_secs());
         Err(Failure::Router(Problem::new("57P03", text)))
     })
 }
@@ -116,7 +117,7 @@ pub(super) async fn connect_with_tls(shared: &Shared, to: &Server) -> io::Result
     message::put_packet(&mut request, &[&message::TLS_REQUEST.to_be_bytes()]);
     stream.write_all(&request).await?;
     if stream.read_u8().await? != b'S' {
-        return Err(io::Error::other("the server does not answer with TLS"));
+        return Err(io::Error::other("the server does not support TLS"));
     }
     let connectors = shared.cluster.connectors();
     let host = || to.address.parse::<Address>().map(|it| it.host().to_owned()).unwrap_or_default();
@@ -134,13 +135,15 @@ impl SavedLogin {
         Self { startup, password: None, has_asked_client: false, first_process_id: 0 }
     }
 
-    /// `client` can be asked for its password; `None` once its session has exchange.
+    /// Logs in to the primary, prompting `client` for a password if necessary. `client` is `None`
+    /// during a move, because an established session cannot be prompted again.
     pub(super) async fn log_in(
         &mut self,
         shared: &Shared,
         client: Option<&mut Connection>,
     ) -> Result<LoggedIn, Failure> {
-        // Attempts follow each other, so nobody waits for this lock.
+        // The mutex only satisfies the borrow checker. Attempts run sequentially, so it is never
+        // contended.
         let both = tokio::sync::Mutex::new((self, client));
         let both = &both;
         with_primary(shared, |route, to| async move {
@@ -184,13 +187,17 @@ impl SavedLogin {
         }
         let greeting = Greeting::parse(key, &received);
         if !greeting.is_of_primary(route.epoch) {
-            return Err(Failure::Transient(format!("it is not the primary of {}", route.epoch)));
+            return Err(Failure::Transient(format!(
+                "the server is not the primary of {}",
+                route.epoch
+            )));
         }
         greeting.state.start.inspect(|start| shared.cluster.note_login(*start));
         Ok(LoggedIn { server, greeting, notices, route })
     }
 
-    /// The message that answers the server's challenge; empty if it needs none.
+    /// Builds the response to an authentication request. The result is empty if no response is
+    /// needed.
     async fn answer(
         &mut self,
         shared: &Shared,
@@ -203,8 +210,8 @@ impl SavedLogin {
             (ACCEPTED, None) => return Ok(Vec::new()),
             (CLEAR_TEXT | MD5, None) if !shared.allows_weak_logins => {
                 return Err(unsupported(
-                    "the server asks for the password in clear text or by MD5; give the role a \
-                     SCRAM password, or start the router with --allow-weak-logins",
+                    "the server requested cleartext or MD5 password authentication; give the role \
+                     a SCRAM password, or start the router with --allow-weak-logins",
                 ));
             }
             (CLEAR_TEXT, None) => [&self.password(client).await?[..], b"\0"].concat(),
@@ -223,7 +230,7 @@ impl SavedLogin {
                 [SCRAM_SHA_256.as_bytes(), b"\0", &length, first.message()].concat()
             }
             (SCRAM_CONTINUE, Some(mut exchange)) => {
-                // It takes milliseconds, in which other sessions must go on.
+                // Key derivation takes several milliseconds, and must not block the other sessions.
                 let data = data.to_vec();
                 let updated =
                     spawn_blocking(move || exchange.update(&data).map(|()| exchange)).await;
@@ -236,8 +243,8 @@ impl SavedLogin {
                 return exchange.finish(data).map(|()| Vec::new()).map_err(unsupported);
             }
             _ => {
-                let text = "the server asks for a login that the router does not support, such as \
-                            Kerberos or OAuth; use a password or a certificate";
+                let text = "the server requested an authentication method that the router does not \
+                     support, such as Kerberos or OAuth; use a password or a certificate";
                 return Err(unsupported(text));
             }
         };
@@ -251,7 +258,9 @@ impl SavedLogin {
             return Ok(password.clone());
         }
         let missing = |text| Failure::Router(Problem::new("28P01", text));
-        let client = client.ok_or(missing("the new primary asks for a password"))?;
+        let client = client.ok_or(missing(
+            "the new primary requires a password, but the session logged in without one",
+        ))?;
         let ask = async {
             if !std::mem::replace(&mut self.has_asked_client, true) {
                 let mut challenge = Vec::new();
@@ -264,19 +273,20 @@ impl SavedLogin {
             Ok(Ok(answer)) if Message(&answer).kind() == client::PASSWORD => {
                 Ok(self.password.insert(Message(&answer).text(0).to_vec()).clone())
             }
-            _ => Err(missing("the client has sent no password")),
+            _ => Err(missing("the client did not supply a password")),
         }
     }
 }
 
-/// A failure that no further attempt can mend.
+/// Builds a permanent authentication failure, which is not retried.
 fn unsupported(why: impl ToString) -> Failure {
     Failure::Router(Problem::new("28000", why.to_string()))
 }
 
 fn refusal(error: Vec<u8>, route: &Route) -> Failure {
-    // A server that is not open rejects clients in `pg_hba.conf`. The extension changes that
-    // error to 57P03, but only if `log_min_messages` lets the error be logged.
+    // A server that is not yet ready for clients rejects them through `pg_hba.conf` (28000). The
+    // extension changes that error to 57P03, but only if `log_min_messages` allows the error to be
+    // logged, so both codes can be transient.
     let code = Message(&error).code();
     if code.starts_with(b"57P0") || (code == b"28000" && !route.is_open) {
         return Failure::Transient(

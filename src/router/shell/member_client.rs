@@ -1,5 +1,5 @@
-//! Connections to the members' HTTP interfaces. They stay open between polls, because a TLS
-//! handshake costs a member far more than its response does.
+//! An HTTP client for polling the members. Connections stay open between polls, because a TLS
+//! handshake costs a member far more than serving the request does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio_rustls::rustls::ClientConfig;
 
 pub(super) struct MemberClient {
     tls: TlsConnector,
-    /// At most one for each address. A connection is taken out while it is in use.
+    /// At most one idle connection per address. A connection is removed from the map while in use.
     idle: Mutex<BTreeMap<String, HttpConnection>>,
 }
 

@@ -1,4 +1,5 @@
-//! The router's sockets and timers. It runs on one thread, with one task for each client.
+//! The router's I/O layer, which owns all sockets and timers. It runs on a single thread, with one
+//! task per client.
 #![allow(clippy::disallowed_methods, reason = "the shell does not run in the simulator")]
 
 mod cluster;
@@ -39,55 +40,57 @@ use relay::Cancellation;
 use shutdown::ShutdownStage;
 pub use tls::CertificateFiles;
 
-/// The usual limit on sessions.
+/// The default for `--max-sessions`.
 pub const SESSIONS_MAX: u32 = 10_000;
-/// So many further clients can be connected: to cancel a request, or to be refused.
+/// Extra connections allowed beyond the session limit, so that clients can still send cancel
+/// requests or receive an error.
 const SPARE_CLIENTS: u64 = 32;
-/// The file descriptors with which the router follows the cluster, whatever its clients do.
+/// File descriptors reserved for polling the cluster, so that clients cannot use them all up.
 const OWN_FILES: u64 = 64;
 /// The pause after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Where clients connect.
+/// An address on which the router accepts clients.
 #[derive(Clone, Debug)]
 pub enum Listen {
-    /// At every IP address of this name.
+    /// Listen on every IP address that the host name resolves to.
     Tcp(Address),
-    /// At this Unix socket.
+    /// Listen on a Unix socket at this path.
     Unix(PathBuf),
 }
 
-/// What the command line says.
+/// The router's command-line options.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The HTTP interfaces of some members, as `host:port`.
+    /// The HTTP API addresses (`host:port`) of one or more members. The other members are
+    /// discovered automatically.
     pub members: Vec<String>,
-    /// The certificates.
+    /// The certificates used for connections to the cluster.
     pub tls: CertificateFiles,
-    /// Where clients reach the primary.
+    /// The listeners whose clients are routed to the primary.
     pub listen: Vec<Listen>,
-    /// Where clients reach a standby.
+    /// The listeners whose clients are routed to a standby if one is available.
     pub listen_standbys: Vec<Listen>,
-    /// Where Prometheus finds the metrics.
+    /// The address on which to serve Prometheus metrics.
     pub metrics: Option<Address>,
-    /// Whether clients can use TLS where their sessions move.
+    /// Whether to offer TLS on the listeners that support session moves.
     pub offers_tls: bool,
-    /// Whether a server may ask for a password in clear text or by MD5.
+    /// Whether a server may request cleartext or MD5 password authentication.
     pub allows_weak_logins: bool,
-    /// Further clients are refused.
+    /// Maximum number of concurrent sessions. Additional clients are refused.
     pub sessions_max: u32,
 }
 
-/// What all tasks share.
+/// State shared by all router tasks.
 struct Shared {
     cluster: Cluster,
     counts: Metrics,
-    /// The sessions, by the keys with which their clients cancel requests.
+    /// The open sessions, indexed by the cancel key given to the client.
     cancellations: Mutex<BTreeMap<[u8; 8], Arc<Cancellation>>>,
     tls: Option<TlsAcceptor>,
     allows_weak_logins: bool,
     sessions_max: u64,
-    /// One permit for each session, and for each connection whose bytes are copied.
+    /// Each session and each plain proxied connection holds one permit.
     sessions: Semaphore,
     stage: Mutex<ShutdownStage>,
 }
@@ -107,11 +110,12 @@ impl Shared {
     }
 }
 
-/// What happens to the clients of a socket.
+/// How connections on a listener are handled.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Service {
     Sessions,
-    /// Other hosts can connect, and must not be asked for a password in clear text.
+    /// Plain TCP proxying for a listener that other hosts can reach. Moving those sessions would
+    /// require clients to send cleartext passwords over the network.
     CopyToPrimary,
     CopyToStandby,
 }
@@ -121,7 +125,7 @@ enum Listener {
     Unix(UnixListener),
 }
 
-/// A router whose ports are open.
+/// A router that has bound its ports but is not serving clients yet.
 pub struct Router {
     shared: Arc<Shared>,
     listeners: Vec<(Listener, Service)>,
@@ -129,7 +133,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// Reads the certificates and opens the ports. An error is a sentence for the user.
+    /// Loads the certificates and binds the listening ports.
     pub async fn open(options: Options) -> anyhow::Result<Self> {
         let mut kept = KeptSockets::take();
         let cluster = Cluster::new(options.members, options.tls)?;
@@ -168,7 +172,7 @@ impl Router {
         Ok(Self { shared: Arc::new(shared), listeners, metrics })
     }
 
-    /// Serves clients until `stop`, and then lets their transactions end.
+    /// Serves clients until `stop` completes, then shuts down gracefully.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let shared = self.shared;
         let mut accepting = JoinSet::new();
@@ -188,7 +192,7 @@ impl Router {
     }
 }
 
-/// Raises the limit on open files, and returns for how many sessions it is enough.
+/// Raises the open file limit, and returns the number of sessions it allows, up to `wanted`.
 fn possible_sessions(wanted: u64, has_metrics: bool) -> u64 {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -208,13 +212,14 @@ fn with_service(socket: TcpListener, mut service: Service) -> (Listener, Service
     };
     if service == Service::Sessions && !at.ip().to_canonical().is_loopback() {
         tracing::warn!(
-            "other hosts can reach {at}, so the router only copies bytes there, and a failover \
-             closes those sessions; listen on localhost to have them moved"
+            "{at} is reachable from other hosts, so the router acts as a plain TCP proxy on that \
+             address and a failover will close its connections; listen on localhost to let \
+             sessions survive a failover"
         );
         service = Service::CopyToPrimary;
     }
     let target = if service == Service::CopyToStandby { "a standby" } else { "the primary" };
-    tracing::info!("clients reach {target} at {at}");
+    tracing::info!("listening on {at} for connections to {target}");
     (Listener::Tcp(socket), service)
 }
 
@@ -238,7 +243,7 @@ async fn accept(listener: Listener, service: Service, shared: Arc<Shared>, room:
                 drop(permit);
             })),
             Err(why) => {
-                tracing::warn!("cannot accept a client: {why}; retrying in 100 ms");
+                tracing::warn!("could not accept a client connection: {why}; retrying in 100 ms");
                 sleep(ACCEPT_PAUSE).await;
             }
         }

@@ -1,7 +1,8 @@
-//! Opening the router's ports.
+//! Binds the router's listening sockets.
 //!
-//! Under systemd the TCP sockets outlive the process. While the router restarts, new clients wait,
-//! and no other user of the host can take the port and ask them for their passwords.
+//! Under systemd, TCP sockets are kept in the file descriptor store and outlive the process. New
+//! clients therefore wait while the router restarts, and no other local user can take over the port
+//! to collect their passwords.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -14,14 +15,15 @@ use pg_replica_protocol::address::Address;
 use sd_notify::NotifyState::{FdName, FdStore, FdStoreRemove};
 use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
 
-/// The sockets of the last process that this one has not taken yet.
+/// Sockets inherited from the previous router process that have not been reused yet.
 pub(super) struct KeptSockets(Vec<std::net::TcpListener>);
 
 impl KeptSockets {
     /// A process may call this only once.
     pub(super) fn take() -> Self {
         let numbers = sd_notify::listen_fds().into_iter().flatten();
-        // SAFETY: systemd has opened them for this process, and nothing else here uses them.
+        // SAFETY: systemd passed these descriptors to this process, and nothing else in the process
+        // owns them.
         Self(numbers.map(|number| unsafe { FromRawFd::from_raw_fd(number) }).collect())
     }
 
@@ -36,7 +38,8 @@ impl KeptSockets {
     }
 }
 
-/// The options have changed. Clients would wait for ever at the old address.
+/// Releases inherited sockets that are no longer configured. If systemd kept them open, clients
+/// connecting to the old address would hang indefinitely.
 impl Drop for KeptSockets {
     fn drop(&mut self) {
         for at in self.0.iter().flat_map(std::net::TcpListener::local_addr) {
@@ -45,7 +48,7 @@ impl Drop for KeptSockets {
     }
 }
 
-/// systemd allows no colon in it.
+/// Returns the socket's name in systemd's file descriptor store, which does not allow colons.
 fn name_of(at: SocketAddr) -> String {
     at.to_string().replace(':', "_")
 }
@@ -65,7 +68,8 @@ pub(super) async fn bind_tcp(
         match kept.bind(at).await {
             Ok(socket) => sockets.push(socket),
             Err(why) if why.kind() == ErrorKind::AddrInUse => return Err(listen_error(why)),
-            // `localhost` names ::1 also on hosts without IPv6.
+            // `localhost` resolves to ::1 even on hosts without IPv6, so one working address is
+            // enough.
             Err(why) => last_error = why,
         }
     }
@@ -74,13 +78,13 @@ pub(super) async fn bind_tcp(
 
 pub(super) async fn bind_unix(path: &Path) -> anyhow::Result<UnixListener> {
     let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
-    // An earlier router has left it behind.
+    // Remove a stale socket file left by a previous router.
     if is_socket && UnixStream::connect(path).await.is_err() {
         let _ = std::fs::remove_file(path);
     }
     let listen_error =
         |why| anyhow!("could not listen on {}: {why}; choose another path", path.display());
     let socket = UnixListener::bind(path).map_err(listen_error)?;
-    tracing::info!("clients connect at {}", path.display());
+    tracing::info!("listening on Unix socket {}", path.display());
     Ok(socket)
 }

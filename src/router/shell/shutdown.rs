@@ -1,4 +1,5 @@
-//! The end of the router. Each session is closed at a moment when its client knows all outcomes.
+//! Graceful shutdown. Whenever possible, a session is closed between requests, so that its client
+//! is not left in doubt about a commit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use crate::session::ClientSession;
 
 use super::{Shared, relay};
 
-/// How long each stage may take. Docker kills a container after 10 s.
+/// The timeout for each stage. The total must stay under the 10 s after which Docker kills a
+/// container.
 const STAGES: [(ShutdownStage, Duration); 3] = [
     (ShutdownStage::AwaitsTransactions, Duration::from_secs(4)),
     (ShutdownStage::CancelsRequests, Duration::from_secs(3)),

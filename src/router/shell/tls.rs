@@ -1,4 +1,4 @@
-//! The router's certificates: whom it believes, and what it shows.
+//! The router's trust roots and certificates.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,30 +10,33 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::member_client::MemberClient;
 
-/// The files with certificates. The router reads them again every few seconds.
+/// Paths to the certificate files, which the router reloads every few seconds.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
-    /// The cluster's CA.
+    /// The cluster's CA certificate, used to verify the members.
     pub ca: PathBuf,
-    /// The CA of PostgreSQL's certificates, if the servers do not show those of their members.
+    /// The CA for PostgreSQL's server certificates, if the servers do not use their member
+    /// certificates.
     pub server_ca: Option<PathBuf>,
-    /// A certificate and its key, with which sessions log in.
+    /// The client certificate and key to present when logging in to PostgreSQL.
     pub own: Option<(PathBuf, PathBuf)>,
 }
 
 #[derive(Clone)]
 pub(super) struct Connectors {
-    /// For the members' HTTP interfaces.
+    /// The client used to poll the members' HTTP APIs.
     pub(super) api: Arc<MemberClient>,
     pub(super) postgres: TlsConnector,
-    /// Whether PostgreSQL's certificate has to name its host. Otherwise it names the member.
+    /// Whether PostgreSQL's certificate is verified against the host name rather than the member
+    /// name.
     pub(super) checks_host: bool,
-    /// What they were made from.
+    /// The file contents that these connectors were built from, used to detect changes.
     pems: Vec<Option<Pem>>,
 }
 
 impl CertificateFiles {
-    /// Keeps the present connectors if the files are the same, because they have open connections.
+    /// Loads the certificates. If the files are unchanged, the existing connectors are reused so
+    /// that their connections stay open.
     pub(super) fn load(&self, present: Option<&Connectors>) -> Result<Connectors, TlsError> {
         let ca = Pem::read(&self.ca)?;
         let (certificate, key) = self.own.clone().unzip();
@@ -55,7 +58,8 @@ impl CertificateFiles {
     }
 }
 
-/// For clients that insist on TLS. They are on this host, so the certificate has nothing to prove.
+/// Creates a self-signed certificate for clients that require TLS. These clients are on the same
+/// host, so they do not need to authenticate the router.
 pub(super) fn self_signed() -> anyhow::Result<TlsAcceptor> {
     let own = rcgen::generate_simple_self_signed(["localhost".into()])?;
     let key = own.signing_key.serialize_der().try_into().map_err(anyhow::Error::msg)?;

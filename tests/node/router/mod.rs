@@ -216,8 +216,8 @@ async fn a_crash_gives_each_session_the_truth(cluster: &mut RouterCluster) {
     let (answers, killed) = join(asked, crash).await;
     assert_eq!([&answers[0], &answers[3]], ["", ""]);
     assert_begins(&answers[1], "40001");
-    assert_begins(&answers[2], "08R01 pg_replica router: the last request has committed");
-    assert_begins(&answers[4], "08R01 pg_replica router: the request has committed");
+    assert_begins(&answers[2], "08R01 pg_replica router: the last request committed");
+    assert_begins(&answers[4], "08R01 pg_replica router: the request committed");
 
     assert_begins(&ask(&open, "commit").await, "40001");
     assert_eq!(ask(&open, "select current_setting('app.x', true) is null").await, "t");

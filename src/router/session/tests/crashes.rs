@@ -1,8 +1,9 @@
-//! The router's promise: what it tells a client about a commit is true, no request is committed
-//! twice, and a session never goes on with other settings.
+//! Tests the router's guarantees: reported commit outcomes are accurate, no request commits twice,
+//! and a session never resumes with different settings.
 //!
-//! A seed draws the requests of a client. Each run loses the server at another step, and in some
-//! runs the next server as well. The client then compares what it was told with the database.
+//! Each seed generates a sequence of client requests. The sequence is run repeatedly, with a server
+//! failure at a different step each time; in some runs the replacement server fails too. The
+//! outcomes reported to the client are then compared with the database contents.
 
 use anyhow::{Context, anyhow, bail};
 use rand::{Rng, SeedableRng};
@@ -20,9 +21,9 @@ const SEEDS: u64 = 60;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     Crash,
-    /// Only the connection breaks. The server still runs what it has received.
+    /// Only the connection breaks. The server still executes the messages it has received.
     BrokenConnection,
-    /// After the crash, the session gets another setting.
+    /// The server crashes, and one of the session's settings cannot be restored afterwards.
     CrashAndRevoke,
 }
 
@@ -41,13 +42,13 @@ struct World {
     faults: Vec<(usize, Fault)>,
 }
 
-/// What the client got for one request.
+/// The replies that the client received for one request.
 #[derive(Debug, Default)]
 struct Answer {
     rows: Vec<String>,
     tags: Vec<String>,
     parsed: usize,
-    /// The SQLSTATE and the text.
+    /// The SQLSTATE and message of each error.
     errors: Vec<(String, String)>,
     /// `None` if the session has ended.
     status: Option<u8>,
@@ -71,7 +72,7 @@ impl World {
         }
     }
 
-    /// One message moves, or a fault happens. Returns false if nothing is left to do.
+    /// Delivers one message or injects one fault. Returns `false` if there is nothing left to do.
     fn step(&mut self) -> bool {
         self.session.read_client(&mut self.from_client);
         self.steps += 1;
@@ -119,7 +120,7 @@ impl World {
         }
     }
 
-    /// Sends the statements as one request, in a form that the seed chooses.
+    /// Sends the statements as one request, using a randomly chosen protocol variant.
     fn ask(&mut self, statements: &[String]) -> (Answer, usize) {
         let form = self.random.random_range(0..4);
         if form == 0 {
@@ -156,7 +157,8 @@ impl World {
             |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned();
         for reply in message::messages(&std::mem::take(&mut self.session.to_client)) {
             match reply.kind() {
-                // The end of an idle session is not a part of the answer.
+                // An error after `ReadyForQuery` closes the idle session, and is not part of this
+                // response.
                 server::ERROR if answer.status.is_some() => {}
                 b'D' => answer.rows.push(text(reply.body())),
                 server::COMMAND_COMPLETE => answer.tags.push(text(reply.text(0))),
@@ -170,13 +172,13 @@ impl World {
     }
 }
 
-/// What the client believes.
+/// The state that the client expects, based on the replies it has received.
 #[derive(Default)]
 struct Client {
-    /// The rows and the setting of its open transaction.
+    /// The rows inserted and the setting changed by the open transaction.
     open: (Vec<u64>, Option<String>),
     committed: Vec<u64>,
-    /// Rows with the answer "may have committed".
+    /// Rows whose commit outcome was reported as unknown.
     doubtful: Vec<u64>,
     setting: String,
     listens: bool,
@@ -184,7 +186,7 @@ struct Client {
 }
 
 impl Client {
-    /// Returns whether the session goes on.
+    /// Runs one request, checks the replies, and returns whether the session is still open.
     fn ask(&mut self, world: &mut World, statements: &[String]) -> anyhow::Result<bool> {
         let (answer, parses) = world.ask(statements);
         let wrong = |what: &str| Err(anyhow!("{what}: {statements:?} got {answer:?}"));
@@ -242,7 +244,7 @@ impl Client {
     }
 }
 
-/// The requests of one transaction; a comma separates them.
+/// Transaction templates, in which commas separate the requests.
 const TRANSACTIONS: [&str; 11] = [
     "insert",
     "insert; insert",
@@ -257,7 +259,7 @@ const TRANSACTIONS: [&str; 11] = [
     "begin, insert, rollback",
 ];
 
-/// Returns the world at the end, or what is wrong.
+/// Runs one scenario and returns its final state. Fails if a guarantee is violated.
 fn run(seed: u64, faults: &[(usize, Fault)]) -> anyhow::Result<World> {
     let mut world = World::new(seed, Vec::new());
     let mut client = Client::default();
@@ -300,7 +302,7 @@ fn run(seed: u64, faults: &[(usize, Fault)]) -> anyhow::Result<World> {
     Ok(world)
 }
 
-/// Runs a seed with a fault at each step, and with a second crash at each of the next steps.
+/// Runs a seed with a fault at every possible step, both alone and followed by a second crash.
 fn check(seed: u64) -> anyhow::Result<()> {
     for step in 1..=run(seed, &[])?.steps {
         let single = [Fault::Crash, Fault::BrokenConnection, Fault::CrashAndRevoke];

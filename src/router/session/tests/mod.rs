@@ -1,4 +1,4 @@
-//! The session against a model of a server, with a crash at every message.
+//! Tests the session state machine against a model server, injecting a crash at every message.
 
 mod crashes;
 mod model;

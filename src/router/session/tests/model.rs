@@ -1,16 +1,16 @@
-//! A small PostgreSQL with the extension. It knows these statements: `begin`, `commit`, `rollback`,
-//! `insert N`, `select ROWS`, `set VALUE`, `show`, `listen`, and the router's commands.
+//! A minimal model of PostgreSQL with the extension loaded. It supports `begin`, `commit`,
+//! `rollback`, `insert N`, `select ROWS`, `set VALUE`, `show`, `listen` and the router's commands.
 
 use std::collections::BTreeMap;
 
 use crate::message::{self, Message, Problem, client, server};
 use crate::session::Greeting;
 
-/// What survives a crash.
+/// The durable state, which survives a crash.
 #[derive(Default)]
 pub(super) struct Database {
     pub(super) rows: Vec<u64>,
-    /// The key of the session, the number of the request, and what it has committed.
+    /// Commit markers, as (session key, request number, kind of commit).
     markers: Vec<(u64, u64, &'static str)>,
     /// A setting with this value cannot be restored.
     pub(super) forbidden: Option<String>,
@@ -194,7 +194,8 @@ impl Backend {
     }
 }
 
-/// The statement that a `Parse` with this text prepares.
+/// Extracts the SQL from a `Parse` message's text, decoding it if the router is restoring a
+/// statement.
 fn restored(text: &str) -> String {
     let Some(hex) = text.strip_prefix("-- pg_replica restores ") else { return text.into() };
     let byte = |at| char::from(u8::from_str_radix(&hex[at..at + 2], 16).unwrap());

@@ -1,11 +1,12 @@
-//! Conversations that the protocol allows and no usual driver has. None may hang, and a session
-//! whose requests the router cannot follow any more is closed when its server is lost.
+//! Tests message sequences that the protocol allows but common drivers never send. They must not
+//! hang, and a session that the router can no longer track must be closed when its server is lost.
 
 use crate::message;
 use crate::session::{ClientSession, Greeting, Need};
 
-/// Empty messages of these types. A space separates the client's turn from the server's. Returns
-/// the types that have reached the server, and the session after the loss of the server.
+/// Exchanges empty messages of the given types, then drops the server connection. Spaces in `turns`
+/// separate the client's turns from the server's. Returns the message types that reached the
+/// server, along with the session.
 fn converse(turns: &str) -> (String, ClientSession) {
     let mut session = ClientSession::new(Greeting::for_test(1));
     let mut from_client = Vec::new();
