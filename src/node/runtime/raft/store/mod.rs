@@ -7,10 +7,10 @@
 //! and in memory once that is durable. Raft's commit index is not stored: the applied state is
 //! durable before it is used, and replaces it.
 //!
-//! `open` reads the store, on top of `file`. `begin_again` replaces its content after `pg_replica
+//! `open` reads the store, on top of `file`. `reset` replaces its content after `pg_replica
 //! force-quorum`.
 
-mod begin_again;
+mod reset;
 mod error;
 mod file;
 mod open;

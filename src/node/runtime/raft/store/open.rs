@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::runtime::raft::formats::{Ballot, EntryId, RaftEntry, convert};
 use crate::runtime::raft::types::Entry;
 
-use super::begin_again::begin_again;
+use super::reset::reset;
 use super::file::{self, FileState, MARKER, WriteGate};
 use super::{
     APPLIED, AppliedProgress, BOOT_MARK, CONTROL, IDENTITY, LEVELS, LOG, META, OpenError,
@@ -87,7 +87,7 @@ fn carry_out_recovery(
     let store_id = first.members.get(&owner.node).map_or(owner.new_store_id, |own| own.store_id);
     let identity = StoreIdentity { store_id, ..contents.identity };
     let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
-    commit(database, Durability::Immediate, |it| begin_again(it, &first, &identity))?;
+    commit(database, Durability::Immediate, |it| reset(it, &first, &identity))?;
     let contents = read(database, owner).ok().flatten();
     contents.ok_or_else(|| io::Error::other("the recovered store cannot be read").into())
 }

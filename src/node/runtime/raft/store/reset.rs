@@ -18,7 +18,7 @@ use super::{
 const RETAINED: TableDefinition<(u64, &str), &[u8]> = TableDefinition::new("retained");
 
 /// Moves the content of the store aside, and replaces it.
-pub(super) fn begin_again(
+pub(super) fn reset(
     transaction: &WriteTransaction,
     first: &ControlState,
     identity: &[u8],
