@@ -360,7 +360,7 @@ async fn voters_are_added_and_removed() {
     })
     .await;
     let refused = member.change_voters(voters([9]), nodes([4])).await.unwrap_err();
-    assert!(refused.contains("n9"), "{refused}");
+    assert!(refused.to_string().contains("n9"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -220,7 +220,10 @@ pub(super) async fn submit_command<E: NodeEnv>(
         Proposal::Unknown | Proposal::NotLeader(None) => return None,
         Proposal::NotLeader(Some(leader)) => leader,
     };
-    let peer = context.peer(leader).filter(|_| through_leader && leader != context.config.node)?;
+    if !through_leader || leader == context.config.node {
+        return None;
+    }
+    let peer = context.peer(leader)?;
     let request = Request::Propose(Box::new(command));
     match context.call(&peer, request, PROPOSAL_TIMEOUT).await {
         Ok(Response::Proposed(applied)) => Some(applied),

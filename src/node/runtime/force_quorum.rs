@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use anyhow::{Context, Result, anyhow, bail};
 use futures_util::future::join_all;
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{NodeId, UnixTime, WalPosition};
@@ -81,10 +82,10 @@ pub(super) async fn survey<E: NodeEnv>(context: &NodeContext<E>, lost: BTreeSet<
 pub(super) async fn force_quorum<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     request: ForceQuorumRequest,
-) -> Result<String, String> {
+) -> Result<String> {
     let is_saved = context.forced_quorums.is_saved.try_lock().ok().filter(|is_saved| !**is_saved);
     let mut is_saved =
-        is_saved.ok_or("another recovery is in progress; see `pg_replica status`")?;
+        is_saved.context("a quorum is already being forced; see `pg_replica status`")?;
     let mut surveys = BTreeMap::new();
     let mut newest = context.raft.control();
     // A newer control state may have more members.
@@ -104,7 +105,7 @@ pub(super) async fn force_quorum<E: NodeEnv>(
         save(context, &newest.recovered(&request.lost, by, random, context.config.rules)).await?;
         *is_saved = true;
     }
-    Ok(what_is_kept(&newest, &surveys))
+    Ok(describe_survivors(&newest, &surveys))
 }
 
 /// Asks the remaining members that were not asked yet; `None` if there are none.
@@ -113,12 +114,12 @@ async fn survey_others<E: NodeEnv>(
     control: &ControlState,
     lost: &BTreeSet<NodeId>,
     asked: &BTreeMap<NodeId, Survey>,
-) -> Result<Option<Vec<(NodeId, Survey)>>, String> {
+) -> Result<Option<Vec<(NodeId, Survey)>>> {
     let ask = |(node, address): (NodeId, String)| async move {
         let request = Request::Survey { lost: lost.clone() };
         match call(context, (node, address), request, 5).await {
             Ok(Response::Survey(survey)) if survey.control.id == control.id => Ok((node, *survey)),
-            Ok(_) | Err(_) => Err(format!(
+            Ok(_) | Err(_) => Err(anyhow!(
                 "{node} does not answer as a member; start its node, or switch its host off and \
                  name it in --lost"
             )),
@@ -136,11 +137,11 @@ fn is_done_already(
     newest: &ControlState,
     lost: &BTreeSet<NodeId>,
     surveys: &BTreeMap<NodeId, Survey>,
-) -> Result<bool, String> {
+) -> Result<bool> {
     let is_known =
         |node| newest.members.contains_key(node) || newest.removed_members.contains(node);
     if let Some(node) = lost.iter().find(|node| !is_known(node)) {
-        return Err(format!("{node} is not a member"));
+        bail!("{node} is not a member");
     }
     let agree = surveys.values().all(|Survey { control, .. }| {
         control.forced_quorum == newest.forced_quorum
@@ -155,18 +156,19 @@ fn check(
     newest: &ControlState,
     lost: &BTreeSet<NodeId>,
     surveys: &BTreeMap<NodeId, Survey>,
-) -> Result<(), String> {
+) -> Result<()> {
     let mut reached = surveys.iter().flat_map(|(by, it)| it.reached.iter().map(move |to| (by, to)));
     if let Some((by, node)) = reached.next() {
-        return Err(format!(
-            "{node} is not lost: it answers {by}; leave it out of --lost, or switch its host off"
-        ));
+        bail!(
+            "{node} is not lost, because {by} can still reach it; remove it from --lost, or power \
+             off its host"
+        );
     }
     if !newest.has_had_primary() {
-        return Err("the cluster has never had a primary, so there is nothing to recover".into());
+        bail!("cannot force a quorum, because the cluster has never had a primary");
     }
     if newest.data_members().all(|node| lost.contains(&node) || newest.joining.contains(&node)) {
-        return Err("no remaining member has the data; see docs/tasks/restore.md".into());
+        bail!("no remaining member has the data; see docs/tasks/restore.md");
     }
     let has_majority = |survey: &Survey| {
         let left = survey.voters.iter().filter(|voter| surveys.contains_key(voter)).count();
@@ -174,15 +176,16 @@ fn check(
     };
     // A recovery that waits for a member has a majority, and cannot use it.
     if surveys.values().any(has_majority) && !newest.is_recovering() {
-        return Err("the remaining members are a majority and need no recovery; see `pg_replica \
-                    status`, and remove lost members with `pg_replica members remove`"
-            .into());
+        bail!(
+            "the remaining members are a majority, so there is no need to force a quorum; see \
+             `pg_replica status`, and remove lost members with `pg_replica members remove`"
+        );
     }
     Ok(())
 }
 
 /// A line about each copy of the database, and what the operator has to know besides.
-fn what_is_kept(newest: &ControlState, surveys: &BTreeMap<NodeId, Survey>) -> String {
+fn describe_survivors(newest: &ControlState, surveys: &BTreeMap<NodeId, Survey>) -> String {
     let mut copies: Vec<_> = surveys.iter().filter(|(node, _)| newest.keeps_data(**node)).collect();
     copies.sort_by_key(|(_, survey)| std::cmp::Reverse(survey.copy.position));
     let line = |(node, Survey { copy, .. }): &(&NodeId, &Survey)| {

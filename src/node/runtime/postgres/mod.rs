@@ -47,14 +47,14 @@ pub(super) async fn run_check<E: NodeEnv>(
     limit: Duration,
 ) {
     let clock = context.env.clock();
-    let too_late = pin!(clock.sleep_until(clock.now() + limit));
+    let timeout = pin!(clock.sleep_until(clock.now() + limit));
     let checked = async {
         let refused = || CheckFailure::Refused(no_postgres().to_diagnostic());
         context.env.postgres().ok_or_else(refused)?.check(&check).await
     };
-    let failure = match select(pin!(checked), too_late).await {
-        Either::Left((Ok(()), too_late)) if check == Check::OwnLogin => {
-            check_guard(&context, too_late).await
+    let failure = match select(pin!(checked), timeout).await {
+        Either::Left((Ok(()), timeout)) if check == Check::OwnLogin => {
+            check_guard(&context, timeout).await
         }
         Either::Left((result, _)) => result.err(),
         Either::Right(_) => Some(CheckFailure::Dead(diagnostic!(
@@ -68,11 +68,14 @@ pub(super) async fn run_check<E: NodeEnv>(
 /// A primary needs its guard for every lease. A standby would find out only in a failover.
 async fn check_guard<E: NodeEnv>(
     context: &NodeContext<E>,
-    too_late: impl Future<Output = ()> + Unpin,
+    timeout: impl Future<Output = ()> + Unpin,
 ) -> Option<CheckFailure> {
     let is_standby = context.raft.control().elected.primary != Some(context.config.node);
-    let asked = pin!(context.env.guard().filter(|_| is_standby)?.armed());
-    let has_answered = matches!(select(asked, too_late).await, Either::Left((Ok(_), _)));
+    if !is_standby {
+        return None;
+    }
+    let asked = pin!(context.env.guard()?.armed());
+    let has_answered = matches!(select(asked, timeout).await, Either::Left((Ok(_), _)));
     (!has_answered).then(|| CheckFailure::Unfit("its guard process does not answer".into()))
 }
 

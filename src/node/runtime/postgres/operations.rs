@@ -131,9 +131,11 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
             return;
         }
         self.generation.fetch_add(1, Ordering::SeqCst);
-        let overtaken =
-            self.waiting.drain(..).map(|queued| (queued.id, Outcome::Failed(overtaken_by_stop())));
-        self.ended.extend(overtaken);
+        let interrupted = self
+            .waiting
+            .drain(..)
+            .map(|queued| (queued.id, Outcome::Failed(interrupted_by_stop())));
+        self.ended.extend(interrupted);
         let stop = self.call_postgres(queued);
         self.stops.push(stop);
     }
@@ -180,22 +182,22 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
         let rules = self.rules;
         let generation = self.generation.clone();
         let own = self.generation.load(Ordering::SeqCst);
-        let is_overtaken = move || generation.load(Ordering::SeqCst) != own;
+        let is_interrupted = move || generation.load(Ordering::SeqCst) != own;
         Box::pin(async move {
-            let result = perform::<Rt>(postgres, rules, epoch, &operation, is_overtaken).await;
+            let result = perform::<Rt>(postgres, rules, epoch, &operation, is_interrupted).await;
             (id, outcome_of(result))
         })
     }
 }
 
-/// Carries out one operation, which may consist of several calls. `is_overtaken` tells whether a
+/// Carries out one operation, which may consist of several calls. `is_interrupted` tells whether a
 /// stop has started since the operation did.
 async fn perform<Rt: AsyncRuntime>(
     postgres: Option<impl Postgres>,
     rules: Rules,
     epoch: Epoch,
     operation: &Operation,
-    is_overtaken: impl Fn() -> bool,
+    is_interrupted: impl Fn() -> bool,
 ) -> Result<OperationResult, PostgresError> {
     let Some(postgres) = postgres else {
         let is_stop = matches!(operation, Operation::Stop(_));
@@ -217,8 +219,8 @@ async fn perform<Rt: AsyncRuntime>(
         Operation::Promote(sync) => {
             // The synchronous standbys must be in force before the first write.
             postgres.set_sync_standbys(sync).await?;
-            if is_overtaken() {
-                return Err(overtaken_by_stop());
+            if is_interrupted() {
+                return Err(interrupted_by_stop());
             }
             postgres.promote(epoch).await?;
         }
@@ -236,7 +238,7 @@ async fn perform<Rt: AsyncRuntime>(
     Ok(OperationResult::Plain)
 }
 
-fn overtaken_by_stop() -> PostgresError {
+fn interrupted_by_stop() -> PostgresError {
     PostgresError::Transient("interrupted by a stop of PostgreSQL".into())
 }
 
@@ -298,16 +300,16 @@ mod tests {
 
     impl Postgres for RecordingPostgres {
         async fn observe(&self) -> Result<Observation, PostgresError> {
-            Err(overtaken_by_stop())
+            Err(interrupted_by_stop())
         }
         async fn initdb(&self, _: ClusterId, _: Epoch) -> Result<SystemId, PostgresError> {
-            Err(overtaken_by_stop())
+            Err(interrupted_by_stop())
         }
         async fn base_backup(&self, _: &[Upstream]) -> Result<(), PostgresError> {
-            Err(overtaken_by_stop())
+            Err(interrupted_by_stop())
         }
         async fn rewind(&self, _: &Upstream) -> Result<RewindReport, PostgresError> {
-            Err(overtaken_by_stop())
+            Err(interrupted_by_stop())
         }
         async fn start(&self, _: &StartMode) -> Result<(), PostgresError> {
             self.record("start");
@@ -319,7 +321,7 @@ mod tests {
             _: Epoch,
         ) -> Result<pg_replica_protocol::postgres::TimelineOrigin, PostgresError> {
             self.record("promote");
-            Err(overtaken_by_stop())
+            Err(interrupted_by_stop())
         }
         async fn follow(&self, _: &Upstream) -> Result<(), PostgresError> {
             Ok(())
@@ -384,7 +386,7 @@ mod tests {
         }
     }
 
-    struct Bench {
+    struct Fixture {
         postgres: RecordingPostgres,
         queue: OperationQueue<RecordingPostgres, Runtime>,
         sender: mpsc::Sender<QueuedOperation>,
@@ -392,7 +394,7 @@ mod tests {
         next: u64,
     }
 
-    impl Bench {
+    impl Fixture {
         fn new() -> Self {
             let postgres = RecordingPostgres::default();
             let (sender, receiver) = mpsc::channel(QUEUED_OPERATIONS_MAX);
@@ -427,22 +429,22 @@ mod tests {
 
     #[test]
     fn an_operation_before_a_stop_never_reaches_postgres_after_it() {
-        let mut bench = Bench::new();
-        bench.add(start()).add(Operation::Stop(StopMode::Immediate));
-        assert_eq!(bench.run(), [(1, false), (2, true)]);
-        assert_eq!(bench.postgres.calls(), ["stop"]);
+        let mut fixture = Fixture::new();
+        fixture.add(start()).add(Operation::Stop(StopMode::Immediate));
+        assert_eq!(fixture.run(), [(1, false), (2, true)]);
+        assert_eq!(fixture.postgres.calls(), ["stop"]);
     }
 
     #[test]
     fn a_stop_during_a_promotion_prevents_its_remaining_calls() {
-        let mut bench = Bench::new();
-        bench.add(Operation::Promote(SyncStandbys::default()));
-        assert_eq!(bench.run(), []);
-        bench.postgres.release();
-        bench.add(Operation::Stop(StopMode::Fast));
-        assert_eq!(bench.run(), [(1, false)]);
+        let mut fixture = Fixture::new();
+        fixture.add(Operation::Promote(SyncStandbys::default()));
+        assert_eq!(fixture.run(), []);
+        fixture.postgres.release();
+        fixture.add(Operation::Stop(StopMode::Fast));
+        assert_eq!(fixture.run(), [(1, false)]);
         assert_eq!(
-            bench.postgres.calls(),
+            fixture.postgres.calls(),
             ["set sync", "stop"],
             "PostgreSQL must not be promoted after the stop"
         );
@@ -450,31 +452,32 @@ mod tests {
 
     #[test]
     fn on_a_witness_only_a_stop_succeeds() {
-        let mut bench = Bench { queue: OperationQueue::new(None, Rules::ALL_KEPT), ..Bench::new() };
-        assert_eq!(bench.add(start()).run(), [(1, false)]);
-        assert_eq!(bench.add(Operation::Stop(StopMode::Fast)).run(), [(2, true)]);
+        let mut fixture =
+            Fixture { queue: OperationQueue::new(None, Rules::ALL_KEPT), ..Fixture::new() };
+        assert_eq!(fixture.add(start()).run(), [(1, false)]);
+        assert_eq!(fixture.add(Operation::Stop(StopMode::Fast)).run(), [(2, true)]);
     }
 
     #[test]
-    fn operations_run_one_after_the_other() {
-        let mut bench = Bench::new();
-        bench.add(start()).add(Operation::Detach);
-        assert_eq!(bench.run(), []);
-        assert_eq!(bench.postgres.calls(), ["start"]);
-        bench.postgres.release();
-        assert_eq!(bench.run(), [(1, true), (2, true)]);
-        assert_eq!(bench.postgres.calls(), ["start", "detach"]);
+    fn operations_run_one_at_a_time() {
+        let mut fixture = Fixture::new();
+        fixture.add(start()).add(Operation::Detach);
+        assert_eq!(fixture.run(), []);
+        assert_eq!(fixture.postgres.calls(), ["start"]);
+        fixture.postgres.release();
+        assert_eq!(fixture.run(), [(1, true), (2, true)]);
+        assert_eq!(fixture.postgres.calls(), ["start", "detach"]);
     }
 
     #[test]
     fn an_operation_that_hangs_is_dropped_after_a_stop() {
-        let mut bench = Bench::new();
-        bench.add(start()).run();
-        bench.add(Operation::Stop(StopMode::Fast)).run();
-        bench.add(Operation::Stop(StopMode::Immediate));
-        assert_eq!(bench.run(), [(3, true)]);
-        bench.add(Operation::Detach);
-        assert_eq!(bench.run(), [(4, true)], "the next operation can run");
-        assert_eq!(bench.postgres.calls(), ["start", "stop", "stop", "detach"]);
+        let mut fixture = Fixture::new();
+        fixture.add(start()).run();
+        fixture.add(Operation::Stop(StopMode::Fast)).run();
+        fixture.add(Operation::Stop(StopMode::Immediate));
+        assert_eq!(fixture.run(), [(3, true)]);
+        fixture.add(Operation::Detach);
+        assert_eq!(fixture.run(), [(4, true)], "the next operation can run");
+        assert_eq!(fixture.postgres.calls(), ["start", "stop", "stop", "detach"]);
     }
 }

@@ -1,7 +1,7 @@
-//! Learns of a recovery that another member has decided (`runtime::force_quorum`).
+//! Learns of a forced that another member has decided (`runtime::force_quorum`).
 //!
-//! Every node keeps asking the other members whether they know a later recovery than its own. If
-//! one does, the node saves the first control state of that recovery, too, and begins again with
+//! Every node keeps asking the other members whether they know a later forced than its own. If
+//! one does, the node saves the first control state of that forced, too, and begins again with
 //! it. A lost member learns in the same way that it is no member any more.
 //!
 //! No node accepts such a state unasked. So it comes only from a member with data, at its recorded
@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use futures_util::future::join_all;
 use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
@@ -24,11 +25,11 @@ use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, RunError};
 
 /// How often a node asks one other member, and all of them while it knows no Raft leader.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause between two rounds of questions.
-const ASK_PAUSE: Duration = Duration::from_millis(200);
-/// After saving a recovery, the node runs on for this long, so that the operator gets an answer.
-const ANSWER_TIME: Duration = Duration::from_millis(100);
+const POLL_DELAY_MIN: Duration = Duration::from_millis(200);
+/// After saving a forced, the node runs on for this long, so that the operator gets an answer.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// A lost member that goes on as a member for longer than this is not about to stop.
 const RIVAL_AFTER: Duration = Duration::from_secs(3);
@@ -38,7 +39,7 @@ const RIVAL_FOR: Duration = Duration::from_secs(30);
 /// This node's part in forced_quorums.
 #[derive(Debug, Default)]
 pub(crate) struct ForcedQuorums {
-    /// Held while a recovery is decided or saved. `true` once one is saved.
+    /// Held while a forced is decided or saved. `true` once one is saved.
     pub(crate) is_saved: tokio::sync::Mutex<bool>,
     /// The *rivals*: former members that are members of another part of this cluster, which has
     /// removed this one. With the first and the last contact. Neither part can believe the other.
@@ -63,7 +64,7 @@ impl ForcedQuorums {
         *count = if has_answered { 0 } else { count.saturating_add(1) };
     }
 
-    /// The nodes that run, but with which TLS fails. News of a recovery cannot be exchanged.
+    /// The nodes that run, but with which TLS fails. News of a forced cannot be exchanged.
     pub(crate) fn untrusted(&self, now: Moment) -> BTreeSet<NodeId> {
         let mut untrusted = self.untrusted.lock();
         untrusted.retain(|_, last| now.since(*last) < RIVAL_FOR);
@@ -94,7 +95,7 @@ pub(crate) fn untrusted_notice<E: NodeEnv>(
         context.forced_quorums.untrusted(now).into_iter().find(|it| lost.contains_key(it))?;
     Some(format!(
         "{node} was declared lost, but a node runs at its address, and TLS with it fails; it \
-         cannot learn of the recovery and may run a second primary, so stop that node"
+         cannot learn of the forced and may run a second primary, so stop that node"
     ))
 }
 
@@ -103,12 +104,14 @@ fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
     let forced_quorums = &context.forced_quorums;
     let was_known = forced_quorums.notice(now).is_some();
     forced_quorums.rivals.lock().entry(rival).or_insert((now, now)).1 = now;
-    if let Some(notice) = forced_quorums.notice(now).filter(|_| !was_known) {
+    if let Some(notice) = forced_quorums.notice(now)
+        && !was_known
+    {
         tracing::warn!(member = %context.config.node, "{notice}");
     }
 }
 
-/// Asks every member with data once whether it knows a later recovery.
+/// Asks every member with data once whether it knows a later forced.
 pub(crate) async fn ask_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     let others = others(context);
     join_all(others.into_iter().map(|node| ask(context.clone(), node))).await;
@@ -119,7 +122,7 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let clock = context.env.clock();
     let mut turn = 0;
     let mut had_leader_at = clock.now();
-    let mut due = clock.now() + ASK_INTERVAL;
+    let mut due = clock.now() + POLL_INTERVAL;
     loop {
         let met = pin!(context.raft.process().met_other_store.notified());
         let _ = E::Rt::timeout(due.since(clock.now()), met).await;
@@ -130,20 +133,20 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         }
         if now >= due {
             // An election of a Raft leader is over sooner, and should not compete with these.
-            let has_leader = now.since(had_leader_at) <= ASK_INTERVAL;
+            let has_leader = now.since(had_leader_at) <= POLL_INTERVAL;
             let mut all = others(&context);
             all.extend(lost_with_own_address(&context.raft.control()).into_keys());
             let count = if has_leader { 1 } else { all.len() };
             asked.extend(all.iter().cycle().skip(turn % all.len().max(1)).take(count));
-            turn = turn + 1;
-            due = now + ASK_INTERVAL;
+            turn += 1;
+            due = now + POLL_INTERVAL;
         }
         asked.into_iter().for_each(|node| context.spawn(ask(context.clone(), node)));
-        E::Rt::sleep(ASK_PAUSE).await;
+        E::Rt::sleep(POLL_DELAY_MIN).await;
     }
 }
 
-/// The members from which this node would accept a recovery.
+/// The members from which this node would accept a forced.
 fn others<E: NodeEnv>(context: &NodeContext<E>) -> Vec<NodeId> {
     let own = context.config.node;
     let control = context.raft.control();
@@ -161,7 +164,8 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
     let control = context.raft.control();
     let lost_at = lost_with_own_address(&control).remove(&node);
     let is_trusted = others(&context).contains(&node);
-    let address = context.peer(node).filter(|_| is_trusted).map(|peer| peer.address);
+    let peer = if is_trusted { context.peer(node) } else { None };
+    let address = peer.map(|peer| peer.address);
     let Some(address) = address.or(lost_at) else { return };
     let request =
         Request::LastForcedQuorum { known: control.forced_quorum.as_ref().map(|it| it.id) };
@@ -199,20 +203,23 @@ pub(crate) fn last_forced_quorum<E: NodeEnv>(
 ) -> Response {
     let control = context.raft.control();
     let is_member = control.members.contains_key(&context.config.node);
-    let is_other = known != control.forced_quorum.as_ref().map(|recovery| recovery.id);
+    let is_other = known != control.forced_quorum.as_ref().map(|forced| forced.id);
     // A member that was removed in the ordinary way has no other part to belong to.
     let was_lost = control.forced_quorum.as_ref().is_some_and(|it| it.lost.contains_key(&from));
     if is_member && is_other && known.is_some() && was_lost {
         note_rival(context, from);
     }
-    let first =
-        context.raft.store().first_after_forced_quorum().filter(|_| is_other).and_then(|first| {
-            if !first.members.contains_key(&from) {
-                return Some(Box::new(first.for_lost_member()));
-            }
-            // A lost member has only the state without secrets, which a remaining one cannot use.
-            (is_member && control.members.contains_key(&from)).then(|| Box::new((*first).clone()))
-        });
+    let first = match context.raft.store().first_after_forced_quorum() {
+        Some(first) if is_other && !first.members.contains_key(&from) => {
+            Some(Box::new(first.for_lost_member()))
+        }
+        // Only a current member can serve a survivor, because a lost member's copy of the state has
+        // had its secrets removed.
+        Some(first) if is_other && is_member && control.members.contains_key(&from) => {
+            Some(Box::new((*first).clone()))
+        }
+        Some(_) | None => None,
+    };
     Response::LastForcedQuorum { first, member_of: is_member.then_some(control.id) }
 }
 
@@ -220,14 +227,14 @@ pub(crate) fn last_forced_quorum<E: NodeEnv>(
 pub(crate) async fn save<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     first: &ControlState,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let own = context.config.node;
     if first.members.contains_key(&own) {
-        context.raft.require(&first.needs).map_err(|why| format!("{own}: {why}"))?;
+        context.raft.require(&first.needs).context(own)?;
     }
-    if let Err(why) = context.raft.store().save_recovery(first).await {
+    if let Err(why) = context.raft.store().save_forced_quorum(first).await {
         context.send(NodeInput::Fatal(RunError::StoreFailed)).await;
-        return Err(format!("{own} cannot write to its Raft store: {why}"));
+        return Err(why).context(format!("could not write to the Raft store of {own}"));
     }
     if first.members.contains_key(&own) {
         tracing::warn!(member = %own, "a majority was declared lost: {own} goes on without it");
@@ -240,7 +247,7 @@ pub(crate) async fn save<E: NodeEnv>(
     }
     let ending = context.clone();
     context.spawn(async move {
-        E::Rt::sleep(ANSWER_TIME).await;
+        E::Rt::sleep(RESTART_DELAY).await;
         ending.send(NodeInput::Fatal(RunError::QuorumForced)).await;
     });
     Ok(())

@@ -55,7 +55,7 @@ pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let clock = context.env.clock();
     let boot_mark = context.env.disk().boot_mark(FILE);
     let has_booted = boot_mark.is_none() || boot_mark != raft.store().boot_mark();
-    let mut unsaved_mark = boot_mark.filter(|_| has_booted);
+    let mut unsaved_mark = if has_booted { boot_mark } else { None };
     context.spawn(ask_voters(context.clone(), has_booted));
     let mut stage = RecallStage::Asking;
     let mut since = clock.now();
@@ -110,7 +110,7 @@ fn standing(
             )
         }),
     };
-    let why = why.filter(|_| waited >= EXPLAIN_AFTER);
+    let why = if waited >= EXPLAIN_AFTER { why } else { None };
     Standing::Recalling(as_sender.problem().map(Into::into).or(why))
 }
 
@@ -160,7 +160,7 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
         let answer = E::Rt::timeout(REVIEW_INTERVAL, asking.next()).await.ok().flatten();
         if let Some((voter, progress)) = answer {
             silent.remove(&voter);
-            needed = needed - 1;
+            needed -= 1;
             others = others.furthest(progress);
         }
         if has_booted && (answer.is_some() || raft.was_called()) {

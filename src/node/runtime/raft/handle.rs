@@ -209,10 +209,10 @@ impl<E: NodeEnv> RaftHandle<E> {
 
     /// Initialises Raft with these voters. Harmless if several members do it with the same voters.
     /// Fails if this member already has a Raft log.
-    pub async fn initialise(&self, members: BTreeMap<NodeId, RaftNode>) -> Result<(), String> {
+    pub async fn initialise(&self, members: BTreeMap<NodeId, RaftNode>) -> anyhow::Result<()> {
         let members: BTreeMap<u64, RaftNode> =
             members.into_iter().map(|(id, node)| (id.0, node)).collect();
-        self.0.raft.initialize(members).await.map_err(|error| error.to_string())
+        Ok(self.0.raft.initialize(members).await?)
     }
 
     /// The event log has the history up to this entry.
@@ -377,7 +377,7 @@ fn view<Rt: AsyncRuntime + Send + Sync>(
     let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
     RaftView {
         term: Term(term),
-        leader: metrics.current_leader.filter(|_| is_durable).map(NodeId),
+        leader: if is_durable { metrics.current_leader.map(NodeId) } else { None },
         leads,
         voters: membership.get_joint_config().iter().flatten().copied().map(NodeId).collect(),
         learners: membership.non_write_voter_ids().map(NodeId).collect(),

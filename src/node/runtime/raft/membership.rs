@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, bail};
 use openraft::Precondition;
 use openraft_rt::{AsyncRuntime, WatchReceiver};
 use pg_replica_protocol::ha::{DecisiveEntry, NEAR_ENTRIES_MAX};
@@ -26,21 +27,21 @@ impl<E: NodeEnv> RaftHandle<E> {
         &self,
         voters: BTreeSet<NodeId>,
         members: BTreeMap<NodeId, RaftNode>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let target = TargetMembership::new(&voters, members)?;
         loop {
-            let present = self.0.raft.metrics().borrow_watched().membership_config.clone();
-            let Some(step) = target.next(present.membership())? else { return Ok(()) };
+            let current = self.0.raft.metrics().borrow_watched().membership_config.clone();
+            let Some(step) = target.next(current.membership())? else { return Ok(()) };
             self.await_replication(&step.new_voters).await?;
             let expected =
-                Precondition::LastMembershipLogId { last_membership_log_id: *present.log_id() };
+                Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
             self.write_membership(step.membership, expected).await?;
         }
     }
 
     /// Waits until these members have nearly the whole Raft log. A voter without it would count for
     /// the quorum, but could not help to commit.
-    async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<(), String> {
+    async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<()> {
         let lagging = || {
             let own = self.0.config.node;
             let behind = self.view().behind;
@@ -52,14 +53,14 @@ impl<E: NodeEnv> RaftHandle<E> {
         // After a timeout, the check below reports what is missing.
         let _ = E::Rt::timeout(self.request_timeout(), replicated).await;
         let Some(member) = lagging() else { return Ok(()) };
-        Err(format!("{member} has not received enough of the Raft log to vote"))
+        bail!("{member} has not received enough of the Raft log to vote")
     }
 
     async fn write_membership(
         &self,
         membership: Membership,
         expected: Precondition<TypesOf<E>>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let decisive = self.changes_voters(&membership).then_some(DecisiveEntry::Voters);
         let changes = self.await_promised(decisive).await;
         let raft = self.0.raft.clone();
@@ -67,12 +68,12 @@ impl<E: NodeEnv> RaftHandle<E> {
             let written = raft.append_membership(membership, Payload::Blank, [expected]).await;
             // After a timeout, the entry may still get into the log.
             drop(changes);
-            written.map(drop).map_err(|error| error.to_string())
+            written.map(drop)
         });
         match E::Rt::timeout(self.request_timeout(), written).await {
-            Ok(Ok(written)) => written,
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no quorum confirmed the change of the membership in time".into()),
+            Ok(Ok(written)) => Ok(written?),
+            Ok(Err(error)) => bail!("{error}"),
+            Err(_) => bail!("timed out waiting for a quorum to confirm the membership change"),
         }
     }
 }
@@ -94,12 +95,12 @@ struct MembershipStep {
 
 impl TargetMembership {
     /// Checks that there are voters, and that all of them are members.
-    fn new(voters: &BTreeSet<NodeId>, members: BTreeMap<NodeId, RaftNode>) -> Result<Self, String> {
+    fn new(voters: &BTreeSet<NodeId>, members: BTreeMap<NodeId, RaftNode>) -> Result<Self> {
         if voters.is_empty() {
-            return Err("there must be at least one voter".into());
+            bail!("there must be at least one voter");
         }
         if let Some(unknown) = voters.iter().find(|id| !members.contains_key(id)) {
-            return Err(format!("{unknown} cannot vote, because it is not a member"));
+            bail!("{unknown} cannot vote, because it is not a member");
         }
         Ok(Self {
             voters: voters.iter().map(|id| id.0).collect(),
@@ -107,13 +108,13 @@ impl TargetMembership {
         })
     }
 
-    /// The step that comes after the membership `present`; `None` if the target is reached.
-    fn next(&self, present: &Membership) -> Result<Option<MembershipStep>, String> {
-        let configs = present.get_joint_config();
+    /// The step that comes after the membership `current`; `None` if the target is reached.
+    fn next(&self, current: &Membership) -> Result<Option<MembershipStep>> {
+        let configs = current.get_joint_config();
         let known: BTreeMap<u64, RaftNode> =
-            present.nodes().map(|(id, node)| (*id, node.clone())).collect();
+            current.nodes().map(|(id, node)| (*id, node.clone())).collect();
         let Some(last) = configs.last() else {
-            return Err("Raft is not initialised yet".into());
+            bail!("Raft is not initialised yet");
         };
         if configs.len() > 1 {
             // A joint membership is left from an interrupted change. It has to be completed first.
@@ -149,8 +150,8 @@ fn write(
     configs: Vec<BTreeSet<u64>>,
     nodes: BTreeMap<u64, RaftNode>,
     new_voters: BTreeSet<u64>,
-) -> Result<Option<MembershipStep>, String> {
-    let membership = Membership::new(configs, nodes).map_err(|error| error.to_string())?;
+) -> Result<Option<MembershipStep>> {
+    let membership = Membership::new(configs, nodes)?;
     Ok(Some(MembershipStep { membership, new_voters }))
 }
 
@@ -175,9 +176,9 @@ mod tests {
         TargetMembership::new(&voters, members).unwrap()
     }
 
-    /// All memberships on the way from `present` to the target.
-    fn path(target: &TargetMembership, present: Membership) -> Vec<Membership> {
-        let mut path = vec![present];
+    /// All memberships on the way from `current` to the target.
+    fn path(target: &TargetMembership, current: Membership) -> Vec<Membership> {
+        let mut path = vec![current];
         while let Some(step) = target.next(path.last().unwrap()).unwrap() {
             path.push(step.membership);
             assert!(path.len() < 10, "the target is never reached");
@@ -188,24 +189,24 @@ mod tests {
 
     #[test]
     fn a_reached_target_needs_no_step() {
-        let present = membership(&[&[1, 2, 3]], &[1, 2, 3]);
-        assert!(path(&target(&[1, 2, 3], &[1, 2, 3]), present).is_empty());
+        let current = membership(&[&[1, 2, 3]], &[1, 2, 3]);
+        assert!(path(&target(&[1, 2, 3], &[1, 2, 3]), current).is_empty());
     }
 
     #[test]
     fn a_new_member_is_a_learner_before_it_votes() {
-        let present = membership(&[&[1, 2]], &[1, 2]);
+        let current = membership(&[&[1, 2]], &[1, 2]);
         assert_eq!(
-            path(&target(&[1, 2, 3], &[1, 2, 3]), present),
+            path(&target(&[1, 2, 3], &[1, 2, 3]), current),
             [membership(&[&[1, 2]], &[1, 2, 3]), membership(&[&[1, 2, 3]], &[1, 2, 3])]
         );
     }
 
     #[test]
     fn two_new_voters_need_a_joint_membership() {
-        let present = membership(&[&[1, 2, 3]], &[1, 2, 3, 4, 5]);
+        let current = membership(&[&[1, 2, 3]], &[1, 2, 3, 4, 5]);
         assert_eq!(
-            path(&target(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]), present),
+            path(&target(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]), current),
             [
                 membership(&[&[1, 2, 3], &[1, 2, 3, 4, 5]], &[1, 2, 3, 4, 5]),
                 membership(&[&[1, 2, 3, 4, 5]], &[1, 2, 3, 4, 5]),
@@ -215,17 +216,17 @@ mod tests {
 
     #[test]
     fn a_removed_voter_loses_its_vote_before_it_leaves() {
-        let present = membership(&[&[1, 2, 3]], &[1, 2, 3]);
+        let current = membership(&[&[1, 2, 3]], &[1, 2, 3]);
         assert_eq!(
-            path(&target(&[1, 2], &[1, 2]), present),
+            path(&target(&[1, 2], &[1, 2]), current),
             [membership(&[&[1, 2]], &[1, 2, 3]), membership(&[&[1, 2]], &[1, 2])]
         );
     }
 
     #[test]
     fn an_interrupted_joint_membership_is_completed_first() {
-        let present = membership(&[&[1, 2, 3], &[1, 4, 5]], &[1, 2, 3, 4, 5]);
-        let path = path(&target(&[1, 2, 3], &[1, 2, 3]), present);
+        let current = membership(&[&[1, 2, 3], &[1, 4, 5]], &[1, 2, 3, 4, 5]);
+        let path = path(&target(&[1, 2, 3], &[1, 2, 3]), current);
         assert_eq!(path.first(), Some(&membership(&[&[1, 4, 5]], &[1, 2, 3, 4, 5])));
         assert_eq!(path.last(), Some(&membership(&[&[1, 2, 3]], &[1, 2, 3])));
     }
@@ -234,6 +235,6 @@ mod tests {
     fn a_voter_that_is_not_a_member_is_refused() {
         let voters = BTreeSet::from([NodeId(1), NodeId(9)]);
         let members = BTreeMap::from([(NodeId(1), node(1))]);
-        assert!(TargetMembership::new(&voters, members).unwrap_err().contains("n9"));
+        assert!(TargetMembership::new(&voters, members).unwrap_err().to_string().contains("n9"));
     }
 }

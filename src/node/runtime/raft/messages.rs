@@ -22,7 +22,7 @@ use super::handle::RaftHandle;
 use super::types::{Entry, Snapshot, TypesOf, raised_level};
 
 /// How long a heartbeat waits for the library's answer, which may wait for the disk.
-const HEARTBEAT_PATIENCE: Duration = Duration::from_millis(20);
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
 
 impl<E: NodeEnv> RaftHandle<E> {
     /// Answers a Raft message of another member.
@@ -48,7 +48,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     fn require_level_of(&self, leader: Ballot, entries: &[Entry]) -> Result<(), TooOld> {
         let mut too_new = self.0.too_new_leader.lock();
         let known = too_new.as_ref().filter(|(known, _)| *known == leader).map(|(_, needs)| needs);
-        let known = known.filter(|_| self.0.config.rules.leave_leader_of_later_level());
+        let known = if self.0.config.rules.leave_leader_of_later_level() { known } else { None };
         let Some(needs) = raised_level(entries).or(known).cloned() else { return Ok(()) };
         self.require(&needs).inspect_err(|_| *too_new = Some((leader, needs.clone())))
     }
@@ -135,8 +135,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         let raft = &self.0.raft;
         let mut answer = pin!(raft.append_entries(request));
         if is_heartbeat && self.0.store.unfinished_write().is_some() {
-            let patience = pin!(E::Rt::sleep(HEARTBEAT_PATIENCE));
-            if let Either::Left((answer, _)) = select(answer.as_mut(), patience).await {
+            let timeout = pin!(E::Rt::sleep(HEARTBEAT_WAIT));
+            if let Either::Left((answer, _)) = select(answer.as_mut(), timeout).await {
                 return answer;
             }
             // The library reads this after it has processed the heartbeat and all votes before it.

@@ -122,7 +122,8 @@ impl<E: NodeEnv> RaftHandle<E> {
             Payload::Normal(entry) => DecisiveEntry::of(&entry.command),
             Payload::Membership(new) => self.changes_voters(new).then_some(DecisiveEntry::Voters),
         };
-        decisive.filter(|_| !self.0.store.has(entry.log_id))
+        let decisive = decisive?;
+        if self.0.store.has(entry.log_id) { None } else { Some(decisive) }
     }
 
     /// Whether others vote with this membership than now.

@@ -22,7 +22,7 @@ use super::types::Vote;
 /// How long a Raft message waits while this member asks the others. They usually answer sooner.
 const HOLD_LIMIT: Duration = Duration::from_millis(100);
 /// No member has this number. A vote for it uses up the term.
-const NOBODY: u64 = 0;
+const NO_MEMBER: u64 = 0;
 
 /// How far a member is, or the furthest of several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ pub(super) struct Recall {
     was_called: bool,
     others: RaftProgress,
     /// Until then, entries count that may not be committed. Their only holder may be gone for good.
-    patient_until: Moment,
+    grace_until: Moment,
     /// When it turned out that the store had gone back; `None` if that is not known.
     went_back_at: Option<Moment>,
 }
@@ -92,8 +92,7 @@ impl Recall {
 
     /// Whether a log that ends here has everything that this member may have acknowledged.
     fn is_enough(&self, last: Option<EntryId>, now: Moment) -> bool {
-        let needed =
-            if now < self.patient_until { self.others.last } else { self.others.committed };
+        let needed = if now < self.grace_until { self.others.last } else { self.others.committed };
         !self.is_asking && last >= needed
     }
 }
@@ -119,12 +118,12 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.change_recall(|recall| recall.is_asking = true);
     }
 
-    /// The other voters are this far. Their uncommitted entries count for `patience`.
-    pub async fn end_asking(&self, others: RaftProgress, patience: Duration) {
+    /// The other voters are this far. Their uncommitted entries count for `grace_period`.
+    pub async fn end_asking(&self, others: RaftProgress, grace_period: Duration) {
         let own = self.progress();
         if others.term > own.term {
             // It may have voted in that term. And from now on it refuses every earlier leader.
-            let vote = Vote::new(others.term, NOBODY);
+            let vote = Vote::new(others.term, NO_MEMBER);
             // Only a transfer makes the library give up a leader that it has heard lately.
             let (leadership_transfer_from, _) = self.0.store.vote_and_last_entry();
             let last_log_id = convert(own.last);
@@ -132,9 +131,9 @@ impl<E: NodeEnv> RaftHandle<E> {
             // It fails only if Raft has failed, which `changed` reports.
             let _ = self.0.raft.vote(request).await;
         }
-        let patient_until = self.0.clock.now() + patience;
+        let grace_until = self.0.clock.now() + grace_period;
         self.change_recall(|recall| {
-            *recall = Recall { is_asking: false, others, patient_until, ..*recall };
+            *recall = Recall { is_asking: false, others, grace_until, ..*recall };
         });
     }
 
@@ -201,10 +200,9 @@ impl<E: NodeEnv> RaftHandle<E> {
         if self.0.config.rules.recall_before_voting() {
             let known =
                 RaftProgress { last: last.max(committed), committed, ..RaftProgress::default() };
-            let patient_until = self.0.clock.now() + self.election_wait();
+            let grace_until = self.0.clock.now() + self.election_wait();
             self.change_recall(|recall| {
-                *recall =
-                    Recall { others: recall.others.furthest(known), patient_until, ..*recall };
+                *recall = Recall { others: recall.others.furthest(known), grace_until, ..*recall };
             });
         }
         self.note_went_back();

@@ -51,7 +51,7 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
         context.refusals.write(context.env.clock().now(), line.clone());
         return reply.send(Response::Refused(Diagnostic::public(line)));
     }
-    let mut request = match open(&context, from, source, request).await {
+    let mut request = match verify_sender(&context, from, source, request).await {
         Ok(request) => request,
         Err(refusal) => return reply.send(*refusal),
     };
@@ -96,9 +96,10 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
             context.send(NodeInput::MemberRequest { member_request, reply }).await;
         }
         Request::ForceQuorum(request) => {
-            let decided =
-                force_quorum::force_quorum(&context, request).await.map_err(Diagnostic::public);
-            reply.send(decided.map_or_else(Response::Refused, Response::Accepted));
+            reply.send(match force_quorum::force_quorum(&context, request).await {
+                Ok(summary) => Response::Accepted(summary),
+                Err(why) => Response::Refused(Diagnostic::public(format!("{why:#}"))),
+            });
         }
         Request::Survey { lost } => {
             reply.send(Response::Survey(Box::new(force_quorum::survey(&context, lost).await)));
@@ -123,7 +124,7 @@ async fn raft<E: NodeEnv>(context: &NodeContext<E>, request: RaftRequest) -> Res
 /// Takes the stamp off a request, and checks that it comes from the member itself if it has to. A
 /// sender that this member does not know cannot be dialled: it may be a Raft leader that joined
 /// while this member was away, and nothing else that it says counts.
-async fn open<E: NodeEnv>(
+async fn verify_sender<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     from: NodeId,
     source: String,
@@ -131,7 +132,10 @@ async fn open<E: NodeEnv>(
 ) -> Result<Request, Box<Response>> {
     let (stamp, request) = request.split_stamp();
     let is_checked = senders::speaks_for_member(&request) && context.config.rules.confirm_sender();
-    let Some(member) = context.peer(from).filter(|_| is_checked) else { return Ok(request) };
+    if !is_checked {
+        return Ok(request);
+    }
+    let Some(member) = context.peer(from) else { return Ok(request) };
     let stamp = stamp.ok_or_else(|| Response::Refused("the request has no stamp".into()))?;
     let is_from_leader = matches!(
         &request,
@@ -155,8 +159,8 @@ async fn heartbeat<E: NodeEnv>(
     reply: ReplyTo<Response>,
 ) {
     let leader = context.raft.view().leader;
-    let pass_on = leader.filter(|leader| !relayed && *leader != context.config.node);
-    let Some(peer) = pass_on.and_then(|leader| context.peer(leader)) else {
+    let relay_to = leader.filter(|leader| !relayed && *leader != context.config.node);
+    let Some(peer) = relay_to.and_then(|leader| context.peer(leader)) else {
         return context.send(NodeInput::Heartbeat { report, ask, reply }).await;
     };
     let request = Request::Heartbeat { report, ask, relayed: true, promise: false };

@@ -2,7 +2,7 @@
 //!
 //! A clone of a host has the member's certificate, store and number. What it lacks is the member's
 //! address. So a request carries a [`Stamp`], and the receiver dials the member and asks whether it
-//! has sent that request. After a yes, it believes this process for as long as its requests come
+//! has sent that request. After a yes, it is_verified this process for as long as its requests come
 //! from the same IP address: a clone that was made with the host's memory has the same number.
 //!
 //! [`OwnProcess`] is the sender's side, and [`Senders`] the receiver's. Responses need no check:
@@ -33,7 +33,7 @@ const REMEMBERED_REQUESTS: usize = 1_024;
 /// How long to wait for the member's answer. It may need a new connection.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the entries of a Raft leader wait for that answer.
-const LEADER_PATIENCE: Duration = Duration::from_millis(50);
+const LEADER_CALLBACK_WAIT: Duration = Duration::from_millis(50);
 /// A process is reported once it was refused for so long. A late request of the member's previous
 /// process is refused, too, and so is the first one if a packet gets lost.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ pub enum Doubt {
     /// Nothing has answered at the member's address yet. That is usual just after a boot, because
     /// the connection from before it has to time out.
     NoAnswerYet,
-    /// Nothing answers there, and that lasts.
+    /// Nothing answers there, and that is_persistent.
     NoAnswer,
     /// Another process is the member.
     Copy,
@@ -219,23 +219,24 @@ impl Senders {
         self.versions.get(&node).copied().unwrap_or_default()
     }
 
-    /// A sentence about each process that keeps being refused, with the member that it claims to
+    /// A warning about each process that keeps being refused, with the member that it claims to
     /// be.
     pub(crate) fn notices(&self, now: Moment) -> Vec<(NodeId, String)> {
         let suspects = self.suspects.iter();
-        let shown = suspects.filter(|(_, it)| it.lasts() && now.since(it.last) < REPORT_FOR);
-        shown.map(|((node, source), it)| (*node, it.sentence(*node, source))).collect()
+        let shown =
+            suspects.filter(|(_, it)| it.is_persistent() && now.since(it.last) < REPORT_FOR);
+        shown.map(|((node, source), it)| (*node, it.warning(*node, source))).collect()
     }
 
-    fn believes(&mut self, claim: &Claim) -> bool {
-        let believes = self.same_process(claim).is_some_and(|known| {
+    fn is_verified(&mut self, claim: &Claim) -> bool {
+        let is_verified = self.same_process(claim).is_some_and(|known| {
             known.address == claim.member.address && known.sources.contains(&claim.source)
         });
-        if believes {
+        if is_verified {
             let version = self.versions.entry(claim.member.node).or_default();
             *version = claim.stamp.version.max(*version);
         }
-        believes
+        is_verified
     }
 
     fn same_process(&self, claim: &Claim) -> Option<&Confirmed> {
@@ -251,7 +252,7 @@ impl Senders {
         let was_denied = suspect.is_some_and(|it| it.doubt == Doubt::Copy);
         if is_twin || was_denied {
             Doubt::Copy
-        } else if suspect.is_some_and(Suspect::lasts) {
+        } else if suspect.is_some_and(Suspect::is_persistent) {
             Doubt::NoAnswer
         } else {
             Doubt::NoAnswerYet
@@ -267,7 +268,7 @@ impl Senders {
         self.suspects.remove(&(member.node, source));
     }
 
-    /// Notes a refusal. Returns a sentence for the log when the refusals begin to last.
+    /// Notes a refusal. Returns a warning for the log when the refusals begin to last.
     fn refuse(&mut self, claim: &Claim, doubt: Doubt, now: Moment) -> Option<String> {
         self.suspects.retain(|_, it| now.since(it.last) < REPORT_FOR);
         let key = (claim.member.node, claim.source.clone());
@@ -276,8 +277,8 @@ impl Senders {
         let address = claim.member.address.clone();
         let first = before.as_ref().map_or(now, |it| it.first);
         let suspect = Suspect { process, address, doubt, first, last: now };
-        let is_news = suspect.lasts() && !before.is_some_and(|it| it.lasts());
-        let news = is_news.then(|| suspect.sentence(key.0, &key.1));
+        let is_news = suspect.is_persistent() && !before.is_some_and(|it| it.is_persistent());
+        let news = is_news.then(|| suspect.warning(key.0, &key.1));
         if self.suspects.len() < SUSPECTS_MAX {
             self.suspects.insert(key, suspect);
         }
@@ -286,11 +287,11 @@ impl Senders {
 }
 
 impl Suspect {
-    fn lasts(&self) -> bool {
+    fn is_persistent(&self) -> bool {
         self.last.since(self.first) >= REPORT_AFTER
     }
 
-    fn sentence(&self, node: NodeId, source: &str) -> String {
+    fn warning(&self, node: NodeId, source: &str) -> String {
         let address = &self.address;
         match self.doubt {
             Doubt::Copy => format!(
@@ -334,18 +335,18 @@ pub(crate) async fn check<E: NodeEnv>(
     claim: Claim,
     is_from_leader: bool,
 ) -> Result<(), Doubt> {
-    if context.senders.lock().believes(&claim) {
+    if context.senders.lock().is_verified(&claim) {
         context.raft.process().note_reached();
         return Ok(());
     }
     // The sender should get the reason before it gives up. The answer is still useful after that.
     let for_others = Duration::from_millis(context.config.raft_election_ms.1 / 2);
-    let patience = if is_from_leader { LEADER_PATIENCE } else { for_others };
-    let (tell, told) = oneshot::channel();
-    context.spawn(dial(context.clone(), claim.clone(), tell));
-    let answer = E::Rt::timeout(patience, told).await.ok().and_then(Result::ok);
+    let wait = if is_from_leader { LEADER_CALLBACK_WAIT } else { for_others };
+    let (result_tx, result_rx) = oneshot::channel();
+    context.spawn(dial(context.clone(), claim.clone(), result_tx));
+    let answer = E::Rt::timeout(wait, result_rx).await.ok().and_then(Result::ok);
     // The member may also have answered for another request in the meantime.
-    if context.senders.lock().believes(&claim) {
+    if context.senders.lock().is_verified(&claim) {
         return Ok(());
     }
     let doubt = match answer {
@@ -365,14 +366,18 @@ fn refuse<E: NodeEnv>(context: &NodeContext<E>, claim: &Claim, doubt: Doubt) {
     }
 }
 
-async fn dial<E: NodeEnv>(context: Arc<NodeContext<E>>, claim: Claim, tell: oneshot::Sender<bool>) {
+async fn dial<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    claim: Claim,
+    result_tx: oneshot::Sender<bool>,
+) {
     let question = Request::HasSent(claim.stamp);
     let answer = context.env.network().call(&claim.member, question, DIAL_TIMEOUT).await;
     let Ok(Response::HasSent(has_sent)) = answer else { return };
     if has_sent {
         context.senders.lock().confirm(&claim);
     }
-    if tell.send(has_sent).is_err() && !has_sent {
+    if result_tx.send(has_sent).is_err() && !has_sent {
         // Too late for this request. The next one of the same process is refused.
         refuse(&context, &claim, Doubt::Copy);
     }
@@ -418,8 +423,8 @@ mod tests {
 
         let mut senders = Senders::default();
         senders.confirm(&claim(5, "10.0.0.1"));
-        assert!(senders.believes(&claim(5, "10.0.0.1")));
-        assert!(!senders.believes(&claim(5, "10.0.0.9")));
+        assert!(senders.is_verified(&claim(5, "10.0.0.1")));
+        assert!(!senders.is_verified(&claim(5, "10.0.0.9")));
         assert_eq!(senders.doubt_without_answer(&claim(5, "10.0.0.9")), Doubt::Copy);
     }
 
@@ -441,7 +446,7 @@ mod tests {
         let mut claim = claim(5, "10.0.0.1");
         senders.confirm(&claim);
         claim.member.address = "10.0.0.9:7400".into();
-        assert!(!senders.believes(&claim));
+        assert!(!senders.is_verified(&claim));
     }
 
     #[test]

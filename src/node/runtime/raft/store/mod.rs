@@ -10,10 +10,10 @@
 //! `open` reads the store, on top of `file`. `reset` replaces its content after `pg_replica
 //! force-quorum`.
 
-mod reset;
 mod error;
 mod file;
 mod open;
+mod reset;
 mod write_order;
 
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ const CONTROL: &str = "control";
 const PRIMARY_POSITION: &str = "primary_position";
 const BOOT_MARK: &str = "boot_mark";
 /// The first control state after the last recovery.
-const RECOVERY: &str = "recovery";
+const FORCED_QUORUM: &str = "recovery";
 
 /// The member that a store belongs to.
 #[derive(Clone, Debug)]
@@ -91,7 +91,7 @@ struct OpenStore {
     database: Option<Database>,
     gate: WriteGate,
     cache: Mutex<RaftLogCache>,
-    request: Arc<WriteOrder>,
+    write_order: Arc<WriteOrder>,
     store_id: StoreId,
     rules: Rules,
 }
@@ -209,11 +209,11 @@ impl<D: Disk> Store<D> {
 
     /// Saves the first control state after a recovery. The store begins again with it when it is
     /// opened the next time.
-    pub(crate) async fn save_recovery(&self, first: &ControlState) -> io::Result<()> {
+    pub(crate) async fn save_forced_quorum(&self, first: &ControlState) -> io::Result<()> {
         let needs = first.needs.clone();
         let first = serde_json::to_vec(first)?;
         self.transact(Durability::Immediate, move |transaction| {
-            transaction.open_table(META)?.insert(RECOVERY, first.as_slice())?;
+            transaction.open_table(META)?.insert(FORCED_QUORUM, first.as_slice())?;
             note_level(transaction, &needs)
         })
         .await
@@ -227,7 +227,7 @@ impl<D: Disk> Store<D> {
 
     /// The number of the oldest write that has not ended; `None` if all have.
     pub(super) fn unfinished_write(&self) -> Option<u64> {
-        self.store.request.unfinished()
+        self.store.write_order.unfinished()
     }
 
     /// Stores the applied state. `control` is `None` if it has not changed. Without `sync`, it is
@@ -266,7 +266,7 @@ impl<D: Disk> Store<D> {
     where
         F: FnOnce(&WriteTransaction) -> Result<(), redb::Error> + Send + 'static,
     {
-        let turn = self.store.request.next_turn();
+        let turn = self.store.write_order.next_turn();
         self.write(turn, durability, work).await
     }
 
@@ -355,7 +355,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         // The Raft library does nothing else while this function runs, so a slow disk would delay
         // the renewal of leases.
         let store = self.clone();
-        let turn = self.store.request.next_turn();
+        let turn = self.store.write_order.next_turn();
         drop(Rt::spawn(async move {
             let insert = move |transaction: &WriteTransaction| {
                 let mut log = transaction.open_table(LOG)?;

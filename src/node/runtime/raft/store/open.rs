@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use crate::runtime::raft::formats::{Ballot, EntryId, RaftEntry, convert};
 use crate::runtime::raft::types::Entry;
 
-use super::reset::reset;
 use super::file::{self, FileState, MARKER, WriteGate};
+use super::reset::reset;
 use super::{
-    APPLIED, AppliedProgress, BOOT_MARK, CONTROL, IDENTITY, LEVELS, LOG, META, OpenError,
-    OpenStore, PRIMARY_POSITION, PURGED, RECOVERY, RaftLogCache, StoreOwner, StoredState, VOTE,
+    APPLIED, AppliedProgress, BOOT_MARK, CONTROL, FORCED_QUORUM, IDENTITY, LEVELS, LOG, META,
+    OpenError, OpenStore, PRIMARY_POSITION, PURGED, RaftLogCache, StoreOwner, StoredState, VOTE,
     commit,
 };
 
@@ -57,7 +57,7 @@ pub(super) fn open_file<F: redb::StorageBackend>(
     let gate = WriteGate::default();
     let database = file::open(file, new, &gate).map_err(OpenError::Unusable)?;
     let contents = gate.allow_writes(|| match known {
-        Some(contents) => carry_out_recovery(&database, contents, owner),
+        Some(contents) => apply_forced_quorum(&database, contents, owner),
         None => create_store(&database, owner),
     });
     let contents = contents.map_err(OpenError::Unusable)?;
@@ -65,7 +65,7 @@ pub(super) fn open_file<F: redb::StorageBackend>(
         database: Some(database),
         gate,
         cache: Mutex::new(contents.cache),
-        request: Arc::default(),
+        write_order: Arc::default(),
         store_id: contents.identity.store_id,
         rules,
     };
@@ -73,7 +73,7 @@ pub(super) fn open_file<F: redb::StorageBackend>(
 }
 
 /// Begins again if a recovery was saved that the control state does not have yet.
-fn carry_out_recovery(
+fn apply_forced_quorum(
     database: &Database,
     contents: Contents,
     owner: &StoreOwner,
@@ -157,7 +157,7 @@ fn read(database: &Database, owner: &StoreOwner) -> Result<Option<Contents>, Ope
         purged: convert(value::<EntryId>(&meta, PURGED)?),
         primary_position: value(&meta, PRIMARY_POSITION)?,
         boot_mark: value(&meta, BOOT_MARK)?,
-        first_after_forced_quorum: value(&meta, RECOVERY)?.map(Arc::new),
+        first_after_forced_quorum: value(&meta, FORCED_QUORUM)?.map(Arc::new),
     };
     Ok(Some(Contents { identity, cache, stored }))
 }

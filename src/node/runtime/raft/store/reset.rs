@@ -17,7 +17,7 @@ use super::{
 /// I7: what the store had before each recovery, by the count of that recovery and the former key.
 const RETAINED: TableDefinition<(u64, &str), &[u8]> = TableDefinition::new("retained");
 
-/// Moves the content of the store aside, and replaces it.
+/// Moves the content of the store retained, and replaces it.
 pub(super) fn reset(
     transaction: &WriteTransaction,
     first: &ControlState,
@@ -25,13 +25,13 @@ pub(super) fn reset(
 ) -> Result<(), redb::Error> {
     let mut meta = transaction.open_table(META)?;
     let mut log = transaction.open_table(LOG)?;
-    let mut aside = transaction.open_table(RETAINED)?;
+    let mut retained = transaction.open_table(RETAINED)?;
     for row in meta.iter()? {
         let (key, value) = row?;
-        aside.insert((first.forced_quorums(), key.value()), value.value())?;
+        retained.insert((first.forced_quorums(), key.value()), value.value())?;
     }
     while let Some((index, entry)) = log.pop_first()? {
-        aside.insert((first.forced_quorums(), &*index.value().to_string()), entry.value())?;
+        retained.insert((first.forced_quorums(), &*index.value().to_string()), entry.value())?;
     }
     let term = first.forced_quorum.as_ref().map(ForcedQuorum::first_term).unwrap_or_default();
     let last = EntryId { term, index: first.version };
