@@ -106,7 +106,7 @@ fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
     cluster.stop(&[3]);
     cluster.stop(&[2]);
     let refused = cluster.ask(1, "force-quorum --lost db2 --yes").unwrap_err();
-    assert_contains(&refused, "db3 does not answer");
+    assert_contains(&refused, "db3 is not responding");
     for _ in 0..2 {
         assert_contains(&cluster.ask(1, recover).expect("it works"), "db1 is primary");
     }
@@ -164,7 +164,7 @@ fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
     within(LIMIT, "db1 runs", || cluster.status(1).is_some());
     cluster.start(&[2, 3]);
     await_status(&cluster, 2, "db1 runs, but TLS with it fails");
-    await_status(&cluster, 1, "may run a second primary");
+    await_status(&cluster, 1, "may be running a second primary");
     assert_eq!(cluster.status(2).expect("it answers").primary, None);
 }
 

@@ -114,7 +114,7 @@ fn a_node_with_a_damaged_raft_store_does_not_report_ready() {
     let mut node = cluster.node("run", 1, &[]);
     node.env("NOTIFY_SOCKET", cluster.directory.path("notify"));
 
-    assert_contains(&exits_with(1, &mut node), "cannot start");
+    assert_contains(&exits_with(1, &mut node), "could not start");
     assert_eq!(service_manager.messages(), Vec::<String>::new());
 }
 

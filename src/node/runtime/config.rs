@@ -1,4 +1,4 @@
-//! The configuration of a node.
+//! The settings that a node is started with.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,65 +8,65 @@ use pg_replica_protocol::ids::{NodeId, SystemId};
 use pg_replica_protocol::rules::Rules;
 use serde::{Deserialize, Serialize};
 
-/// The usual number of Raft log entries between two snapshots. Each entry contains one small
-/// command.
+/// The default number of Raft log entries between snapshots. Each entry holds one small command.
 pub const SNAPSHOT_EVERY: u64 = 500;
-/// The usual interval between two heartbeats of the Raft leader, in milliseconds.
+/// The default interval between Raft heartbeats, in milliseconds.
 pub const RAFT_HEARTBEAT_MS: u64 = 100;
-/// The usual shortest and longest Raft election timeout, in milliseconds.
+/// The default minimum and maximum Raft election timeouts, in milliseconds.
 pub const RAFT_ELECTION_MS: (u64, u64) = (350, 400);
 
-/// Where a configuration file says that a member is.
+/// A member's addresses, as listed in a configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
-    /// The address of its node.
+    /// The address on which the node accepts connections from other members.
     pub node: String,
-    /// The address of its PostgreSQL; empty for a witness.
+    /// The PostgreSQL address; empty for a witness.
     pub postgres: String,
 }
 
-/// A node's configuration.
+/// Local settings, which stay fixed while the node runs.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// This member.
+    /// This member's ID.
     pub node: NodeId,
-    /// The cluster's name.
+    /// The cluster name, which must match the one in the Raft store.
     pub cluster: String,
-    /// Where this host is, such as a data centre.
+    /// This host's failure domain, such as a data centre.
     pub zone: Option<String>,
-    /// The first members of a new cluster, including this one. Empty for a node that joins a
-    /// cluster. Their store IDs and zones are not known yet.
+    /// The initial members of a new cluster, including this one, without their store IDs and zones.
+    /// Empty if this node is joining an existing cluster.
     pub initial_members: BTreeMap<NodeId, Member>,
-    /// The addresses in the configuration file. A member that does not answer at its recorded
-    /// address is looked for there.
+    /// The addresses in the configuration file, used as a fallback when a member does not respond
+    /// at its recorded address.
     pub addresses: BTreeMap<NodeId, Addresses>,
-    /// The first settings of a new cluster. After that, the settings in the control state apply.
+    /// The initial settings for a new cluster. After bootstrap, the settings in the control state
+    /// apply instead.
     pub settings: Settings,
-    /// The existing database that a new cluster takes over; `None` to create one.
+    /// The existing database that a new cluster adopts, or `None` to create a database.
     pub adopts: Option<SystemId>,
-    /// Whether clients wait for the first copy of that database, in quorum-sync mode.
+    /// Whether clients of an adopted database must wait for its first standby in quorum-sync mode.
     pub waits_for_first_standby: bool,
-    /// The first rights of a restored cluster; `None` for those of a new one.
+    /// The initial access grants for a restored cluster, or `None` to use the defaults.
     pub grants: Option<BTreeMap<String, Grant>>,
-    /// The members that a restored cluster had removed. Their numbers stay unusable.
+    /// The members that had been removed from a restored cluster. Their IDs cannot be reused.
     pub removed_members: BTreeSet<NodeId>,
-    /// Whether this member has restored a backup. It then initialises Raft whatever its number,
-    /// because the members with lower numbers may be witnesses.
+    /// Whether this member was restored from a backup. If so, it initialises Raft regardless of its
+    /// ID, because the members with lower IDs may be witnesses.
     pub is_restored: bool,
-    /// The interval between two heartbeats of the Raft leader, in milliseconds.
+    /// The interval between Raft heartbeats, in milliseconds.
     pub raft_heartbeat_ms: u64,
-    /// The shortest and the longest Raft election timeout, in milliseconds.
+    /// The minimum and maximum Raft election timeouts, in milliseconds.
     pub raft_election_ms: (u64, u64),
-    /// The number of Raft log entries between two snapshots.
+    /// The number of Raft log entries between snapshots.
     pub raft_snapshot_every: u64,
-    /// The program: this one, except in a simulation.
+    /// The release of this binary. Only the simulator overrides it.
     pub release: Release,
-    /// The rules in force: all of them, except in a simulation.
+    /// The safety rules in effect. Only the simulator ever disables one.
     pub rules: Rules,
 }
 
 impl NodeConfig {
-    /// A node that joins a cluster, with the usual timing.
+    /// Returns the configuration for joining an existing cluster, with default timeouts.
     #[must_use]
     pub fn joining(node: NodeId, cluster: &str) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! What the loop of a node and its tasks have in common, and how the tasks reach the loop.
+//! State shared between a node's event loop and its background tasks.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -24,23 +24,23 @@ use super::serve::senders::Senders;
 use super::wire::{Request, Response};
 use super::{NodeConfig, NodeEnv, Observer, RunError};
 
-/// What the loop receives.
+/// A message to the event loop.
 pub(crate) enum NodeInput {
     /// An event for the core.
     Event(Box<Event>),
-    /// A heartbeat of another member.
+    /// A heartbeat from another member.
     Heartbeat { report: Box<Report>, ask: Ask, reply: ReplyTo<Response> },
     /// A request for the latest reports of all members.
     Reports { reply: ReplyTo<Response> },
     /// An operator's request for this member's PostgreSQL.
     MemberRequest { member_request: MemberRequest, reply: ReplyTo<Response> },
-    /// A question about this member's database, before a recovery.
+    /// A request for this member's WAL position, made before forcing a quorum.
     DatabaseCopy { reply: oneshot::Sender<DatabaseCopy> },
-    /// An error after which the node has to stop.
+    /// An error that requires the node to exit.
     Fatal(RunError),
 }
 
-/// What the loop and its tasks have in common.
+/// Gives background tasks access to the environment, Raft and the event loop's inbox.
 pub(crate) struct NodeContext<E: NodeEnv> {
     pub(super) env: E,
     pub(super) config: Arc<NodeConfig>,
@@ -52,15 +52,17 @@ pub(crate) struct NodeContext<E: NodeEnv> {
     pub(super) senders: Mutex<Senders>,
     /// `None` if this member has not had to wait for a voter.
     pub(super) awaited: Mutex<Option<AwaitedVoters>>,
-    /// Whom this node believes until it is a member.
+    /// The peers that this node trusts until it has joined the cluster.
     pub(super) introduced: Mutex<BTreeSet<NodeId>>,
     pub(super) forced_quorums: ForcedQuorums,
-    /// Is closed when the node ends, which stops all tasks. It never has a permit.
+    /// A cancellation signal for all tasks. The semaphore never has any permits, and is closed when
+    /// the node exits.
     pub(super) ended: Arc<Semaphore>,
 }
 
 impl<E: NodeEnv> NodeContext<E> {
-    /// Sends an input to the loop. Does nothing if the loop has ended: a request then times out.
+    /// Sends an input to the event loop. If the loop has exited, the input is dropped and any
+    /// associated request times out.
     pub(super) async fn send(&self, input: NodeInput) {
         let _ = self.inbox.send(input).await;
     }
@@ -70,13 +72,15 @@ impl<E: NodeEnv> NodeContext<E> {
         self.send(NodeInput::Event(Box::new(event))).await;
     }
 
-    /// The same from inside the loop, which must not wait for room in its own inbox.
+    /// Like `send_event`, but for use inside the event loop, which would deadlock if it waited for
+    /// space in its own inbox.
     pub(super) fn post_event(self: &Arc<Self>, event: Event) {
         let context = self.clone();
         self.spawn(async move { context.send_event(event).await });
     }
 
-    /// Sends a request in which this member speaks for itself.
+    /// Sends a request on behalf of this member, stamped so that the receiver can verify the
+    /// sender.
     pub(super) async fn call(
         &self,
         peer: &Peer,
@@ -87,8 +91,8 @@ impl<E: NodeEnv> NodeContext<E> {
         self.raft.process().call(self.env.network(), (peer, version), request, deadline).await
     }
 
-    /// Starts a task that is dropped when the node ends. Boxed, because the future is many
-    /// kilobytes long and would be copied several times.
+    /// Spawns a task that is cancelled when the node exits. The future is boxed because it can be
+    /// many kilobytes in size and would otherwise be copied several times.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let ended = self.ended.clone();
         let task = Box::pin(task);
@@ -97,8 +101,8 @@ impl<E: NodeEnv> NodeContext<E> {
         }));
     }
 
-    /// From now on, commands that this member proposes say how much of the history the event log
-    /// has.
+    /// Records how much history the current primary has written to the event log. This position is
+    /// attached to the commands that this member proposes.
     pub(super) fn note_written_history(&self, report: &Report) {
         let elected = &self.raft.control().elected;
         let (epoch, written) = report.written_history;
@@ -107,7 +111,8 @@ impl<E: NodeEnv> NodeContext<E> {
         }
     }
 
-    /// The address of a member: from the control state, or in a new cluster from the configuration.
+    /// Looks up a member's address in the control state, falling back to the configuration during
+    /// bootstrap.
     pub(super) fn peer(&self, node: NodeId) -> Option<Peer> {
         let control = self.raft.control();
         if let Some(member) = control.members.get(&node) {

@@ -1,5 +1,5 @@
-//! Carries out the actions of the core. They are started in order. Those that take time continue in
-//! tasks of their own and end with an event.
+//! Executes the actions returned by the core. Actions are started in order; long-running ones
+//! continue in separate tasks and report their results as events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use super::questions::{forced_quorums, standing};
 use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
 
-/// How long to wait until the leader has applied a command that this member sent to it. Then the
-/// command is sent again. A duplicate is refused, because every command names the state that it
-/// expects, or the request that it carries out.
+/// How long to wait for the leader to apply a forwarded command before retrying. Retries are safe
+/// because every command identifies either the state it expects or the request it belongs to, so
+/// duplicates are rejected.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(600);
 
 impl<E: NodeEnv> NodeLoop<E> {
@@ -65,11 +65,11 @@ impl<E: NodeEnv> NodeLoop<E> {
                     let node = context.config.node;
                     tracing::info!(
                         member = %node,
-                        "cannot change the Raft voters: {why}; retrying"
+                        "could not change the Raft voters: {why:#}; retrying"
                     );
                 }
             }),
-            // The observer has already received these, and writes them to the log.
+            // The observer has already logged these actions.
             Action::AnnounceRole { .. } | Action::AnnounceDivergence(_) | Action::Log(_) => {}
         }
     }
@@ -83,7 +83,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         ask: Ask,
     ) {
         report.written_history = *self.context.written_history.last.lock();
-        // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
+        // The core loses the primary's WAL position on restart, but the Raft store preserves it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
         report.awaited_voters = standing::awaited_voters(&self.context);
         report.findings.extend(runtime_findings(&self.context, sent));
@@ -126,13 +126,14 @@ impl<E: NodeEnv> NodeLoop<E> {
         if let Err(rejected) = self.guard_commands.try_send(command)
             && let GuardCommand::Arm { id, lease, .. } = rejected.into_inner()
         {
-            // The guard is too far behind. Without its deadline, the lease must not be used.
+            // The guard's queue is full. The lease must not be used, because the guard would not
+            // enforce its deadline.
             self.context.post_event(Event::GuardArmed { id, lease, ok: false });
         }
     }
 }
 
-/// What the tasks beside the core have found.
+/// Collects the health findings of the background tasks, which the core cannot see.
 fn runtime_findings<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Vec<Finding> {
     let own = [
         (HealthCode::StoreRestored, standing::notice(context, now)),
@@ -148,7 +149,8 @@ fn runtime_findings<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Vec<Fi
     event_log.into_iter().chain(own).chain(suspects).collect()
 }
 
-/// The nodes for a change of the Raft voters: all members, and former members that still vote.
+/// Returns the nodes to include in a Raft membership change: all current members, plus any removed
+/// members that are still voters.
 fn raft_nodes_for<E: NodeEnv>(
     context: &NodeContext<E>,
     voters: &BTreeSet<NodeId>,
@@ -170,7 +172,8 @@ async fn exchange_heartbeat<E: NodeEnv>(
     request: Request,
 ) {
     let asks_for_promise = matches!(request, Request::Heartbeat { promise: true, .. });
-    // By then the primary has asked again. Long election timeouts are for slow links.
+    // Waiting longer is pointless, because the primary will have sent another heartbeat. The limit
+    // scales with the election timeout, which is set higher on slow networks.
     let limit = Duration::from_millis(context.config.raft_election_ms.1 * 3 / 4);
     let answer = match context.peer(to) {
         None => None,
@@ -179,7 +182,8 @@ async fn exchange_heartbeat<E: NodeEnv>(
             Ok(_) | Err(_) => None,
         },
     };
-    // A missing promise says nothing about the Raft leader.
+    // Do not report a failed promise request, because it says nothing about the Raft leader's
+    // health.
     if !asks_for_promise || answer.as_ref().is_some_and(|answer| answer.promise.is_some()) {
         context.send_event(Event::HeartbeatAnswered { to, sent, answer }).await;
     }
@@ -192,7 +196,7 @@ async fn confirm<E: NodeEnv>(context: Arc<NodeContext<E>>, request: RequestId) {
     } else {
         context.raft.confirm().await
     };
-    // First the control state: the core answers the request from it.
+    // Send the control state first, because the core bases its response on that state.
     context.send_event(Event::Control(context.raft.control())).await;
     context.send_event(Event::ReadConfirmed { request, term }).await;
 }
@@ -208,8 +212,8 @@ async fn propose<E: NodeEnv>(
     context.send_event(Event::Proposed { id, applied }).await;
 }
 
-/// Proposes a command. If this member is not the Raft leader and `through_leader` allows it, the
-/// leader is asked to do it. Returns `None` if the outcome is unknown.
+/// Proposes a command, forwarding it to the Raft leader if necessary and if `through_leader` is
+/// set. Returns `None` if the outcome is unknown.
 pub(super) async fn submit_command<E: NodeEnv>(
     context: &NodeContext<E>,
     through_leader: bool,
@@ -231,7 +235,7 @@ pub(super) async fn submit_command<E: NodeEnv>(
     }
 }
 
-/// Answers a member that asks this one to promise its lease.
+/// Handles a primary's request for a lease promise from this member.
 pub(super) fn promise_lease<E: NodeEnv>(
     context: &NodeContext<E>,
     report: &Report,

@@ -1,8 +1,9 @@
-//! `pg_replica force-quorum`: the remaining members go on without a majority that is lost.
+//! Implements `pg_replica force-quorum`, which lets the surviving members continue after a majority
+//! has been lost permanently.
 //!
-//! One member decides. It asks all others how they are, computes the first control state of a new
-//! Raft group, and saves it. That one write is the recovery: nothing has changed before it, and
-//! everything else follows by itself (`questions::forced_quorums`).
+//! One member surveys all the survivors, computes the initial control state of a new Raft group,
+//! and saves it. That single write is the commit point. Nothing changes before it, and afterwards
+//! the other members pick up the new state automatically (see `questions::forced_quorums`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,48 +22,49 @@ use super::context::{NodeContext, NodeInput};
 use super::questions::forced_quorums::{call, save};
 use super::wire::{Request, Response};
 
-/// What an operator asks for.
+/// The arguments of `pg_replica force-quorum`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForceQuorumRequest {
-    /// The members that are gone for good.
+    /// The members that the operator declares permanently lost.
     pub lost: BTreeSet<NodeId>,
-    /// Only check that the recovery is possible, and say what it would keep.
+    /// If set, only check that a quorum can be forced, and report which data would survive.
     pub is_preview: bool,
-    /// Who asks, for the history.
+    /// The requester, as recorded in the history.
     pub by: String,
 }
 
 impl ForceQuorumRequest {
-    /// The member that decides. It is the same one wherever the operator asks, so of two requests
-    /// at once only one has an effect.
+    /// Returns the member that must execute this request. The choice does not depend on which
+    /// member the operator contacts, so only one of two concurrent requests can take effect.
     #[must_use]
     pub fn decider(&self, control: &ControlState) -> Option<NodeId> {
         control.data_members().find(|node| !self.lost.contains(node))
     }
 }
 
-/// What a remaining member says about itself before a recovery.
+/// The state that a surviving member reports before a quorum is forced.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Survey {
     control: ControlState,
     voters: BTreeSet<NodeId>,
-    /// The members that are said to be lost, and that answer this one.
+    /// The supposedly lost members that this member can still reach.
     reached: BTreeSet<NodeId>,
     copy: DatabaseCopy,
 }
 
-/// How far a member's database is.
+/// How up to date a member's copy of the database is.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DatabaseCopy {
     pub(super) position: Option<WalPosition>,
     pub(super) last_commit: Option<UnixTime>,
 }
 
-/// The answer to [`Request::Survey`].
+/// Handles [`Request::Survey`].
 pub(super) async fn survey<E: NodeEnv>(context: &NodeContext<E>, lost: BTreeSet<NodeId>) -> Survey {
     let answers = |node: NodeId| async move {
         let answer = call(context, (node, context.peer(node)?.address), Request::Hello, 2).await;
-        // A node that has lost its store knows no members, and is not the member any more.
+        // A node that has lost its Raft store reports no members, and no longer counts as the
+        // original member.
         let is_member =
             matches!(&answer, Ok(Response::Hello { members, .. }) if !members.is_empty());
         (is_member || matches!(answer, Err(NetworkError::Untrusted(_)))).then_some(node)
@@ -78,7 +80,8 @@ pub(super) async fn survey<E: NodeEnv>(context: &NodeContext<E>, lost: BTreeSet<
     }
 }
 
-/// Decides about a recovery. Returns what it keeps, or why it is refused.
+/// Validates the request and, unless it is a preview, forces the quorum. Returns a summary of the
+/// surviving data.
 pub(super) async fn force_quorum<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     request: ForceQuorumRequest,
@@ -88,7 +91,8 @@ pub(super) async fn force_quorum<E: NodeEnv>(
         is_saved.context("a quorum is already being forced; see `pg_replica status`")?;
     let mut surveys = BTreeMap::new();
     let mut newest = context.raft.control();
-    // A newer control state may have more members.
+    // Repeat the survey until it is complete, because a newer control state may list additional
+    // members.
     while let Some(more) = survey_others(context, &newest, &request.lost, &surveys).await? {
         surveys.extend(more);
         let states = surveys.values().map(|survey: &Survey| &survey.control);
@@ -96,7 +100,7 @@ pub(super) async fn force_quorum<E: NodeEnv>(
     }
     surveys.retain(|node, _| newest.members.contains_key(node));
     if is_done_already(&newest, &request.lost, &surveys)? {
-        return Ok("these members were declared lost already".into());
+        return Ok("these members have already been declared lost".into());
     }
     check(&newest, &request.lost, &surveys)?;
     if !request.is_preview {
@@ -108,7 +112,7 @@ pub(super) async fn force_quorum<E: NodeEnv>(
     Ok(describe_survivors(&newest, &surveys))
 }
 
-/// Asks the remaining members that were not asked yet; `None` if there are none.
+/// Surveys the surviving members that are not in `asked`. Returns `None` if there are none left.
 async fn survey_others<E: NodeEnv>(
     context: &NodeContext<E>,
     control: &ControlState,
@@ -120,8 +124,8 @@ async fn survey_others<E: NodeEnv>(
         match call(context, (node, address), request, 5).await {
             Ok(Response::Survey(survey)) if survey.control.id == control.id => Ok((node, *survey)),
             Ok(_) | Err(_) => Err(anyhow!(
-                "{node} does not answer as a member; start its node, or switch its host off and \
-                 name it in --lost"
+                "{node} is not responding as a member of this cluster; start pg_replica on it, \
+                 or power off its host and add it to --lost"
             )),
         }
     };
@@ -131,8 +135,11 @@ async fn survey_others<E: NodeEnv>(
     (!answers.is_empty()).then(|| answers.into_iter().collect()).transpose()
 }
 
-/// Whether the same request was carried out before. Members with two different forced_quorums of
-/// the same count wait for each other, and only a further recovery ends that.
+/// Whether an earlier request has already had the same effect.
+///
+/// Returns `false` if the survivors have applied the same number of forced quorums but disagree on
+/// the latest one. Such members wait for each other indefinitely, and only forcing the quorum again
+/// resolves that.
 fn is_done_already(
     newest: &ControlState,
     lost: &BTreeSet<NodeId>,
@@ -174,7 +181,8 @@ fn check(
         let left = survey.voters.iter().filter(|voter| surveys.contains_key(voter)).count();
         survey.control.version == newest.version && left * 2 > survey.voters.len()
     };
-    // A recovery that waits for a member has a majority, and cannot use it.
+    // If an earlier forced quorum is still waiting for a member, the survivors may have a majority
+    // yet be unable to proceed, so allow another attempt.
     if surveys.values().any(has_majority) && !newest.is_recovering() {
         bail!(
             "the remaining members are a majority, so there is no need to force a quorum; see \
@@ -184,12 +192,13 @@ fn check(
     Ok(())
 }
 
-/// A line about each copy of the database, and what the operator has to know besides.
+/// Describes each surviving copy of the database, and the consequences of forcing a quorum.
 fn describe_survivors(newest: &ControlState, surveys: &BTreeMap<NodeId, Survey>) -> String {
     let mut copies: Vec<_> = surveys.iter().filter(|(node, _)| newest.keeps_data(**node)).collect();
     copies.sort_by_key(|(_, survey)| std::cmp::Reverse(survey.copy.position));
     let line = |(node, Survey { copy, .. }): &(&NodeId, &Survey)| {
-        let commit = copy.last_commit.map(|at| format!("; its last replayed commit is from {at}"));
+        let commit =
+            copy.last_commit.map(|at| format!("; its last replayed commit was made at {at}"));
         match copy.position {
             Some(WalPosition { timeline, flush_lsn, .. }) => format!(
                 "- {node} has WAL up to {flush_lsn} on timeline {}{}.\n",
@@ -197,14 +206,18 @@ fn describe_survivors(newest: &ControlState, surveys: &BTreeMap<NodeId, Survey>)
                 commit.unwrap_or_default()
             ),
             None if newest.elected.last_primary == Some(**node) => {
-                format!("- {node} was the last known primary; it has all that it acknowledged.\n")
+                format!(
+                    "- {node} was the last known primary, and has every commit that it \
+                     acknowledged.\n"
+                )
             }
-            None => format!("- {node} does not know yet where its WAL ends.\n"),
+            None => format!("- {node} has not determined its WAL position yet.\n"),
         }
     };
     let lines: String = copies.iter().map(line).collect();
     "These copies of the database remain:\n".to_owned()
         + &lines
-        + "The member with the most WAL becomes primary. Commits that only the lost members have \
-           are lost. The remaining members lose the tags no_vote and no_failover, and their delays."
+        + "The member with the most WAL will become the primary. Commits that exist only on \
+             the lost members will be lost. Any no_vote and no_failover tags and replay delays \
+             will be removed from the remaining members."
 }

@@ -1,11 +1,15 @@
-//! The node: an event loop that passes events to the core and carries out the actions that the core
-//! returns.
+//! The node runtime: an event loop that feeds events to the protocol core and executes the
+//! resulting actions.
 //!
-//! `node` is the loop, and `context` what it shares with its tasks. `execute` carries out actions,
-//! with `postgres` for those on PostgreSQL and the guard. `wire` defines the messages between
-//! members: `serve` answers them, and `questions` has those that a node asks for itself.
-//! `force-quorum` is `pg_replica force-quorum`. The protocol is in `src/protocol`, and everything
-//! about the host is behind [`env`](crate::env).
+//! - `node` contains the loop, and `context` holds the state it shares with background tasks.
+//! - `execute` runs actions, delegating to `postgres` for those that involve PostgreSQL or the
+//!   guard.
+//! - `wire` defines the messages between members. `serve` handles incoming requests, and
+//!   `questions` contains the tasks that poll other members.
+//! - `force_quorum` implements `pg_replica force-quorum`.
+//!
+//! The protocol itself is in `src/protocol`, and all access to the host goes through
+//! [`env`](crate::env).
 
 use crate::env::{Env, Network};
 

@@ -1,5 +1,5 @@
-//! The event loop of a node: wait for an event, let the core decide, start the actions that it
-//! returns.
+//! The node's event loop, which waits for an event, passes it to the core, and starts the resulting
+//! actions.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,36 +30,39 @@ use super::raft::{OpenError, RaftHandle};
 use super::wire::{MemberReport, Response};
 use super::{NodeConfig, NodeEnv, Observer, serve};
 
-/// How many events may wait for the loop. If the queue is full, the host is overloaded, and the
-/// senders wait.
+/// Capacity of the event queue. A full queue means that the host is overloaded, and makes senders
+/// wait.
 const INBOX_MAX: usize = 1_024;
 
-/// How many commands may wait for the guard. During one lease there are fewer heartbeats than this,
-/// so a guard that is this far behind does not work, and the leases behind the commands are not
-/// used.
+/// Capacity of the guard's command queue. This exceeds the number of heartbeats per lease, so a
+/// full queue means that the guard is stuck. Leases that cannot be queued are not used.
 const GUARD_COMMANDS_MAX: usize = 32;
 
-/// How long to wait for Raft to shut down. Long enough for a slow sync.
+/// How long to wait for Raft to shut down, allowing for one slow fsync.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(1);
 
-/// Why a node ended.
+/// The reason why a node stopped running.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// The Raft store cannot be used.
-    #[error("cannot start: {0}")]
+    #[error("could not start: {0}")]
     Open(#[from] OpenError),
     /// This member cannot take part in the cluster.
-    #[error("cannot start: {0}")]
+    #[error("could not start: {0}")]
     Bootstrap(#[from] BootstrapError),
     /// The Raft store failed while the node was running.
-    #[error("the Raft store failed and the node has to stop; a primary stops when its lease ends")]
+    #[error(
+        "the Raft store failed, so pg_replica must exit; if this member is the primary, \
+         PostgreSQL will stop when its lease expires"
+    )]
     StoreFailed,
-    /// A recovery has replaced the Raft group. The caller runs the node again, as after a crash.
-    #[error("a majority was declared lost, and the node begins again with a new Raft store")]
+    /// A forced quorum has replaced the Raft group. The caller must restart the node, as it would
+    /// after a crash.
+    #[error("a quorum was forced, so pg_replica is restarting with a new Raft store")]
     QuorumForced,
 }
 
-/// Stops all tasks of the node when it is dropped.
+/// Cancels all the node's tasks when dropped.
 struct StopTasksOnDrop(Arc<Semaphore>);
 
 impl Drop for StopTasksOnDrop {
@@ -68,21 +71,21 @@ impl Drop for StopTasksOnDrop {
     }
 }
 
-/// The state of the loop.
+/// State owned exclusively by the event loop.
 pub(super) struct NodeLoop<E: NodeEnv> {
     pub(super) context: Arc<NodeContext<E>>,
     core: Core,
-    /// Where to send the core's answer to each request.
+    /// The reply channel for each request that the core has yet to answer.
     pending_replies: BTreeMap<RequestId, ReplyTo<Response>>,
     last_request: RequestId,
     pub(super) guard_commands: mpsc::Sender<GuardCommand>,
     pub(super) queued_operations: mpsc::Sender<QueuedOperation>,
 }
 
-/// Runs a node until it fails. All of its tasks have ended when this returns.
+/// Runs a node until it fails. All its tasks have stopped by the time this returns.
 ///
-/// If the future is dropped, the tasks end soon, but not at once: Raft's own tasks end after all
-/// others. To simulate a crash, kill the process instead.
+/// Dropping the future also stops the tasks, but not immediately, and Raft's internal tasks stop
+/// last. To simulate a crash, kill the process instead.
 pub async fn run<E: NodeEnv>(
     env: E,
     config: NodeConfig,
@@ -110,7 +113,7 @@ pub async fn run<E: NodeEnv>(
     });
     let Err(error) = run_loop(&context, inputs).await;
     drop(ending);
-    // A disk that hangs must not keep the node running.
+    // A hung disk must not prevent the node from exiting.
     let _ = E::Rt::timeout(SHUTDOWN_LIMIT, context.raft.shutdown()).await;
     Err(error)
 }
@@ -143,13 +146,13 @@ fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> NodeLoop<E> {
     }
 }
 
-/// Starts all tasks and runs the loop, until an error ends it.
+/// Starts the background tasks and runs the event loop until a fatal error occurs.
 async fn run_loop<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     mut inputs: mpsc::Receiver<NodeInput>,
 ) -> Result<Infallible, RunError> {
     let mut node = start_tasks(context);
-    // The core first gets what the node knew before a restart: the control state and the guard's
+    // First give the core the state that survives a restart: the control state and the guard's
     // deadline.
     let control = context.raft.control();
     bootstrap::check_cluster(&context.config, &control)?;
@@ -167,7 +170,7 @@ async fn run_loop<E: NodeEnv>(
     }
 }
 
-/// The next input; `None` if the core's timer `wake` is due before it.
+/// Waits for the next input, or returns `None` if the core's timer (`wake`) fires first.
 async fn next_input<E: NodeEnv>(
     context: &NodeContext<E>,
     inputs: &mut mpsc::Receiver<NodeInput>,
@@ -237,7 +240,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         assert!(core.raft().term <= raft.term(), "the core knows a term that Raft does not");
     }
 
-    /// Stores where to send the core's answer to a request, and returns the request's number.
+    /// Registers a reply channel, and returns the request ID that the core will use to respond.
     pub(super) fn await_answer(&mut self, reply: ReplyTo<Response>) -> RequestId {
         self.last_request.0 += 1;
         self.pending_replies.insert(self.last_request, reply);
@@ -296,11 +299,12 @@ async fn watch_raft<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     }
 }
 
-/// Waits until a new Raft leader has applied everything that was committed before its term. Only
-/// then may it decide anything.
+/// Waits until a new Raft leader has applied everything committed in earlier terms. Until then, its
+/// decisions could be based on stale state.
 async fn await_readiness<E: NodeEnv>(context: Arc<NodeContext<E>>, term: Term) {
     loop {
-        // A new cluster's first command can fail like any other, and nothing happens without it.
+        // Keep retrying the bootstrap command, because a new cluster cannot make progress without
+        // it.
         if context.raft.confirm().await == Some(term)
             && bootstrap::propose_bootstrap(&context).await
         {

@@ -1,4 +1,4 @@
-//! A way to watch a node: for its log, its status page and the simulator's trace.
+//! Hooks for observing a node, used by the log, the status page and the simulator's trace.
 
 use std::fmt::Debug;
 
@@ -6,25 +6,25 @@ use pg_replica_protocol::control::{Applied, Command};
 use pg_replica_protocol::ha::{Action, Core, Event, Report};
 use pg_replica_protocol::ids::Moment;
 
-/// Is called after every step of the core and after every applied command. Must not block.
+/// Callbacks invoked after every step of the core and every applied command. They must not block.
 pub trait Observer: Debug + Send + Sync + 'static {
-    /// The core has handled `event` and returned `actions`.
+    /// Called after the core has handled `event` and returned `actions`.
     fn stepped(&self, now: Moment, event: &Event, actions: &[Action], core: &Core);
 
-    /// This member has applied the Raft log entry `index`.
+    /// Called after this member has applied the Raft log entry at `index`.
     fn applied(&self, index: u64, command: &Command, applied: &Applied);
 
-    /// A snapshot, which includes the Raft log up to the entry `index`, has replaced the control
-    /// state.
+    /// Called after a snapshot covering the Raft log up to `index` has replaced the control state.
     fn installed(&self, index: u64);
 
-    /// Adds what the core does not know to a report that is about to be sent.
+    /// Adds information from outside the core to an outgoing report.
     fn complete(&self, _report: &mut Report, _now: Moment) {}
 
-    /// The node has opened its Raft store, and found no reason to refuse it. This may be repeated.
+    /// Called once the Raft store has been opened and validated. May be called more than once.
     fn store_accepted(&self) {}
 
-    /// Why the first start of the cluster is delayed; `None` once it no longer is.
+    /// Called with the reason why bootstrap is blocked, or with `None` once it is no longer
+    /// blocked.
     fn awaits_bootstrap(&self, _why: Option<String>) {}
 }
 

@@ -1,4 +1,4 @@
-//! The messages between members.
+//! The messages that members exchange.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,52 +16,52 @@ use super::serve::senders::{Doubt, Stamp};
 /// A request between nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// A request in which a member speaks for itself, and which process has sent it.
+    /// Wraps a request whose sender must be verified, and identifies the sending process.
     Stamped(Stamp, Box<Self>),
-    /// Has this process sent the request with this stamp?
+    /// Asks whether the receiver sent the request with this stamp.
     HasSent(Stamp),
-    /// How far is this member? Asked by one that has started, and may have forgotten something.
+    /// Fetches the receiver's Raft progress. A node sends this at startup, in case its own store
+    /// was rolled back.
     Recall,
-    /// A message of Raft.
+    /// An RPC for the receiver's Raft instance.
     Raft(RaftRequest),
-    /// A member's report, and what it asks for. A member that is not the Raft leader relays it
-    /// once.
+    /// A member's periodic status report. A follower relays it to the Raft leader, at most once.
     Heartbeat {
-        /// The report.
+        /// The reporting member's current state.
         report: Box<Report>,
-        /// What the sender asks for.
+        /// What the sender wants in return, such as a lease renewal.
         ask: Ask,
-        /// Whether another member has relayed it.
+        /// Whether this heartbeat has already been relayed by another member.
         relayed: bool,
-        /// Whether the receiver is to promise the lease itself.
+        /// Whether the receiver should promise the lease itself instead of relaying the heartbeat.
         promise: bool,
     },
     /// Propose this command to Raft.
     Propose(Box<Command>),
-    /// Which cluster does this member belong to? Asked before a new cluster starts.
+    /// Fetches the receiver's cluster name and membership, for example during bootstrap.
     Hello,
-    /// Which addresses does this member's configuration file give it?
+    /// Fetches the receiver's own addresses from its configuration file.
     Addresses,
-    /// The latest reports of all members. Only the Raft leader has them.
+    /// Fetches the latest reports from all members, which only the Raft leader has.
     Reports,
-    /// An operator's request for the PostgreSQL of the member that receives it.
+    /// An operator request that targets the receiver's PostgreSQL server.
     MemberRequest(MemberRequest),
-    /// An operator's request to go on without a lost majority.
+    /// An operator request to continue after a majority has been lost.
     ForceQuorum(ForceQuorumRequest),
-    /// How is this member, and does one of these answer it? Asked before a recovery.
+    /// Fetches the receiver's state before a quorum is forced.
     Survey {
-        /// The members that are said to be lost.
+        /// The supposedly lost members, which the receiver must try to contact.
         lost: BTreeSet<NodeId>,
     },
-    /// Does this member know another recovery than the sender?
+    /// Asks whether the receiver's latest forced quorum differs from the sender's.
     LastForcedQuorum {
-        /// The ID of the last recovery that the sender knows.
+        /// The ID of the sender's latest forced quorum.
         known: Option<u64>,
     },
 }
 
 impl Request {
-    /// The stamp, if the request has one, and the request without it.
+    /// Splits a request into its stamp, if any, and the inner request.
     pub fn split_stamp(self) -> (Option<Stamp>, Self) {
         if let Self::Stamped(stamp, request) = self {
             (Some(stamp), *request)
@@ -71,74 +71,75 @@ impl Request {
     }
 }
 
-/// A member's latest report, as the Raft leader has it.
+/// The latest report that the Raft leader has received from a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberReport {
-    /// The report.
+    /// The state that the member reported.
     pub report: Report,
-    /// Its age, in milliseconds.
+    /// The age of the report, in milliseconds.
     pub age_ms: u64,
 }
 
 /// The response to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
-    /// To `Stamped`: the sender is not taken for the member that it claims to be.
+    /// Rejects a `Stamped` request because its sender could not be verified.
     Doubted {
-        /// Why not.
+        /// Why verification failed.
         doubt: Doubt,
-        /// Where that member was dialled.
+        /// The address that was used for the callback.
         address: String,
     },
-    /// To `HasSent`.
+    /// Whether the responder issued the stamp in a `HasSent` request.
     HasSent(bool),
-    /// To `Recall`.
+    /// The response to `Recall`.
     Recalled {
-        /// How far this member is.
+        /// The responder's Raft progress.
         progress: RaftProgress,
-        /// The highest version of the control state that the member who asks was seen to have.
+        /// The highest control state version that the responder has seen from the requester.
         version_seen: u64,
     },
-    /// To `Raft`.
+    /// The result of a Raft RPC.
     Raft(RaftResponse),
-    /// To `Heartbeat`.
+    /// The response to `Heartbeat`, which may renew or promise a lease.
     Heartbeat(HeartbeatReply),
-    /// To `Propose`.
+    /// The result of applying a proposed command.
     Proposed(Applied),
-    /// To `Hello`.
+    /// The responder's identity and its view of the membership.
     Hello {
         /// The member's store ID.
         store_id: StoreId,
-        /// The name of its cluster, from its configuration.
+        /// The responder's configured cluster name.
         cluster: String,
-        /// Whether Raft was ever initialised on it.
+        /// Whether Raft has ever been initialised on the responder.
         initialised: bool,
-        /// The store IDs of the members in its control state.
+        /// The store ID of each member in the responder's control state.
         members: BTreeMap<NodeId, StoreId>,
         /// The members that were removed.
         removed: BTreeSet<NodeId>,
-        /// Its program.
+        /// The release that the responder is running.
         release: Release,
     },
-    /// To `Addresses`.
+    /// The responder's own addresses, from its configuration file.
     Addresses(Addresses),
-    /// To `Reports`.
+    /// The Raft leader's view of all members.
     Reports {
         /// The reports, ordered by member.
         heard: Vec<MemberReport>,
-        /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+        /// The reason why no primary can be elected, or why the primary is not committing.
         blocker: Option<String>,
     },
-    /// To `Survey`.
+    /// The responder's state, used to validate a forced quorum.
     Survey(Box<Survey>),
-    /// To `LastForcedQuorum`.
+    /// The response to `LastForcedQuorum`.
     LastForcedQuorum {
-        /// The first control state after that other recovery.
+        /// The initial control state of the responder's latest forced quorum, if it differs from
+        /// the requester's.
         first: Option<Box<ControlState>>,
-        /// The cluster of which the answering node takes itself for a member.
+        /// The cluster that the responder considers itself a member of.
         member_of: Option<ClusterId>,
     },
-    /// To `MemberRequest` and `ForceQuorum`: what will be done.
+    /// Accepts a `MemberRequest` or `ForceQuorum`, with a description of what will happen.
     Accepted(String),
     /// The request was not carried out, for this reason.
     Refused(Diagnostic),

@@ -1,4 +1,4 @@
-//! Passes the core's leases on to the guard, and to the commit fence in PostgreSQL.
+//! Forwards leases from the core to the guard and to PostgreSQL's commit fence.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use crate::runtime::context::NodeContext;
 
 /// A command for the guard.
 pub(crate) enum GuardCommand {
-    /// Set the guard's deadline, which belongs to `lease`.
+    /// Set the guard's deadline for `lease`.
     Arm { id: ActionId, lease: Lease, deadline: Moment },
-    /// Remove the deadline: PostgreSQL has ended.
+    /// Clear the deadline, because PostgreSQL has exited.
     Disarm { epoch: Epoch },
 }
 
-/// Sends commands to the guard, one after the other. Out of order, a `Disarm` could remove the
-/// deadline of a later `Arm`.
+/// Sends commands to the guard one at a time. If they were reordered, a `Disarm` could clear the
+/// deadline set by a later `Arm`.
 pub(crate) async fn drive_guard<E: NodeEnv>(
     context: Arc<NodeContext<E>>,
     mut commands: mpsc::Receiver<GuardCommand>,
@@ -29,18 +29,18 @@ pub(crate) async fn drive_guard<E: NodeEnv>(
             (GuardCommand::Arm { id, lease, deadline }, Some(guard)) => {
                 let Lease { epoch, until } = lease;
                 let ok = guard.arm(GuardDeadline { epoch, deadline, until }).await.is_ok();
-                // Only now: a lease counts only while the guard enforces it.
+                // The core may use the lease only after the guard has started enforcing it.
                 context.send_event(Event::GuardArmed { id, lease, ok }).await;
                 if ok && let Some(postgres) = context.env.postgres().cloned() {
-                    // In a task of its own, because PostgreSQL may hang. An error is ignored: if
-                    // PostgreSQL is down or has no commit fence, there is nothing to extend.
+                    // Use a separate task, because PostgreSQL may hang. Errors are ignored, since
+                    // there is nothing to extend if PostgreSQL is down or has no commit fence.
                     context.spawn(async move { drop(postgres.extend_lease(epoch, until).await) });
                 }
             }
             (GuardCommand::Arm { id, lease, .. }, None) => {
                 context.send_event(Event::GuardArmed { id, lease, ok: false }).await;
             }
-            // An error means that the guard has ended, and its deadline with it.
+            // An error means that the guard has exited, so there is no deadline left to clear.
             (GuardCommand::Disarm { epoch }, Some(guard)) => drop(guard.disarm(epoch).await),
             (GuardCommand::Disarm { .. }, None) => {}
         }

@@ -1,7 +1,7 @@
 //! The node's tasks that call PostgreSQL and the guard.
 //!
-//! `operations` runs what the core asks for, one operation after the other. `guard` passes leases
-//! on, and `record_history` writes the event log.
+//! `operations` runs the core's operations one at a time, `guard` forwards leases, and
+//! `record_history` writes the event log.
 
 mod guard;
 mod operations;
@@ -29,8 +29,8 @@ use operations::{OperationQueue, no_postgres, outcome_of};
 pub(super) use operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
 pub(super) use record_history::{WrittenHistory, record_history};
 
-/// How often PostgreSQL is maintained. A cluster writes little WAL in this time, so little is kept
-/// longer than necessary.
+/// The interval between maintenance runs. It is short enough that replication slots do not retain
+/// much unneeded WAL.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn observe<E: NodeEnv>(context: Arc<NodeContext<E>>, id: ActionId) {
@@ -58,14 +58,15 @@ pub(super) async fn run_check<E: NodeEnv>(
         }
         Either::Left((result, _)) => result.err(),
         Either::Right(_) => Some(CheckFailure::Dead(diagnostic!(
-            "no answer within {}",
+            "no response within {}",
             Diagnostic::public(format!("{limit:?}"))
         ))),
     };
     context.send_event(Event::Checked { check, failure }).await;
 }
 
-/// A primary needs its guard for every lease. A standby would find out only in a failover.
+/// Checks that a standby's guard is responding. A primary exercises its guard at every lease
+/// renewal, but on a standby a broken guard would otherwise go unnoticed until a failover.
 async fn check_guard<E: NodeEnv>(
     context: &NodeContext<E>,
     timeout: impl Future<Output = ()> + Unpin,
@@ -76,7 +77,7 @@ async fn check_guard<E: NodeEnv>(
     }
     let asked = pin!(context.env.guard()?.armed());
     let has_answered = matches!(select(asked, timeout).await, Either::Left((Ok(_), _)));
-    (!has_answered).then(|| CheckFailure::Unfit("its guard process does not answer".into()))
+    (!has_answered).then(|| CheckFailure::Unfit("its guard process is not responding".into()))
 }
 
 /// Runs the operations on PostgreSQL and passes their results to the loop.
@@ -91,7 +92,7 @@ pub(super) async fn drive_postgres<E: NodeEnv>(
     }
 }
 
-/// Tells the core at once when PostgreSQL has ended.
+/// Notifies the core as soon as PostgreSQL exits.
 pub(super) async fn await_end_of_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     while let Some(postgres) = context.env.postgres() {
         postgres.ended().await;
@@ -99,8 +100,8 @@ pub(super) async fn await_end_of_postgres<E: NodeEnv>(context: Arc<NodeContext<E
     }
 }
 
-/// Regularly makes PostgreSQL keep the WAL that the other members may need from this one, and
-/// restores its settings.
+/// Periodically updates the replication slots that retain WAL for the other members, and reverts
+/// any changes to the settings that the node manages.
 pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let Some(postgres) = context.env.postgres() else { return };
     let own = context.config.node;
@@ -121,12 +122,12 @@ pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) 
         };
         // Log the same problem only once; PostgreSQL may be down for a while.
         if !why.is_empty() && why == failed {
-            tracing::debug!(member = %own, "maintenance of PostgreSQL still fails: {why}");
+            tracing::debug!(member = %own, "PostgreSQL maintenance is still failing: {why}");
         } else if !why.is_empty() {
             tracing::info!(
                 member = %own,
-                "cannot update the replication slots or the settings of PostgreSQL: {why}; \
-                 retrying every 10 s"
+                "could not update PostgreSQL's replication slots or settings: {why}; retrying \
+                 every 10 s"
             );
         }
         failed = why;

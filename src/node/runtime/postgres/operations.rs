@@ -1,11 +1,11 @@
-//! Runs operations on PostgreSQL, one after the other.
+//! Runs PostgreSQL operations one at a time.
 //!
-//! A stop is different: it starts at once. Operations that are still waiting fail, and a running
-//! one makes no further call to PostgreSQL. Once the stop has succeeded, the running operation is
-//! dropped.
+//! A stop bypasses the queue and starts immediately. Queued operations fail, and the running
+//! operation makes no further calls to PostgreSQL. Once the stop succeeds, the running operation is
+//! cancelled.
 //!
-//! All of this happens in a single task. An operation that was decided before a stop can therefore
-//! never reach PostgreSQL after it, however many threads the node has.
+//! All of this happens in a single task, so an operation issued before a stop can never reach
+//! PostgreSQL after it, even on a multi-threaded runtime.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 
 use crate::env::Postgres;
 
-/// How many operations may wait. The core asks for one at a time, and a stop after it, so a full
-/// queue means that PostgreSQL hangs. Further operations fail.
+/// Capacity of the operation queue. The core issues one operation at a time, possibly followed by a
+/// stop, so a full queue means that PostgreSQL is hung. Additional operations fail.
 pub(crate) const QUEUED_OPERATIONS_MAX: usize = 32;
 /// For the mutant `sync-after-promote`: how long a new primary accepts writes without synchronous
 /// standbys.
@@ -41,13 +41,13 @@ pub(crate) struct QueuedOperation {
 type FinishedOperation = (ActionId, Outcome<OperationResult>);
 type OperationFuture = Pin<Box<dyn Future<Output = FinishedOperation> + Send>>;
 
-/// The operations that wait, run, or have just finished.
+/// Tracks queued, running and recently finished operations.
 pub(crate) struct OperationQueue<P, Rt> {
     /// `None` on a witness.
     postgres: Option<P>,
     rules: Rules,
-    /// Increases with every stop. An operation from before a stop makes no further call to
-    /// PostgreSQL.
+    /// Incremented by every stop, so that a running operation can detect that it has been
+    /// interrupted.
     generation: Arc<AtomicU64>,
     waiting: VecDeque<QueuedOperation>,
     running: Option<OperationFuture>,
@@ -115,7 +115,7 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
     fn assert_consistent(&self) {
         let is_stop = |queued: &QueuedOperation| matches!(queued.operation, Operation::Stop(_));
         assert!(!self.waiting.iter().any(is_stop), "a stop waits for its turn");
-        // The ID tells the order in which the core has decided.
+        // IDs reflect the order in which the core issued the operations.
         let ended = self.ended.iter().map(|it| it.0);
         let waiting = self.waiting.iter().map(|it| it.id);
         assert!(ended.chain(waiting).is_sorted_by(|a, b| a < b), "operations are out of order");
@@ -140,7 +140,7 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
         self.stops.push(stop);
     }
 
-    /// Continues the stops. When one succeeds, the operation that it has interrupted is dropped.
+    /// Polls the stops in progress. When one succeeds, the operation it interrupted is cancelled.
     fn poll_stops(&mut self, context: &mut Context<'_>) -> bool {
         let ready = self.stops.iter_mut().enumerate().find_map(|(at, stop)| {
             match stop.as_mut().poll(context) {
@@ -190,8 +190,8 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
     }
 }
 
-/// Carries out one operation, which may consist of several calls. `is_interrupted` tells whether a
-/// stop has started since the operation did.
+/// Executes one operation, which may involve several calls. `is_interrupted` returns whether a stop
+/// has been issued since the operation started.
 async fn perform<Rt: AsyncRuntime>(
     postgres: Option<impl Postgres>,
     rules: Rules,
@@ -217,7 +217,7 @@ async fn perform<Rt: AsyncRuntime>(
             postgres.set_sync_standbys(sync).await?;
         }
         Operation::Promote(sync) => {
-            // The synchronous standbys must be in force before the first write.
+            // Synchronous replication must be in effect before the first write.
             postgres.set_sync_standbys(sync).await?;
             if is_interrupted() {
                 return Err(interrupted_by_stop());
@@ -239,14 +239,14 @@ async fn perform<Rt: AsyncRuntime>(
 }
 
 fn interrupted_by_stop() -> PostgresError {
-    PostgresError::Transient("interrupted by a stop of PostgreSQL".into())
+    PostgresError::Transient("interrupted because PostgreSQL is being stopped".into())
 }
 
 pub(super) fn no_postgres() -> PostgresError {
     PostgresError::Permanent("this member is a witness and has no PostgreSQL".into())
 }
 
-/// Converts the result of a call for the core.
+/// Converts a call's result into the outcome that the core expects.
 pub(crate) fn outcome_of<T>(result: Result<T, PostgresError>) -> Outcome<T> {
     match result {
         Ok(value) => Outcome::Done(value),
@@ -271,8 +271,8 @@ mod tests {
 
     type Runtime = openraft_rt_tokio::TokioRuntime;
 
-    /// Records the calls that it gets. `start` and `set_sync_standbys` return after `release`, a
-    /// fast stop never returns.
+    /// A mock that records its calls. `start` and `set_sync_standbys` block until `release` is
+    /// called, and a fast stop never returns.
     #[derive(Clone, Default)]
     struct RecordingPostgres(Arc<Mutex<(Vec<&'static str>, bool)>>);
 
@@ -409,7 +409,7 @@ mod tests {
             self
         }
 
-        /// Runs the queue as far as possible. Returns the operations that ended, and whether they
+        /// Runs the queue until it blocks. Returns each finished operation's ID and whether it
         /// succeeded.
         fn run(&mut self) -> Vec<(u64, bool)> {
             let mut context = Context::from_waker(Waker::noop());

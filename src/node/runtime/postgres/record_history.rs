@@ -1,7 +1,7 @@
 //! Writes the cluster's history to the event log in PostgreSQL, while this member is the primary.
 //!
-//! Nothing waits for it. If it fails, the control state keeps the history, and the next attempt or
-//! the next primary writes it.
+//! No other work waits for this task. If a write fails, the entries stay in the control state until
+//! a later attempt or the next primary writes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +19,18 @@ use crate::runtime::context::NodeContext;
 
 /// How often to look for new entries, and to try again after a failure.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After so many failures in a row, the status shows the problem, and it is tried less often:
-/// PostgreSQL logs each failure.
+/// After this many consecutive failures, the problem is shown in `status` and retries slow down,
+/// because PostgreSQL logs every failure.
 const QUICK_FAILURES: u32 = 5;
-/// How often it is tried then.
+/// The retry interval once [`QUICK_FAILURES`] has been exceeded.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How far this member has written the event log.
+/// This member's progress in writing the event log.
 #[derive(Debug, Default)]
 pub(crate) struct WrittenHistory {
-    /// The last epoch in which it wrote, and the number of the last entry that it wrote.
+    /// The epoch and entry number of the last successful write.
     pub(crate) last: Mutex<(Epoch, u64)>,
-    /// Why it cannot write the rest, if that lasts.
+    /// The latest error, if writes are failing persistently.
     pub(crate) problem: Mutex<Option<Diagnostic>>,
 }
 
@@ -45,8 +45,8 @@ pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         let wait = if failures > QUICK_FAILURES { RETRY_INTERVAL } else { INTERVAL };
         clock.sleep_until(clock.now().next_tick(wait)).await;
         let control = context.raft.control();
-        // In every epoch, the new primary compares its log with the history: a failover in async
-        // mode can lose the end of the log.
+        // Each new primary compares the event log with the history again, because a failover in
+        // async mode can lose the most recent events.
         let epoch = control.elected.epoch;
         let last = control.history.back().map_or(0, |last| last.number);
         if !is_primary(&control, node) || *written.last.lock() == (epoch, last) {
@@ -63,7 +63,7 @@ pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             }
             Err(why) => {
                 failures += 1;
-                Some(diagnostic!("cannot write the cluster's history to the event log: {}", why))
+                Some(diagnostic!("could not write the cluster's history to the event log: {}", why))
             }
         };
         *written.problem.lock() = if failures > QUICK_FAILURES { problem.clone() } else { None };

@@ -1,11 +1,12 @@
-//! Starts a new cluster.
+//! Bootstraps a new cluster.
 //!
-//! The first members are listed in the configuration. The voter with the lowest number initialises
-//! Raft, but only after all others have answered that they belong to the same cluster and have no
-//! Raft log yet. The others wait for it.
+//! The initial members are listed in the configuration. The voter with the lowest ID initialises
+//! Raft, but only after all the others have confirmed that they belong to the same cluster and have
+//! no Raft log yet.
 //!
-//! A member may also find a cluster that knows it with another store ID. Then its disk was replaced
-//! and it has forgotten its Raft votes. It stops, because it could vote twice in one term (I8).
+//! A node may instead discover that it has already joined the cluster with a different store ID.
+//! That means its disk was replaced and its Raft votes were lost, so it exits rather than risk
+//! voting twice in one term (I8).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,9 +24,9 @@ use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::raft::{Proposal, RaftNode};
 use crate::runtime::wire::{Request, Response};
 
-/// How long to wait for a member's answer.
+/// How long to wait for a member's response.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
-/// The pause before all members are asked again.
+/// The delay between polling rounds.
 const HELLO_INTERVAL: Duration = Duration::from_millis(250);
 /// Operators start the hosts sequentially, so a shorter wait for a member is not worth a warning.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
@@ -33,21 +34,21 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 /// Why a node cannot take part in the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// The Raft store of this member was replaced by an empty one.
+    /// This member's Raft store was replaced by an empty one.
     #[error(
-        "{node} has an empty Raft store, but cluster {cluster} knows it with another one (was its \
-         disk replaced?); see docs/tasks/replace-member.md"
+        "{node} has an empty Raft store, but has already joined cluster {cluster} with a \
+         different store (was its disk replaced?); see docs/tasks/replace-member.md"
     )]
     StoreLost {
-        /// The cluster.
+        /// The name of the cluster that this member had joined.
         cluster: String,
-        /// This member.
+        /// This member's ID.
         node: NodeId,
     },
-    /// The cluster that this member belongs to has another name than its configuration says.
+    /// The configured cluster name does not match the control state.
     #[error(
-        "this node is configured for cluster {own}, but it belongs to cluster {found}; correct the \
-         cluster's name in the configuration, or start with an empty data directory"
+        "this member is configured for cluster {own}, but it belongs to cluster {found}; \
+         correct the cluster name in the configuration, or start with an empty data directory"
     )]
     OtherCluster {
         /// The cluster's name in the configuration.
@@ -71,8 +72,8 @@ pub(crate) fn check_cluster(
     })
 }
 
-/// Asks the other first members until Raft is initialised, and initialises it if that is this
-/// member's task. Reports a fatal error if this member has lost its store.
+/// Polls the other initial members until Raft is initialised, and initialises it if this member is
+/// responsible for doing so. Reports a fatal error if this member has lost its store.
 pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let own = context.config.node;
     let accept_lost_store = !context.config.rules.refuse_wiped_member();
@@ -81,7 +82,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
     let mut reported_wait = None;
     while !context.raft.is_initialised().await {
         let mut replies = ask_initial_members(&context).await;
-        // Members that are configured for another cluster do not count.
+        // Ignore members that are configured for a different cluster.
         let ignored = replies.extract_if(.., |_, reply| reply.cluster != context.config.cluster);
         for (node, HelloReply { cluster, .. }) in ignored {
             if warned.insert(node, cluster.clone()).as_ref() != Some(&cluster) {
@@ -125,7 +126,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
     context.observer.awaits_bootstrap(None);
 }
 
-/// Names the initial members that do not respond; `None` if all of them do.
+/// Describes which initial members are not responding. Returns `None` if all have responded.
 fn describe_wait(config: &NodeConfig, replies: &BTreeMap<NodeId, HelloReply>) -> Option<String> {
     let silent = config
         .initial_members
@@ -135,16 +136,16 @@ fn describe_wait(config: &NodeConfig, replies: &BTreeMap<NodeId, HelloReply>) ->
         .join(" and ");
     (!silent.is_empty()).then(|| {
         format!(
-            "waiting for {silent}, because the first start of a cluster needs all its members; \
-             start pg_replica there"
+            "waiting for {silent}, because all members must be running when a cluster first \
+             starts; start pg_replica there"
         )
     })
 }
 
-/// The first voters. The Raft leader adds the other members as learners.
+/// Returns the initial voters. The Raft leader adds the remaining members as learners later.
 fn voters<E: NodeEnv>(context: &NodeContext<E>) -> impl Iterator<Item = (&NodeId, &Member)> {
     let eligible = context.config.initial_members.iter().filter(|(_, member)| !member.tags.no_vote);
-    // A restored cluster may have an even number of them; see `ControlState::voters`.
+    // A restored cluster may have an even number of eligible members; see `ControlState::voters`.
     let odd_count = eligible.clone().count().saturating_sub(1) | 1;
     eligible.take(odd_count)
 }
@@ -183,11 +184,11 @@ async fn start_raft<E: NodeEnv>(context: &NodeContext<E>, replies: &BTreeMap<Nod
     });
     if let Err(why) = context.raft.initialise(members.collect()).await {
         let node = context.config.node;
-        tracing::info!(member = %node, "cannot initialise Raft: {why}; retrying");
+        tracing::info!(member = %node, "could not initialise Raft: {why:#}; retrying");
     }
 }
 
-/// Proposes the first command of a new cluster. Returns `false` if it has to be proposed again.
+/// Proposes the bootstrap command for a new cluster. Returns `false` if the caller must retry.
 pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> bool {
     if !context.raft.control().cluster.is_empty() {
         return true;
@@ -220,6 +221,6 @@ pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
         removed_members: context.config.removed_members.clone(),
         release: releases.min_by_key(|it| it.level).unwrap_or_default(),
     };
-    // If another leader has already done it, the command is refused, which is fine.
+    // If another leader has already bootstrapped the cluster, the command is rejected harmlessly.
     matches!(context.raft.propose(command).await, Proposal::Applied(_))
 }

@@ -1,11 +1,12 @@
-//! Learns of a forced that another member has decided (`runtime::force_quorum`).
+//! Discovers a quorum that was forced on another member (see `runtime::force_quorum`).
 //!
-//! Every node keeps asking the other members whether they know a later forced than its own. If
-//! one does, the node saves the first control state of that forced, too, and begins again with
-//! it. A lost member learns in the same way that it is no member any more.
+//! Every node polls the other members for a forced quorum newer than its own. When it finds one, it
+//! saves the new Raft group's initial control state and restarts from that state. A member that was
+//! declared lost learns of its removal in the same way.
 //!
-//! No node accepts such a state unasked. So it comes only from a member with data, at its recorded
-//! address: a removed host keeps its certificate, and a clone of a host has one, too.
+//! The state is always pulled from a data member's recorded address, never pushed. A certificate
+//! alone would not be enough to trust the sender, because removed hosts and cloned hosts also have
+//! valid certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -24,35 +25,42 @@ use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, RunError};
 
-/// How often a node asks one other member, and all of them while it knows no Raft leader.
+/// The polling interval. Each round polls one member, or all members if there is no Raft leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest pause between two rounds of questions.
+/// The minimum delay between polling rounds.
 const POLL_DELAY_MIN: Duration = Duration::from_millis(200);
-/// After saving a forced, the node runs on for this long, so that the operator gets an answer.
+/// How long the node keeps running after saving a forced quorum, so that the response reaches the
+/// operator.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
-/// A lost member that goes on as a member for longer than this is not about to stop.
+/// How long a member that was declared lost may keep acting as a member before the cluster is
+/// reported as split.
 const RIVAL_AFTER: Duration = Duration::from_secs(3);
-/// `status` names such a member for so long after the last contact. Members are asked in turns.
+/// How long `status` keeps reporting a rival after the last contact. This must span several polling
+/// rounds, because members are polled in turn.
 const RIVAL_FOR: Duration = Duration::from_secs(30);
 
-/// This node's part in forced_quorums.
+/// The state that this node keeps while polling for forced quorums.
 #[derive(Debug, Default)]
 pub(crate) struct ForcedQuorums {
-    /// Held while a forced is decided or saved. `true` once one is saved.
+    /// Locked while a forced quorum is being validated or saved, and set to `true` once it is
+    /// saved.
     pub(crate) is_saved: tokio::sync::Mutex<bool>,
-    /// The *rivals*: former members that are members of another part of this cluster, which has
-    /// removed this one. With the first and the last contact. Neither part can believe the other.
+    /// The times of first and last contact with each *rival*, a member on the other side of a split
+    /// cluster. For example, if an operator declares n2 lost on n1 and also declares n1 lost on n2,
+    /// each side has removed the other and will not accept its state.
     rivals: Mutex<BTreeMap<NodeId, (Moment, Moment)>>,
-    /// When TLS last failed with a member, or a lost one, that has not answered since.
+    /// The time of the last TLS failure for each current or lost member that has not responded
+    /// since.
     untrusted: Mutex<BTreeMap<NodeId, Moment>>,
-    /// How many questions in a row each member has left unanswered.
+    /// The number of consecutive failed polls for each member.
     unanswered: Mutex<BTreeMap<NodeId, u32>>,
 }
 
 impl ForcedQuorums {
-    /// The members that do not answer. These questions are the only regular traffic between two
-    /// Raft followers, so nothing else would show a broken link before a failover needs it.
+    /// Returns the members that are not responding. These polls are the only regular traffic
+    /// between Raft followers, so nothing else would reveal a broken link before a failover depends
+    /// on it.
     pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
         let unanswered = self.unanswered.lock();
         unanswered.iter().filter(|(_, count)| **count > 1).map(|(node, _)| *node).collect()
@@ -64,28 +72,30 @@ impl ForcedQuorums {
         *count = if has_answered { 0 } else { count.saturating_add(1) };
     }
 
-    /// The nodes that run, but with which TLS fails. News of a forced cannot be exchanged.
+    /// Returns the nodes that are running but fail the TLS handshake, and therefore cannot exchange
+    /// forced quorums with this node.
     pub(crate) fn untrusted(&self, now: Moment) -> BTreeSet<NodeId> {
         let mut untrusted = self.untrusted.lock();
         untrusted.retain(|_, last| now.since(*last) < RIVAL_FOR);
         untrusted.keys().copied().collect()
     }
 
-    /// What `status` says about the rivals.
+    /// Returns the `status` warning for a split cluster, if a rival has been seen recently.
     pub(crate) fn notice(&self, now: Moment) -> Option<String> {
         let mut rivals = self.rivals.lock();
         rivals.retain(|_, (_, last)| now.since(*last) < RIVAL_FOR);
         let (rival, _) =
             rivals.iter().find(|(_, (first, last))| last.since(*first) > RIVAL_AFTER)?;
         Some(format!(
-            "`pg_replica force-quorum` has split this cluster, and {rival} runs in the other part, so \
-             there may be two primaries with different data; decide which part goes on, and stop \
-             the nodes of the other one"
+            "`pg_replica force-quorum` has split this cluster, and {rival} is running on the \
+             other side, so there may be two primaries with different data; decide which side \
+             to keep, and stop pg_replica on all members of the other side"
         ))
     }
 }
 
-/// What `status` says about a lost member that runs, and cannot learn that it was declared lost.
+/// Returns the `status` warning for a member that is still running but cannot be told that it was
+/// declared lost.
 pub(crate) fn untrusted_notice<E: NodeEnv>(
     context: &NodeContext<E>,
     now: Moment,
@@ -94,8 +104,9 @@ pub(crate) fn untrusted_notice<E: NodeEnv>(
     let node =
         context.forced_quorums.untrusted(now).into_iter().find(|it| lost.contains_key(it))?;
     Some(format!(
-        "{node} was declared lost, but a node runs at its address, and TLS with it fails; it \
-         cannot learn of the forced and may run a second primary, so stop that node"
+        "{node} was declared lost, but pg_replica is still running at its address and the TLS \
+         handshake is failing; it cannot learn of the forced quorum and may be running a \
+         second primary, so stop pg_replica on that host"
     ))
 }
 
@@ -111,13 +122,14 @@ fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
     }
 }
 
-/// Asks every member with data once whether it knows a later forced.
+/// Polls every data member once for a newer forced quorum.
 pub(crate) async fn ask_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     let others = others(context);
     join_all(others.into_iter().map(|node| ask(context.clone(), node))).await;
 }
 
-/// Keeps asking. A member that answers with another store ID is asked at once.
+/// Polls the other members indefinitely. A member whose store ID has changed is polled immediately,
+/// because forcing a quorum assigns new store IDs.
 pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let clock = context.env.clock();
     let mut turn = 0;
@@ -132,7 +144,8 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             had_leader_at = now;
         }
         if now >= due {
-            // An election of a Raft leader is over sooner, and should not compete with these.
+            // Give a normal Raft election time to finish before polling everyone, so that the polls
+            // do not compete with it.
             let has_leader = now.since(had_leader_at) <= POLL_INTERVAL;
             let mut all = others(&context);
             all.extend(lost_with_own_address(&context.raft.control()).into_keys());
@@ -146,7 +159,7 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     }
 }
 
-/// The members from which this node would accept a forced.
+/// Returns the members from which this node would accept a forced quorum.
 fn others<E: NodeEnv>(context: &NodeContext<E>) -> Vec<NodeId> {
     let own = context.config.node;
     let control = context.raft.control();
@@ -185,7 +198,7 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
         }
     } else if let Some(mut first) = first.filter(|it| it.id == control.id && is_later(it)) {
         if !first.members.contains_key(&own) {
-            // The lost members may have added this one without the others' knowledge.
+            // The lost majority may have added this member without the survivors' knowledge.
             first.removed_members.insert(own);
         }
         let mut is_saved = context.forced_quorums.is_saved.lock().await;
@@ -195,7 +208,7 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
     }
 }
 
-/// The answer to [`Request::LastForcedQuorum`].
+/// Handles [`Request::LastForcedQuorum`].
 pub(crate) fn last_forced_quorum<E: NodeEnv>(
     context: &NodeContext<E>,
     from: NodeId,
@@ -204,7 +217,8 @@ pub(crate) fn last_forced_quorum<E: NodeEnv>(
     let control = context.raft.control();
     let is_member = control.members.contains_key(&context.config.node);
     let is_other = known != control.forced_quorum.as_ref().map(|forced| forced.id);
-    // A member that was removed in the ordinary way has no other part to belong to.
+    // Only a member that was declared lost can be a rival; an ordinary removal does not split the
+    // cluster.
     let was_lost = control.forced_quorum.as_ref().is_some_and(|it| it.lost.contains_key(&from));
     if is_member && is_other && known.is_some() && was_lost {
         note_rival(context, from);
@@ -223,7 +237,7 @@ pub(crate) fn last_forced_quorum<E: NodeEnv>(
     Response::LastForcedQuorum { first, member_of: is_member.then_some(control.id) }
 }
 
-/// Saves the first state of the new Raft group, and ends this run of the node.
+/// Saves the new Raft group's initial state, and schedules a restart of the node.
 pub(crate) async fn save<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     first: &ControlState,
@@ -237,12 +251,15 @@ pub(crate) async fn save<E: NodeEnv>(
         return Err(why).context(format!("could not write to the Raft store of {own}"));
     }
     if first.members.contains_key(&own) {
-        tracing::warn!(member = %own, "a majority was declared lost: {own} goes on without it");
+        tracing::warn!(
+            member = %own,
+            "a majority was declared lost; {own} is continuing with the remaining members"
+        );
     } else {
         tracing::warn!(
             member = %own,
-            "{own} was declared lost, and the other members have gone on without it: it stops its \
-             PostgreSQL for good; the host can come back as a new member"
+            "{own} was declared lost, and the other members have continued without it; \
+             stopping PostgreSQL permanently (this host can rejoin as a new member)"
         );
     }
     let ending = context.clone();
@@ -253,7 +270,8 @@ pub(crate) async fn save<E: NodeEnv>(
     Ok(())
 }
 
-/// Calls a member whatever its store ID is, and waits for so many Raft election timeouts.
+/// Calls a member without checking its store ID. `timeouts` is the time limit, in Raft election
+/// timeouts.
 pub(crate) async fn call<E: NodeEnv>(
     context: &NodeContext<E>,
     (node, address): (NodeId, String),

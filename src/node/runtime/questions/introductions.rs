@@ -1,8 +1,9 @@
-//! Whom a node believes before it is a member.
+//! Determines which peers a node trusts before it has joined the cluster.
 //!
-//! It has no control state that could tell a member from a removed host, which keeps its
-//! certificate. So it asks the members that its configuration file names, and believes them and
-//! the members that they know. The file may be outdated, so a removal outweighs both.
+//! Without a control state, the node cannot distinguish a member from a removed host, whose
+//! certificate is still valid. It therefore polls the members listed in its configuration file, and
+//! trusts them and any members they report. Because the file may be out of date, a host that any of
+//! them reports as removed is never trusted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,8 +22,9 @@ use super::forced_quorums::call;
 
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Whether this state is from before the node became a member. A node that replays the Raft log
-/// passes through states in which a removed host is still a member.
+/// Whether `control` predates this node's membership. Such a state cannot be used for access
+/// checks, because a node replaying the Raft log passes through states in which removed hosts are
+/// still members.
 pub(crate) fn is_before_membership(control: &ControlState, own: NodeId) -> bool {
     !control.members.contains_key(&own) && !control.removed_members.contains(&own)
 }

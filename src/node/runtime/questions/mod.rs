@@ -1,8 +1,10 @@
-//! What a node asks the other members, from its start on.
+//! Background tasks that poll the other members.
 //!
-//! `bootstrap` starts a new cluster. `moved_members` finds members at new addresses.
-//! `forced_quorums` learns that a majority was declared lost. `standing` finds out whether this
-//! process may act as its member.
+//! - `bootstrap` starts a new cluster.
+//! - `forced_quorums` detects that a majority has been declared lost.
+//! - `introductions` determines which peers to trust before joining.
+//! - `moved_members` finds members whose addresses have changed.
+//! - `standing` determines whether this process may act as the member it is configured to be.
 
 pub(super) mod bootstrap;
 pub(super) mod forced_quorums;

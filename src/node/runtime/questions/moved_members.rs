@@ -1,11 +1,12 @@
 //! Finds members whose hosts have new addresses.
 //!
-//! The addresses are in the control state, and changing them needs a Raft leader. If all hosts have
-//! moved, no leader can be elected. So if a member does not answer at its recorded address, a node
-//! tries the address in its own configuration file. If that works, it has the record corrected.
+//! Addresses are stored in the control state, so changing them requires a Raft leader, but no
+//! leader can be elected if all the hosts have moved. To break this deadlock, a node falls back to
+//! the address in its configuration file when a member does not respond at its recorded address. If
+//! the fallback works, the node proposes an update to the recorded address.
 //!
-//! A member never corrects its own record, unless it is the only one: a clone of its host would say
-//! the same about itself.
+//! A member never updates its own address unless it is the only member, because a clone of its host
+//! could make the same claim.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,9 +24,9 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::execute::submit_command;
 use crate::runtime::wire::{Request, Response};
 
-/// How long to wait for an answer. Longer than the network tries to connect.
+/// The response timeout, which is deliberately longer than the network layer's connect timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The pause before a member is looked for again.
+/// The delay between attempts to locate a member.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The members that were found at a new address, each with its recorded address and the new one.
@@ -33,7 +34,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct NewAddresses(Mutex<BTreeMap<NodeId, (String, String)>>);
 
 impl NewAddresses {
-    /// The address at which to call a member that has this address on record.
+    /// Returns the address to use for `node`, which is `recorded` unless the member was found
+    /// elsewhere.
     pub(crate) fn address_of(&self, node: NodeId, recorded: &str) -> String {
         match self.0.lock().get(&node) {
             Some((old, new)) if old == recorded => new.clone(),
@@ -42,7 +44,7 @@ impl NewAddresses {
     }
 }
 
-/// Starts to look for each member that has another address in the file than on record.
+/// Spawns a search for each member whose configured address differs from its recorded address.
 pub(crate) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     let control = context.raft.control();
     for (&node, in_file) in &context.config.addresses {
@@ -57,8 +59,8 @@ pub(crate) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     }
 }
 
-/// Ends when the record changes: from then on it is newer than the file, which the node has read at
-/// its start.
+/// Probes both addresses until the recorded address changes. From then on, the control state is
+/// more recent than the configuration file, which was read at startup.
 async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer) {
     let own = context.config.node;
     let node = old.node;
@@ -69,7 +71,8 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
     let new_addresses = &context.raft.process().new_addresses.0;
     let mut is_refused = false;
     while is_on_record() {
-        // The member's own file has to agree, because this node's file may be the outdated one.
+        // The member's own configuration must confirm the new address, because this node's file may
+        // be the one that is out of date.
         if ask(&context, &old).await.is_some() {
             new_addresses.lock().remove(&node);
         } else if let Some(found) = ask(&context, &new).await.filter(|it| it.node == new.address) {
@@ -79,18 +82,15 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
             if new_addresses.lock().insert(node, both).is_none() {
                 tracing::info!(
                     member = %own,
-                    "{node} does not answer at its recorded address {from}, but at {address}, \
-                     which the configuration file names: using that address"
+                    "{node} is not responding at its recorded address {from}; using {address} \
+                     from the configuration file instead"
                 );
             }
             let moved = Command::MemberMoved { node, from, address, postgres: found.postgres };
             if !is_refused
                 && let Some(Applied::Refused(why)) = submit_command(&context, true, moved).await
             {
-                tracing::info!(
-                    member = %own,
-                    "{own} has not recorded the address of {node}: {why}"
-                );
+                tracing::info!(member = %own, "could not record the new address of {node}: {why}");
                 is_refused = true;
             }
         }
@@ -98,7 +98,7 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
     }
 }
 
-/// What the member's own file says; `None` if the member does not answer at this address.
+/// Fetches a member's addresses from its own configuration. Returns `None` if it does not respond.
 async fn ask<E: NodeEnv>(context: &NodeContext<E>, peer: &Peer) -> Option<Addresses> {
     match context.env.network().call(peer, Request::Addresses, ANSWER_TIMEOUT).await {
         Ok(Response::Addresses(addresses)) => Some(addresses),

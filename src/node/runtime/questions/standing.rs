@@ -1,6 +1,8 @@
-//! Tells the core whether this process may act as its member. Two things have to be true: the
-//! others reach it at the member's address (`senders`), and it knows again what the member may have
-//! known before a restore of its host (`raft::recall`).
+//! Tells the core whether this process may act as the member it is configured to be.
+//!
+//! Two conditions must hold. The other members must reach this process at the member's address,
+//! which rules out a clone (see `senders`). The process must also have caught up on any state that
+//! it could have lost if its host was restored from a snapshot (see `raft::recall`).
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -24,32 +26,33 @@ use crate::runtime::wire::{Request, Response};
 
 use super::forced_quorums;
 
-/// How long the others are asked if only the node has restarted, and not its host.
+/// How long to wait for the other voters if the node has restarted but the host has not rebooted.
 const SHORT_LIMIT: Duration = Duration::from_millis(100);
-/// The pause before a voter is asked again.
+/// The delay before retrying a voter that did not respond.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a member that waits looks whether it still has to.
+/// How often a waiting member checks whether it can proceed.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(50);
 /// A wait that takes longer than this is explained to the operator.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
-/// For how long `status` shows that the store went back.
+/// How long `status` keeps reporting that the Raft store was rolled back.
 const NOTICE_FOR: Duration = Duration::from_hours(1);
 
-const LACKS_EPOCH: &str = "another member knows more of the primary, so this one waits for a Raft \
-    leader to send it the missing entries; start the members that are down, or restart this node \
-    if they are gone for good";
+const LACKS_EPOCH: &str = "another member has newer information about the primary, so this member \
+    is waiting for a Raft leader to send the missing entries; start the members that are down, or \
+    restart pg_replica on this member if they are permanently lost";
 
-/// The voters that have not answered since the host has booted.
+/// The voters that have not responded since this host booted.
 #[derive(Clone, Debug)]
 pub(crate) struct AwaitedVoters {
     silent: BTreeSet<NodeId>,
-    /// How long this member waits for them.
+    /// The total time allowed for the voters to respond.
     limit: Duration,
-    /// When that wait ends.
+    /// The moment at which this member stops waiting.
     until: Moment,
 }
 
-/// Asks the other voters how far they are, and keeps the core informed.
+/// Fetches the other voters' Raft progress, and notifies the core whenever this process's standing
+/// changes.
 pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let raft = &context.raft;
     let clock = context.env.clock();
@@ -82,15 +85,15 @@ pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         }
         if let Some(mark) = unsaved_mark.take() {
             let store = raft.store().clone();
-            // Without the mark, the next start only waits longer.
+            // Errors are ignored, because a missing mark only makes the next startup wait longer.
             context.spawn(async move { drop(store.save_boot_mark(&mark).await) });
         }
         changed.await;
     }
 }
 
-/// The standing of a process that the others take for `as_sender`, and that has been in this
-/// `stage` for the time `waited`.
+/// Combines the result of sender verification (`as_sender`) with the recall `stage`. `waited` is
+/// the time spent in that stage so far.
 fn standing(
     as_sender: Standing,
     stage: RecallStage,
@@ -103,8 +106,8 @@ fn standing(
         RecallStage::LacksEpoch => Some(LACKS_EPOCH.into()),
         RecallStage::Asking => awaited.map(|AwaitedVoters { silent, limit, .. }| {
             format!(
-                "this host has booted, and its disk may be older than it was; it waits up to {} s \
-                 for {} before it votes, and then goes on by itself",
+                "this host has just booted, and its disk may have been rolled back; waiting up \
+                 to {} s for {} before voting, then continuing automatically",
                 limit.as_secs(),
                 silent.iter().join(", ")
             )
@@ -114,7 +117,8 @@ fn standing(
     Standing::Recalling(as_sender.problem().map(Into::into).or(why))
 }
 
-/// The voters for which this member has just waited as long as an election would.
+/// Returns the voters that this member recently gave up waiting for, so that an election need not
+/// wait for them a second time.
 pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
     let now = context.env.clock().now();
     let awaited = context.awaited.lock().clone();
@@ -122,25 +126,27 @@ pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<N
     awaited.filter(|it| just_over(it.until)).map(|it| it.silent).unwrap_or_default()
 }
 
-/// What `status` says about a member whose store went back.
+/// Returns the `status` warning for a member whose Raft store was rolled back.
 pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Option<String> {
     context.raft.went_back_at().filter(|at| now.since(*at) < NOTICE_FOR)?;
     let state = match context.raft.has_recalled_log() {
-        true => "it has the missing entries again, and there is nothing to do",
-        false => "it needs the missing entries from a Raft leader before it votes freely",
+        true => "the missing entries have been recovered, and no action is needed",
+        false => "its voting is restricted until a Raft leader sends the missing entries",
     };
     Some(format!(
-        "its Raft store came back older than it was (from a snapshot of its host?); {state}"
+        "its Raft store came back older than it was before (was the host restored from a \
+         snapshot?); {state}"
     ))
 }
 
-/// Asks the other voters until enough of them have answered, or the time is over. After a boot,
-/// that time begins with the first sign of another member: alone, this one can do nothing anyway.
+/// Polls the other voters until enough have responded or the timeout expires. After a reboot, the
+/// timeout starts at the first contact with another member, since an isolated member cannot make
+/// progress anyway.
 async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) {
     let own = context.config.node;
     let raft = &context.raft;
     let clock = context.env.clock();
-    // The others may have gone on without this member while its host was off.
+    // The other members may have forced a quorum while this host was down.
     let (asked_all, has_asked_all) = oneshot::channel();
     let asker = context.clone();
     context.spawn(async move {
@@ -177,13 +183,16 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
     raft.end_asking(others, raft.election_wait()).await;
 }
 
-/// So many answers include another member of every majority that this one was a part of.
+/// Returns the number of responses needed to overlap with every majority that included this member.
+///
+/// With five voters, for example, any such majority contains at least two of the other four, so any
+/// three responses must include one of those two.
 fn answers_needed(voters: &BTreeSet<NodeId>, own: NodeId) -> usize {
     let others = voters.iter().filter(|voter| **voter != own).count();
     voters.len().div_ceil(2).min(others)
 }
 
-/// Asks one voter until it answers.
+/// Polls one voter until it responds.
 async fn ask<E: NodeEnv>(context: &NodeContext<E>, voter: NodeId) -> (NodeId, RaftProgress) {
     let limit = context.config.election_timeout();
     loop {

@@ -1,5 +1,5 @@
-//! Raft's data as it is sent and stored. These types are formats, and those of the library are not:
-//! a new version of it changes only the conversions here.
+//! The wire and on-disk formats for Raft data. They are separate from openraft's types, so that
+//! upgrading the library can affect only the conversions in this file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,86 +12,86 @@ use super::types::{
     Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
 };
 
-/// A request of Raft.
+/// A Raft RPC, together with the sender's vote.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RaftRequest {
-    /// The leader or candidate in whose name it is sent.
+    /// The vote of the leader or candidate that sent the request.
     pub from: Ballot,
-    /// What it asks.
+    /// The RPC and its arguments.
     pub call: RaftCall,
-    /// The cluster's level, if it is above the first. A program that is too old may be unable to
-    /// read anything but a heartbeat.
+    /// The release required by the cluster's format level, if that level is above 1. It is included
+    /// in every request because an outdated binary may be unable to parse anything but a heartbeat.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub needs: Option<Release>,
 }
 
-/// What a [`RaftRequest`] asks. `last` is the end of the sender's log.
+/// The body of a [`RaftRequest`]. In each variant, `last` is the last entry in the sender's log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of the Raft paper")]
 pub enum RaftCall {
-    /// New log entries, or a heartbeat of the Raft leader.
+    /// Replicates log entries, or acts as a heartbeat if `entries` is empty.
     Append { previous: Option<EntryId>, entries: Vec<RaftEntry>, committed: Option<EntryId> },
-    /// A candidate asks for a vote. A leader may have asked it to stand.
+    /// A candidate requests a vote. `asked_by` is set during a leadership transfer.
     Vote { last: Option<EntryId>, asked_by: Option<Ballot> },
-    /// Would this member vote for the sender?
+    /// Checks whether the receiver would vote for the sender, without starting a new term.
     PreVote { last: Option<EntryId> },
-    /// A snapshot. It is small, so it is sent in one message.
+    /// Installs a snapshot, which is small enough to fit in one message.
     Snapshot { progress: AppliedProgress, control: Arc<ControlState> },
-    /// The member `to` is to become the leader.
+    /// Transfers leadership to the member `to`.
     TransferLeader { to: NodeId, last: Option<EntryId> },
 }
 
-/// The response to a [`RaftRequest`]. Each ballot is that of the member that responds.
+/// The response to a [`RaftRequest`]. Any ballot in it is the responder's own.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of the Raft paper")]
 pub enum RaftResponse {
-    /// To `Append`: the logs are the same up to this entry.
+    /// `Append` succeeded, and the logs match up to this entry.
     Appended(Option<EntryId>),
-    /// To `Append`: this member lacks the previous entry.
+    /// `Append` failed because the responder does not have the preceding entry.
     Conflict(EntryId),
-    /// To `Append`: the sender is not the leader any more.
+    /// `Append` failed because the sender is no longer the leader.
     HigherVote(Ballot),
-    /// To `Vote` and `PreVote`.
+    /// The result of a `Vote` or `PreVote`.
     Vote { ballot: Ballot, granted: bool, last: Option<EntryId> },
-    /// To `Snapshot`.
+    /// Acknowledges a `Snapshot`.
     Snapshot(Ballot),
-    /// To `TransferLeader`.
+    /// Acknowledges a `TransferLeader`.
     Transferring,
 }
 
 /// A member's vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ballot {
-    /// The term.
+    /// The term in which the vote was cast.
     pub term: Term,
-    /// The candidate.
+    /// The candidate that received the vote.
     pub node: NodeId,
-    /// Whether it is known to have won.
+    /// Whether the candidate is known to have won the election.
     pub leads: bool,
 }
 
 /// The position of an entry in the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EntryId {
-    /// The term of the leader that wrote it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// Its number.
+    /// The entry's index in the log.
     pub index: u64,
 }
 
-/// An entry of the Raft log.
+/// A Raft log entry in its serialised form.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RaftEntry {
-    /// Its position.
+    /// The entry's term and index.
     pub id: EntryId,
-    /// What it says.
+    /// The payload to apply once the entry is committed.
     pub content: EntryContent,
 }
 
-/// What an entry of the Raft log says.
+/// The payload of a Raft log entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum EntryContent {
-    /// Nothing. A new leader begins with such an entry.
+    /// The no-op entry that a new leader appends at the start of its term.
     Blank,
     /// A command for the control state.
     Command(Box<LogEntry>),
@@ -102,7 +102,7 @@ pub enum EntryContent {
 /// The Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftGroup {
-    /// One set of voters, or two while they change.
+    /// One set of voters, or two during joint consensus.
     pub(super) voters: Vec<BTreeSet<u64>>,
     /// Voters and learners.
     pub(super) nodes: BTreeMap<u64, RaftNode>,
@@ -111,9 +111,9 @@ pub struct RaftGroup {
 /// A node in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftNode {
-    /// The address of the node.
+    /// The node's address when it joined.
     pub address: String,
-    /// Its store ID when it joined.
+    /// The node's store ID when it joined.
     pub store_id: StoreId,
 }
 
@@ -122,13 +122,13 @@ pub struct RaftNode {
 pub struct AppliedProgress {
     pub(super) last_applied: Option<EntryId>,
     pub(super) group: RaftGroup,
-    /// The entry that has set the membership.
+    /// The log entry that established this membership.
     pub(super) group_since: Option<EntryId>,
 }
 
 #[cfg(feature = "sim")]
 impl RaftEntry {
-    /// What this release makes of the entry.
+    /// Simulates how `release` would deserialise this entry.
     pub(super) fn read_by(mut self, release: &Release) -> Self {
         if let EntryContent::Command(entry) = &mut self.content {
             entry.command = entry.command.as_read_by(release);
@@ -137,7 +137,6 @@ impl RaftEntry {
     }
 }
 
-/// Converts a value, if there is one.
 pub(super) fn convert<T, U: From<T>>(value: Option<T>) -> Option<U> {
     value.map(U::from)
 }

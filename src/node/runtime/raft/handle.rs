@@ -1,8 +1,8 @@
-//! Raft, as the rest of the node uses it: propose commands, confirm the leadership, change the
+//! The node's interface to Raft, used to propose commands, confirm leadership and change the
 //! voters.
 //!
-//! It adds a time limit to each call, and turns the library's errors into the few outcomes that the
-//! core distinguishes. It makes no decisions.
+//! This wrapper adds a timeout to each call, and maps openraft's errors to the few outcomes that
+//! the core distinguishes. It makes no decisions of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,20 +31,20 @@ use super::ticks::{DiskContact, LastLeaderMessage, drive_ticks};
 use super::types::{LogId, TypeConfig, TypesOf};
 use super::watch::{self, OrderedReceiver, OrderedSender};
 
-/// After a snapshot, the last fifth of the entries since the previous one is kept in the Raft log.
-/// A member that was away for a short time then needs no snapshot.
+/// After a snapshot, one fifth of a snapshot interval is kept in the Raft log, so that a member
+/// that was briefly offline can catch up without a snapshot.
 const KEPT_FRACTION: u64 = 5;
-/// How long to wait until a snapshot is sent and installed. It is small and needs a single sync.
+/// Timeout for sending and installing a snapshot. Snapshots are small and need only one fsync.
 const SNAPSHOT_TIMEOUT_MS: u64 = 2_000;
-/// How long a request waits for a Raft leader that cannot commit, in longest election timeouts.
+/// The timeout for Raft requests, as a multiple of the maximum election timeout.
 const TIMEOUT_ELECTIONS: u32 = 4;
 
 type Library<E> = Raft<TypesOf<E>, StateMachine<<E as Env>::Disk>>;
 type Instant<E> = <<E as Env>::Rt as AsyncRuntime>::Instant;
 type Metrics<E> = RaftMetrics<TypesOf<E>>;
 
-/// For so long after a message from the Raft leader, a member starts no election and votes for no
-/// other member.
+/// How long after a message from the Raft leader a member refuses to start an election or vote for
+/// another candidate.
 pub(super) fn no_election_ms(config: &NodeConfig) -> u64 {
     // The library refuses a timeout of zero.
     (config.raft_election_ms.1 / 2).max(4)
@@ -58,7 +58,8 @@ fn library_config(config: &NodeConfig) -> Result<openraft::Config, OpenError> {
     let shortest_ms = shortest_ms.clamp(no_election_ms / 2, no_election_ms - 1);
     openraft::Config {
         cluster_name: config.cluster.clone(),
-        // Only the time limit for an answer. When heartbeats are sent is decided in `ticks`.
+        // This serves only as the heartbeat response timeout, because `ticks` schedules the
+        // heartbeats.
         heartbeat_interval: shortest_ms - 1,
         enable_tick: false,
         election_timeout_min: shortest_ms,
@@ -80,15 +81,16 @@ fn library_config(config: &NodeConfig) -> Result<openraft::Config, OpenError> {
 /// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proposal {
-    /// It was committed and applied, or refused for good before that.
+    /// The command was committed and applied, or was definitively rejected before it reached the
+    /// log.
     Applied(Applied),
-    /// It was refused, because this member is not the leader. The leader, if this member knows it.
+    /// This member is not the leader. Carries the current leader, if known.
     NotLeader(Option<NodeId>),
-    /// Unknown: it may be committed already, later, or never.
+    /// The command may already be committed, may commit later, or may never commit.
     Unknown,
 }
 
-/// Raft on this member. Clones share everything.
+/// A handle to this member's Raft instance. Clones refer to the same instance.
 #[derive(Clone)]
 pub struct RaftHandle<E: NodeEnv>(pub(super) Arc<RaftInstance<E>>);
 
@@ -99,16 +101,17 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     pub(super) clock: E::Clock,
     /// The leases that this member has promised.
     pub(super) promised: Mutex<PromisedLeases>,
-    /// The newest WAL position that a primary has sent with a request for a promise.
+    /// The latest WAL position that a primary has included in a promise request.
     pub(super) primary_position: OrderedSender<Option<WalPosition>>,
     pub(super) recall: OrderedSender<Recall>,
-    /// The last entry of the history that the event log has, as far as this member knows.
+    /// The number of the last history entry known to be in the event log.
     written_history: AtomicU64,
     control: OrderedReceiver<Arc<ControlState>>,
     /// The members to which Raft cannot connect.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
     pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
-    /// The last Raft leader that sent entries of a later level, and the release that they need.
+    /// The last Raft leader that sent entries in an unsupported format level, and the release they
+    /// require.
     pub(super) too_new_leader: Mutex<Option<(Ballot, Release)>>,
     pub(super) store: Store<E::Disk>,
     pub(super) disk_contact: DiskContact<Instant<E>>,
@@ -116,7 +119,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     last_reported: tokio::sync::Mutex<LastReported<E>>,
 }
 
-/// What `changed` returned last, to detect the next change.
+/// The state last seen by `changed`, used to detect the next change.
 struct LastReported<E: NodeEnv> {
     metrics: WatchReceiverOf<TypesOf<E>, Metrics<E>>,
     control: OrderedReceiver<Arc<ControlState>>,
@@ -125,8 +128,8 @@ struct LastReported<E: NodeEnv> {
 }
 
 impl<E: NodeEnv> RaftHandle<E> {
-    /// Opens this member's Raft store, or creates it, and starts Raft.
-    /// `observer` is told what this member applies.
+    /// Opens or creates this member's Raft store and starts Raft. `observer` is notified of every
+    /// applied command.
     pub async fn open(
         env: &E,
         config: Arc<NodeConfig>,
@@ -142,7 +145,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let owner = StoreOwner { node, cluster, release, new_store_id };
         let (store, stored) = Store::open(env.disk(), owner, rules).await?;
         let present = stored.control.elected.epoch;
-        // Before the first election there was no lease.
+        // No lease can have been promised before the first election.
         let had_leases = present > Epoch::default();
         let wait = if had_leases { stored.control.longest_lease_wait() } else { Duration::ZERO };
         let promised = PromisedLeases::new(present, env.clock().now() + wait);
@@ -192,12 +195,12 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.0.store.store_id()
     }
 
-    /// The store, for what the node keeps there beside Raft's data.
+    /// Returns the store, which also holds some node state that is not part of Raft.
     pub(crate) fn store(&self) -> &Store<E::Disk> {
         &self.0.store
     }
 
-    /// This process, as the sender of all requests in the member's name.
+    /// Returns the process identity used to stamp this member's outgoing requests.
     pub(crate) fn process(&self) -> &OwnProcess {
         &self.0.process
     }
@@ -215,7 +218,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         Ok(self.0.raft.initialize(members).await?)
     }
 
-    /// The event log has the history up to this entry.
+    /// Records that the event log contains the history up to entry `number`.
     pub fn set_written_history(&self, number: u64) {
         self.0.written_history.store(number, Ordering::Relaxed);
     }
@@ -253,8 +256,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Confirms that this member is the leader (Raft's ReadIndex). Returns its term, or `None` if
     /// that could not be confirmed.
     ///
-    /// The confirmation comes from a quorum, after this call began. By then this member has applied
-    /// and published everything that was committed before.
+    /// Success means that a quorum acknowledged this leader after the call started, and that this
+    /// member has applied and published everything committed before the call.
     pub async fn confirm(&self) -> Option<Term> {
         if !self.0.disk_contact.answers() {
             return None;
@@ -275,7 +278,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         Term(self.0.raft.metrics().borrow_watched().current_term)
     }
 
-    /// Whether this member has heard from a Raft leader within an election timeout, or is one.
+    /// Whether this member is the Raft leader, or has heard from the leader within the last
+    /// election timeout.
     #[must_use]
     pub fn has_live_leader(&self) -> bool {
         let timeout = self.0.config.election_timeout();
@@ -300,8 +304,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Waits until `view` or `control` has changed since the last call. Returns `false` if Raft has
     /// failed on this member, which then has to exit.
     ///
-    /// Harmless to cancel. Only one task may call it, because each change is reported once, not
-    /// once per clone.
+    /// This method is cancellation-safe. Only one task may call it, because each change is reported
+    /// only once across all clones.
     pub async fn changed(&self) -> bool {
         let last_reported = &mut *self.0.last_reported.lock().await;
         loop {
@@ -330,21 +334,21 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// Asks another voter to become the leader. Whether that succeeds shows in `view`. If it fails,
-    /// the cluster loses only the time of an election.
+    /// Starts transferring leadership to another voter; the result becomes visible in `view`. A
+    /// failed transfer costs no more than one election.
     pub async fn transfer_leadership(&self, to: NodeId) {
         let view = self.view();
-        // From here until there is another leader, this one accepts no commands. So this is done
-        // only if the other member can become the leader.
+        // Once a transfer starts, no commands are accepted until there is a new leader, so check
+        // first that the target is eligible.
         if view.leads && to != self.0.config.node && view.voters.contains(&to) {
-            // It fails only if Raft has failed, which `changed` reports.
+            // The call fails only if Raft itself has failed, which `changed` reports.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }
     }
 
     /// Stops Raft on this member.
     pub async fn shutdown(&self) {
-        // An error means that Raft has already ended.
+        // An error means that Raft has already stopped.
         let _ = self.0.raft.shutdown().await;
     }
 
@@ -367,7 +371,8 @@ fn view<Rt: AsyncRuntime + Send + Sync>(
     metrics: &RaftMetrics<TypeConfig<Rt>>,
     refusing: &BTreeSet<NodeId>,
 ) -> RaftView {
-    // I8: the library shows a new term before the vote is on disk. A restart would forget the term.
+    // I8: openraft exposes a new term before the vote is on disk. Report only the durable term,
+    // because a restart would lose the other.
     let term = metrics.vote.leader_id.term;
     let is_durable = term == metrics.current_term;
     let leads = is_durable && metrics.state == ServerState::Leader;

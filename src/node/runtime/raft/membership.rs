@@ -1,7 +1,8 @@
 //! Changes the Raft membership, one step at a time. A pure function plans each step.
 //!
-//! Each step has a quorum in common with the previous one. A new member first becomes a learner and
-//! receives the Raft log, then it can vote. A removed member first loses its vote.
+//! The quorums of consecutive steps always overlap. A new member joins as a learner, and becomes a
+//! voter only after catching up on the Raft log. A departing member is demoted to a learner before
+//! it is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,8 +22,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Makes `voters` the Raft voters and the other `members` learners. Nodes that are not in
     /// `members` are removed.
     ///
-    /// It changes the membership step by step. An interrupted change is completed first. If this
-    /// fails half-way, the next call continues there.
+    /// The change is made in steps, starting with the completion of any interrupted change. If a
+    /// call fails partway through, the next call resumes from that point.
     pub async fn change_voters(
         &self,
         voters: BTreeSet<NodeId>,
@@ -39,8 +40,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// Waits until these members have nearly the whole Raft log. A voter without it would count for
-    /// the quorum, but could not help to commit.
+    /// Waits until the new voters have nearly caught up on the Raft log. A lagging voter would
+    /// count towards the quorum size without being able to help commit entries.
     async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<()> {
         let lagging = || {
             let own = self.0.config.node;
@@ -66,7 +67,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         let raft = self.0.raft.clone();
         let written = E::Rt::spawn(async move {
             let written = raft.append_membership(membership, Payload::Blank, [expected]).await;
-            // After a timeout, the entry may still get into the log.
+            // Hold the guards until the append finishes, because the entry can still reach the log
+            // after the caller has timed out.
             drop(changes);
             written.map(drop)
         });
@@ -78,7 +80,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 }
 
-/// The membership to reach.
+/// The desired final membership.
 #[derive(Debug)]
 struct TargetMembership {
     voters: BTreeSet<u64>,
@@ -89,7 +91,7 @@ struct TargetMembership {
 #[derive(Debug)]
 struct MembershipStep {
     membership: Membership,
-    /// The members that get a vote in this step. They have to receive the Raft log first.
+    /// The members that become voters in this step, and must catch up on the Raft log first.
     new_voters: BTreeSet<u64>,
 }
 
@@ -108,7 +110,7 @@ impl TargetMembership {
         })
     }
 
-    /// The step that comes after the membership `current`; `None` if the target is reached.
+    /// Plans the next step from `current`. Returns `None` if the target has been reached.
     fn next(&self, current: &Membership) -> Result<Option<MembershipStep>> {
         let configs = current.get_joint_config();
         let known: BTreeMap<u64, RaftNode> =
@@ -117,7 +119,7 @@ impl TargetMembership {
             bail!("Raft is not initialised yet");
         };
         if configs.len() > 1 {
-            // A joint membership is left from an interrupted change. It has to be completed first.
+            // An earlier change left the cluster in joint consensus, so finish that change first.
             return write(vec![last.clone()], known, BTreeSet::new());
         }
         let mut union = known.clone();
@@ -176,7 +178,7 @@ mod tests {
         TargetMembership::new(&voters, members).unwrap()
     }
 
-    /// All memberships on the way from `current` to the target.
+    /// Returns the sequence of memberships that leads from `current` to the target.
     fn path(target: &TargetMembership, current: Membership) -> Vec<Membership> {
         let mut path = vec![current];
         while let Some(step) = target.next(path.last().unwrap()).unwrap() {

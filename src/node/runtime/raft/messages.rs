@@ -1,4 +1,4 @@
-//! How a member answers Raft's messages.
+//! Handles incoming Raft RPCs.
 
 use std::error::Error;
 use std::pin::pin;
@@ -21,18 +21,20 @@ use super::formats::{Ballot, RaftCall, RaftRequest, RaftResponse, convert};
 use super::handle::RaftHandle;
 use super::types::{Entry, Snapshot, TypesOf, raised_level};
 
-/// How long a heartbeat waits for the library's answer, which may wait for the disk.
+/// How long a heartbeat waits for openraft's response, which may be blocked on the disk.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
 
 impl<E: NodeEnv> RaftHandle<E> {
-    /// Answers a Raft message of another member.
+    /// Handles a Raft RPC from another member.
     pub async fn serve(&self, request: RaftRequest) -> Response {
         let answer = self.answer(request).await;
         answer.map_or_else(|why| Response::Refused(Diagnostic::public(why)), Response::Raft)
     }
 
-    /// I8: a program that is too old would drop what it does not know. Its Raft log therefore ends
-    /// before the entry that raises the level.
+    /// Fails if this binary is older than `needs`.
+    ///
+    /// I8: an outdated binary would silently drop fields that it does not recognise, so it must not
+    /// accept the entry that raises the format level, or any entry after it.
     pub(crate) fn require(&self, needs: &Release) -> Result<(), TooOld> {
         let config = &self.0.config;
         if !config.rules.refuse_later_level() {
@@ -42,9 +44,9 @@ impl<E: NodeEnv> RaftHandle<E> {
         config.release.satisfies(needs).inspect_err(warn)
     }
 
-    /// After it has refused a leader's entries, this member refuses its heartbeats, too. If the
-    /// majority has gone back to the old release, that leader can commit nothing, and has to be
-    /// replaced.
+    /// Rejects entries that require a newer release, and all subsequent heartbeats from the same
+    /// leader. If a majority has been downgraded, that leader can no longer commit anything, and
+    /// rejecting its heartbeats allows a new leader to be elected.
     fn require_level_of(&self, leader: Ballot, entries: &[Entry]) -> Result<(), TooOld> {
         let mut too_new = self.0.too_new_leader.lock();
         let known = too_new.as_ref().filter(|(known, _)| *known == leader).map(|(_, needs)| needs);
@@ -104,14 +106,16 @@ impl<E: NodeEnv> RaftHandle<E> {
     ) -> Result<RaftResponse, RaftError<TypesOf<E>>> {
         let is_heartbeat = request.entries.is_empty();
         let committed = request.leader_commit;
-        // A majority has already accepted what is committed.
+        // Committed entries need not wait for promised leases, because a majority has already
+        // accepted them.
         let entries = request.entries.iter().filter(|entry| Some(entry.log_id) > committed);
         let _changes = self.await_promised(entries.filter_map(|entry| self.decisive(entry))).await;
         let response = match self.append_entries(request).await? {
             Ok(matched) => RaftResponse::Appended(convert(matched)),
             Err(AppendError::HigherVote(vote)) => return Ok(RaftResponse::HigherVote(vote.into())),
             Err(AppendError::Conflict { log_id, .. }) => {
-                // A request without entries names one that this member has acknowledged.
+                // A heartbeat refers to an entry that this member has already acknowledged, so a
+                // conflict means that the store has lost data.
                 if is_heartbeat {
                     self.note_forgotten(Some(log_id.into()), convert(committed));
                 }
@@ -122,9 +126,11 @@ impl<E: NodeEnv> RaftHandle<E> {
         Ok(response)
     }
 
-    /// The library answers once everything that it has accepted is on the disk. A heartbeat need
-    /// not wait for that: it asks only whether this member still follows the leader. Otherwise one
-    /// slow sync would stop the renewal of leases.
+    /// Passes an `AppendEntries` request to openraft, with a fast path for heartbeats.
+    ///
+    /// The library responds only after everything it has accepted is on disk. A heartbeat need not
+    /// wait for that, because it only checks that this member still follows the leader. Without the
+    /// fast path, a single slow fsync would stall lease renewal.
     async fn append_entries(
         &self,
         request: AppendEntriesRequest<TypesOf<E>>,
@@ -139,7 +145,8 @@ impl<E: NodeEnv> RaftHandle<E> {
             if let Either::Left((answer, _)) = select(answer.as_mut(), timeout).await {
                 return answer;
             }
-            // The library reads this after it has processed the heartbeat and all votes before it.
+            // The library runs this closure after processing the heartbeat and all earlier vote
+            // requests.
             let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await?;
             if follows && self.0.store.has_synced(vote, previous) {
                 return Ok(Ok(previous));

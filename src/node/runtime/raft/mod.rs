@@ -1,10 +1,13 @@
-//! Raft, by means of the openraft library. Outside this directory, only tests use the library.
+//! Raft, built on the openraft library. Outside this directory, only tests use openraft directly.
 //!
-//! `handle` is what the rest of the node uses. `store` keeps the Raft log and the vote on disk, and
-//! `state_machine` the control state. `network` sends Raft's `messages`, and `membership` changes
-//! the voters. `promise` renews leases while there is no leader. `recall` makes up for a store that
-//! is older than it was. `ticks` sends the leader's heartbeats. `formats` has what is sent and
-//! stored. `watch` is a channel whose order a simulation can repeat.
+//! - `handle` is the interface for the rest of the node.
+//! - `store` persists the Raft log and the vote, and `state_machine` maintains the control state.
+//! - `network` sends RPCs, `messages` handles them, and `ticks` schedules the leader's heartbeats.
+//! - `membership` changes the voters.
+//! - `promise` renews leases while there is no leader.
+//! - `recall` protects against a store that has been rolled back.
+//! - `formats` defines the wire and on-disk formats.
+//! - `watch` is a watch channel with a deterministic wakeup order.
 
 mod formats;
 mod handle;

@@ -1,5 +1,4 @@
-//! Sends Raft's messages to other members, as requests with a deadline. The Raft library repeats
-//! them if necessary.
+//! Sends Raft RPCs to other members. Each call has a timeout, and openraft takes care of retries.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -27,8 +26,8 @@ use super::formats::{RaftCall, RaftNode, RaftRequest, RaftResponse, convert};
 use super::types::{Snapshot, TypesOf, Vote};
 use super::watch::{OrderedReceiver, OrderedSender};
 
-/// The pause before the next attempt to reach a member. It is reached again within twice this time
-/// after its network has recovered.
+/// The delay before retrying an unreachable member. Once the network recovers, contact resumes
+/// within twice this time.
 const BACKOFF: Duration = Duration::from_millis(100);
 
 type RpcFailure<E> = RPCError<TypesOf<E>>;
@@ -39,9 +38,9 @@ pub(super) struct PeerConnector<E: Env> {
     pub(super) network: E::Network,
     pub(super) config: Arc<NodeConfig>,
     pub(super) process: Arc<OwnProcess>,
-    /// The control state that this member has applied, which knows the present addresses.
+    /// The applied control state, which holds the members' current addresses.
     pub(super) control: OrderedReceiver<Arc<ControlState>>,
-    /// The members to which this one cannot connect.
+    /// The members that this node cannot connect to.
     pub(super) refusing: OrderedSender<BTreeSet<NodeId>>,
 }
 
@@ -70,7 +69,7 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: AppendEntriesRequest<TypesOf<E>>,
         option: RPCOption,
     ) -> Result<AppendResult<TypesOf<E>>, RpcFailure<E>> {
-        // Entries also need a sync on the other member's disk.
+        // Allow more time for entries than for heartbeats, because the receiver has to fsync them.
         let for_entries = self.connector.config.election_timeout();
         let deadline = if request.entries.is_empty() { option.hard_ttl() } else { for_entries };
         let call = RaftCall::Append {
@@ -175,7 +174,7 @@ impl<E: NodeEnv> RaftConnection<E> {
             Err(NetworkError::TimedOut(_) | NetworkError::WrongStoreId(_)) => false,
         });
         match outcome {
-            // Reported as unreachable, so that the library waits before it tries again.
+            // Report a refusal as unreachable, so that openraft backs off before retrying.
             Ok(Response::Refused(why)) => {
                 Err(self.unreachable(&format!("{} refused the request: {why}", self.peer.node)))
             }
@@ -199,7 +198,7 @@ impl<E: NodeEnv> RaftConnection<E> {
     }
 
     fn unexpected_response(&self) -> RpcFailure<E> {
-        self.unreachable(&format!("{} sent a response to another request", self.peer.node))
+        self.unreachable(&format!("{} sent an unexpected response type", self.peer.node))
     }
 
     fn unreachable(&self, why: &impl Display) -> RpcFailure<E> {

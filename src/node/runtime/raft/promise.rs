@@ -1,9 +1,14 @@
-//! Promises leases, and keeps these promises: until a promised lease is over, this member's Raft
-//! log gets no election that relies on its end, and no change of the voters. The rule itself is in
+//! Grants and enforces lease promises, which let a primary renew its lease while there is no Raft
+//! leader.
+//!
+//! Until a promised lease expires, this member delays appending any voter change, and any election
+//! that depends on the lease having expired. For example, suppose n1 is the primary and obtains
+//! promises from itself and n2. Electing n3 requires a majority, which must include n1 or n2, so
+//! the election cannot commit while n1's lease is still valid. The rule itself is implemented in
 //! [`PromisedLeases`](pg_replica_protocol::ha::PromisedLeases).
 //!
 //! I4: without a Raft leader, the control state cannot record how much WAL the primary has written.
-//! So each voter saves that position in its own store, and reports it to the next leader.
+//! Each voter therefore saves that position in its own store, and reports it to the next leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,11 +24,12 @@ use crate::runtime::NodeEnv;
 use super::handle::RaftHandle;
 use super::types::{Entry, Membership, Payload};
 
-/// The pause after saving the primary's WAL position. It leaves the disk free for Raft votes.
+/// The minimum delay between saves of the primary's WAL position, which keeps the disk free for
+/// Raft votes.
 const SAVE_PAUSE: Duration = Duration::from_millis(400);
 
-/// A change of the voters that may not be in this member's Raft log yet. Dropped once it is, or
-/// never will be.
+/// A guard that marks a voter change as pending. Drop it once the change is in this member's Raft
+/// log or has definitely failed.
 pub(super) struct VoterChange<E: NodeEnv>(RaftHandle<E>);
 
 impl<E: NodeEnv> Drop for VoterChange<E> {
@@ -43,7 +49,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         position: Option<WalPosition>,
     ) -> Option<LeasePromise> {
         if !self.has_recalled_log() {
-            // It may have forgotten the end of this epoch.
+            // A rolled-back store could be missing the entry that ended this epoch.
             return None;
         }
         let mut promised = self.0.promised.lock();
@@ -62,8 +68,9 @@ impl<E: NodeEnv> RaftHandle<E> {
         promised.promise(epoch, over_at).then_some(promise)
     }
 
-    /// The voters. `None` while they change, or while this member has not applied an entry of its
-    /// log that ends `epoch`: the other members may already have acted on that entry.
+    /// Returns the current voters, or `None` if a promise would be unsafe. That is the case during
+    /// a voter change, and while the log contains an unapplied entry that ends `epoch`, because
+    /// other members may already have acted on that entry.
     fn certain_voters(&self, epoch: Epoch) -> Option<BTreeSet<NodeId>> {
         let metrics = self.0.raft.metrics();
         let (applied, membership) = {
@@ -88,13 +95,14 @@ impl<E: NodeEnv> RaftHandle<E> {
         Some(voters.iter().copied().map(NodeId).collect())
     }
 
-    /// The newest WAL position that a primary has sent with a request for a promise.
+    /// The latest WAL position that a primary has included in a promise request.
     #[must_use]
     pub fn primary_position(&self) -> Option<WalPosition> {
         *self.0.primary_position.borrow_watched()
     }
 
-    /// Saves the primary's WAL position as it advances. No promise waits for that.
+    /// Persists the primary's WAL position in the background, so that promises never wait for the
+    /// disk.
     pub async fn save_primary_positions(self) {
         let mut positions = self.0.primary_position.subscribe();
         while self.0.config.rules.save_primary_position() && positions.changed().await.is_ok() {
@@ -106,7 +114,7 @@ impl<E: NodeEnv> RaftHandle<E> {
                     let node = self.0.config.node;
                     tracing::warn!(
                         member = %node,
-                        "cannot save the primary's WAL position in the Raft store: {why}"
+                        "could not save the primary's WAL position in the Raft store: {why}"
                     );
                 }
                 E::Rt::sleep(SAVE_PAUSE).await;
@@ -114,8 +122,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// The entry, if it may have to wait for the end of a promised lease. A new Raft leader also
-    /// sends entries that are in the log already, which need not wait.
+    /// Classifies an entry that may have to wait for a promised lease to expire. Entries that are
+    /// already in the log, which a new Raft leader may resend, never have to wait.
     pub(super) fn decisive(&self, entry: &Entry) -> Option<DecisiveEntry> {
         let decisive = match &entry.payload {
             Payload::Blank => None,
@@ -126,20 +134,20 @@ impl<E: NodeEnv> RaftHandle<E> {
         if self.0.store.has(entry.log_id) { None } else { Some(decisive) }
     }
 
-    /// Whether others vote with this membership than now.
+    /// Whether `new` has different voters from the current membership.
     pub(super) fn changes_voters(&self, new: &Membership) -> bool {
         new.get_joint_config() != self.membership().get_joint_config()
     }
 
-    /// The newest membership in the log. It need not be committed.
+    /// Returns the latest membership in the log, whether or not it is committed.
     fn membership(&self) -> Membership {
         let metrics = self.0.raft.metrics();
         let purged = || metrics.borrow_watched().membership_config.membership().clone();
         self.0.store.newest_membership().unwrap_or_else(purged)
     }
 
-    /// Waits until the Raft log may get these entries. Returns what the caller has to keep until
-    /// the log has them.
+    /// Waits until these entries can be appended without breaking a promise. The caller must hold
+    /// the returned guards until the entries are in the log.
     pub(super) async fn await_promised(
         &self,
         entries: impl IntoIterator<Item = DecisiveEntry>,

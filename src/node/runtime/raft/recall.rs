@@ -1,9 +1,15 @@
-//! I8: a Raft store may be older than it was, because its host was restored from a snapshot. The
-//! member has then forgotten votes and entries that the others rely on, and cannot tell by itself.
+//! Protects against a Raft store that has been rolled back, for example by restoring its host from
+//! a snapshot (I8).
 //!
-//! So after a start it first asks the other voters how far they are ([`RaftProgress`]). Whatever it
-//! has voted for or acknowledged, another voter has, too. It gives no vote in their newest term,
-//! and helps to elect no leader that lacks their entries. `questions::standing` does the asking.
+//! Suppose n1 and n2 commit entry 10 while n3 is lagging at entry 9, and n2 is then restored from a
+//! snapshot taken at entry 8. Nothing on n2's disk reveals the rollback. Under plain Raft, n2 could
+//! now vote for n3, and the committed entry would be overwritten.
+//!
+//! To prevent this, a node fetches the other voters' [`RaftProgress`] at startup, a step we call
+//! *recall*. Any vote or entry that this member contributed to a majority is also known to another
+//! voter. The node therefore abstains in the newest term they report, and refuses to vote for a
+//! candidate that is missing their entries. In the example, n2 learns of entry 10 from n1 and
+//! rejects n3. The polling is done by `questions::standing`.
 
 use std::time::Duration;
 
@@ -19,12 +25,14 @@ use super::formats::{EntryId, RaftCall, convert};
 use super::handle::RaftHandle;
 use super::types::Vote;
 
-/// How long a Raft message waits while this member asks the others. They usually answer sooner.
+/// How long an incoming Raft message is held while this member polls the other voters, which
+/// usually respond sooner.
 const HOLD_LIMIT: Duration = Duration::from_millis(100);
-/// No member has this number. A vote for it uses up the term.
+/// An ID that no member has. Voting for it prevents this member from casting a real vote in that
+/// term.
 const NO_MEMBER: u64 = 0;
 
-/// How far a member is, or the furthest of several.
+/// A member's Raft progress, or the maximum over several members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftProgress {
     term: u64,
@@ -37,7 +45,7 @@ pub struct RaftProgress {
 }
 
 impl RaftProgress {
-    /// The furthest of both, in each respect.
+    /// Returns the field-by-field maximum.
     #[must_use]
     pub fn furthest(self, other: Self) -> Self {
         Self {
@@ -49,31 +57,34 @@ impl RaftProgress {
     }
 }
 
-/// How much a member knows again of what it may have forgotten.
+/// How far a member has caught up on state that a rollback may have erased.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecallStage {
-    /// It waits for the answers of the other voters.
+    /// This member is waiting for the other voters to respond.
     Asking,
-    /// Another voter knows more of the epoch. This member might follow a primary from which it had
-    /// detached (L5), or be promoted twice in one epoch (I2).
+    /// Another voter has newer epoch information. If this member acted now, it might follow a
+    /// primary that it had detached from (L5), or be promoted twice in one epoch (I2).
     LacksEpoch,
-    /// It knows the epoch, but lacks entries that it may have acknowledged.
+    /// The epoch is up to date, but the log is missing entries that this member may have
+    /// acknowledged.
     LacksEntries,
-    /// It has forgotten nothing that matters.
+    /// This member has caught up and can participate fully.
     Complete,
 }
 
-/// What this member knows about what it may have forgotten.
+/// The progress that this member must reach before it can participate fully in Raft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Recall {
-    /// It waits for the answers of the others, and takes no part in Raft.
+    /// Whether this member is still polling the other voters, and is therefore not participating in
+    /// Raft.
     is_asking: bool,
-    /// A Raft message has come during that wait.
+    /// Whether a Raft message arrived during polling.
     was_called: bool,
     others: RaftProgress,
-    /// Until then, entries count that may not be committed. Their only holder may be gone for good.
+    /// Until this deadline, the other voters' uncommitted entries are required too. The requirement
+    /// expires because the only member holding them may be permanently lost.
     grace_until: Moment,
-    /// When it turned out that the store had gone back; `None` if that is not known.
+    /// When a rollback of the store was last detected, if ever.
     went_back_at: Option<Moment>,
 }
 
@@ -90,7 +101,7 @@ impl Recall {
         }
     }
 
-    /// Whether a log that ends here has everything that this member may have acknowledged.
+    /// Whether a log ending at `last` contains everything that this member may have acknowledged.
     fn is_enough(&self, last: Option<EntryId>, now: Moment) -> bool {
         let needed = if now < self.grace_until { self.others.last } else { self.others.committed };
         !self.is_asking && last >= needed
@@ -98,7 +109,7 @@ impl Recall {
 }
 
 impl<E: NodeEnv> RaftHandle<E> {
-    /// How far this member is.
+    /// Returns this member's progress, which other voters request when they start.
     #[must_use]
     pub fn progress(&self) -> RaftProgress {
         let committed = self.0.raft.metrics().borrow_watched().last_applied;
@@ -113,22 +124,25 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// From now on this member takes no part in Raft, until [`Self::end_asking`].
+    /// Suspends this member's participation in Raft until [`Self::end_asking`] is called.
     pub fn begin_asking(&self) {
         self.change_recall(|recall| recall.is_asking = true);
     }
 
-    /// The other voters are this far. Their uncommitted entries count for `grace_period`.
+    /// Resumes participation in Raft, given the other voters' progress. Their uncommitted entries
+    /// are required only until `grace_period` has elapsed.
     pub async fn end_asking(&self, others: RaftProgress, grace_period: Duration) {
         let own = self.progress();
         if others.term > own.term {
-            // It may have voted in that term. And from now on it refuses every earlier leader.
+            // This member may have voted in that term before a rollback. A dummy vote prevents a
+            // second vote, and also makes it reject leaders from earlier terms.
             let vote = Vote::new(others.term, NO_MEMBER);
-            // Only a transfer makes the library give up a leader that it has heard lately.
+            // Present the vote as a leadership transfer, because openraft otherwise refuses to
+            // abandon a recently active leader.
             let (leadership_transfer_from, _) = self.0.store.vote_and_last_entry();
             let last_log_id = convert(own.last);
             let request = VoteRequest { vote, last_log_id, leadership_transfer_from };
-            // It fails only if Raft has failed, which `changed` reports.
+            // The call fails only if Raft itself has failed, which `changed` reports.
             let _ = self.0.raft.vote(request).await;
         }
         let grace_until = self.0.clock.now() + grace_period;
@@ -148,54 +162,55 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.recall().stage(self.progress(), self.0.clock.now())
     }
 
-    /// Lets this member stand for election if it may.
+    /// Enables or disables this member's candidacy, depending on whether its log has caught up.
     pub fn review_candidacy(&self) {
         self.0.raft.runtime_config().elect(self.has_recalled_log());
     }
 
-    /// Another member has seen this one further than it is.
+    /// Records evidence from another member that this member's store has been rolled back.
     pub fn note_went_back(&self) {
         let now = self.0.clock.now();
         let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.election_wait());
         if is_news {
             tracing::warn!(
                 member = %self.0.config.node,
-                "the Raft store of this member is older than it was (was its host restored from a \
-                 snapshot?); it gets the missing entries from the Raft leader, and does not stand \
-                 for election or promise a lease until then; there is nothing to do"
+                "this member's Raft store is older than it was before the restart (was the \
+                 host restored from a snapshot?); the member will not stand for election or \
+                 promise a lease until the Raft leader has sent the missing entries; no action \
+                 is needed"
             );
         }
         self.change_recall(|recall| recall.went_back_at = Some(now));
     }
 
-    /// When it turned out that this member's store had gone back.
+    /// Returns when a rollback of this member's store was last detected.
     #[must_use]
     pub fn went_back_at(&self) -> Option<Moment> {
         self.recall().went_back_at
     }
 
-    /// Whether a Raft message has come while this member was asking.
+    /// Whether a Raft message arrived while this member was polling the other voters.
     #[must_use]
     pub fn was_called(&self) -> bool {
         self.recall().was_called
     }
 
-    /// Ends with the next change of what this member has to recall.
+    /// Returns a future that completes when the recall state next changes.
     pub fn recall_changed(&self) -> impl Future<Output = ()> + Send + use<E> {
         let mut recall = self.0.recall.subscribe();
-        // An error means that Raft has ended, and the node with it.
+        // An error means that Raft has stopped, so the node is exiting.
         async move {
             let _ = recall.changed().await;
         }
     }
 
-    /// How long a member waits for all others.
+    /// How long to wait for unresponsive members before proceeding without them.
     #[must_use]
     pub fn election_wait(&self) -> Duration {
         Duration::from_millis(self.control().settings.timing.election_wait_ms)
     }
 
-    /// The Raft leader has counted on an entry that this member lacks.
+    /// Records that this member is missing an entry that it had acknowledged to the Raft leader.
     pub(super) fn note_forgotten(&self, last: Option<EntryId>, committed: Option<EntryId>) {
         if self.0.config.rules.recall_before_voting() {
             let known =
@@ -208,7 +223,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.note_went_back();
     }
 
-    /// Whether this member may answer a Raft message. The error says why not.
+    /// Checks whether this member may process a Raft message, given its recall state.
     pub(super) async fn admit(&self, call: &RaftCall) -> Result<(), &'static str> {
         if self.recall().is_asking {
             self.change_recall(|recall| recall.was_called = true);
@@ -217,16 +232,19 @@ impl<E: NodeEnv> RaftHandle<E> {
                 while recall.borrow_and_update().is_asking && recall.changed().await.is_ok() {}
             };
             let asked = E::Rt::timeout(HOLD_LIMIT, asked).await;
-            asked.map_err(|_| "it has started, and waits for the answers of the other voters")?;
+            asked.map_err(
+                |_| "this member has just started and is waiting for the other voters to respond",
+            )?;
         }
         let (RaftCall::Vote { last, .. } | RaftCall::PreVote { last }) = call else {
             return Ok(());
         };
         let is_enough = self.recall().is_enough(*last, self.0.clock.now());
-        // With a complete log, the library's own rule is enough, and its answer says more.
+        // If this member's log is complete, openraft's own check is sufficient and gives the
+        // candidate a more informative response.
         (is_enough || self.has_recalled_log())
             .then_some(())
-            .ok_or("the candidate lacks entries that another voter has")
+            .ok_or("the candidate is missing entries that another voter has")
     }
 
     fn recall(&self) -> Recall {

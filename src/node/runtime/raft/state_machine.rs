@@ -1,7 +1,7 @@
 //! The Raft state machine: applies committed log entries to the control state.
 //!
-//! A new control state is durable before anybody sees it. A restart can therefore never forget a
-//! state on which the node has acted. What a command does is defined in
+//! A new control state is made durable before it is published, so a restart can never lose a state
+//! that the node has acted on. The commands themselves are defined in
 //! [`control`](pg_replica_protocol::control).
 
 use std::io;
@@ -26,12 +26,12 @@ use super::watch::{self, OrderedReceiver, OrderedSender};
 pub struct StateMachine<D: Disk> {
     store: Store<D>,
     progress: AppliedProgress,
-    /// The control state. There is no other copy that could differ from what the node sees.
+    /// The only in-memory copy of the control state, so it cannot diverge from what the node sees.
     published: OrderedSender<Arc<ControlState>>,
     observer: Arc<dyn Observer>,
 }
 
-/// The control state at one log entry, to make a snapshot of.
+/// The control state as of one log entry, from which a snapshot can be built.
 #[derive(Debug)]
 pub struct SnapshotSource {
     progress: AppliedProgress,
@@ -39,8 +39,8 @@ pub struct SnapshotSource {
 }
 
 impl<D: Disk> StateMachine<D> {
-    /// Continues from the stored state. The receiver gets every new control state, and `observer`
-    /// every applied command.
+    /// Resumes from the stored state. Every new control state is sent to the returned receiver, and
+    /// every applied command is reported to `observer`.
     pub fn new(
         store: Store<D>,
         stored: StoredState,
@@ -61,7 +61,8 @@ impl<D: Disk> StateMachine<D> {
     #[cfg(feature = "sim")]
     fn assert_follows(&self, progress: &AppliedProgress, control: &ControlState) {
         assert!(progress.group_since <= progress.last_applied, "an unapplied membership");
-        // I8: one version names one state. The loop drops a state whose version it has seen.
+        // I8: a version must identify exactly one state, because the event loop ignores versions
+        // that it has already seen.
         let before = self.control();
         assert!(
             control.version > before.version || *control == *before,
@@ -76,8 +77,9 @@ impl<D: Disk> StateMachine<D> {
     ) -> io::Result<()> {
         let changed = control != *self.control();
         if self.store.rules().persist_applied_state() {
-            // Entries without an effect may be applied again after a restart. So the first entry of
-            // a new leader, which every lease waits for, needs no sync here.
+            // Entries that change nothing can safely be reapplied after a restart, so they need no
+            // fsync. This speeds up a new leader's initial no-op entry, which lease renewals have
+            // to wait for.
             let has_effect = changed || progress.group_since != self.progress.group_since;
             self.store.save_applied(&progress, changed.then_some(&control), has_effect).await?;
         }

@@ -1,9 +1,9 @@
-//! Sends the heartbeats of the Raft leader, in the place of the library's timer. It skips those
-//! that are not needed, because each renewal of the lease sends a round of heartbeats, too.
+//! Schedules the Raft leader's heartbeats, replacing openraft's timer. Every lease renewal already
+//! sends a round of heartbeats, so redundant rounds are skipped.
 //!
-//! A leader whose disk does not answer cannot apply anything, so it could neither renew a lease nor
-//! elect a primary. It sends nothing more, because every message would count as a sign of life, and
-//! another member takes over.
+//! A leader whose disk has stalled cannot apply entries, so it can neither renew a lease nor elect
+//! a primary. Such a leader stops sending heartbeats, which lets the followers time out and elect a
+//! replacement.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -17,14 +17,15 @@ use crate::runtime::NodeEnv;
 
 use super::handle::{RaftInstance, no_election_ms};
 
-/// A leader gives up if one write takes longer. Another member's disk may be faster.
+/// A leader stops sending heartbeats if a single write takes longer than this, since another
+/// member's disk may be faster.
 const DISK_LIMIT: Duration = Duration::from_millis(600);
 
 /// When this member last heard from the Raft leader or, as the leader, sent heartbeats.
 #[derive(Debug)]
 pub(super) struct LastLeaderMessage<I>(Mutex<Option<I>>);
 
-/// Since when the Raft store has been waiting for the same write.
+/// Tracks how long the Raft store's oldest unfinished write has been pending.
 #[derive(Debug)]
 pub(super) struct DiskContact<I>(Mutex<Option<(u64, I)>>);
 
@@ -33,26 +34,24 @@ impl<I: Instant> DiskContact<I> {
         Self(Mutex::new(None))
     }
 
-    /// Takes the number of the oldest unfinished write.
+    /// Restarts the timer if the oldest unfinished write has changed.
     fn note(&self, unfinished: Option<u64>) {
         let mut waiting = self.0.lock();
         let same = waiting.take().filter(|(write, _)| Some(*write) == unfinished);
         *waiting = same.or(unfinished.map(|write| (write, I::now())));
     }
 
-    /// Whether the disk answered at the last check.
+    /// Whether the disk is responsive, meaning that no write has been pending for [`DISK_LIMIT`].
     pub(super) fn answers(&self) -> bool {
         self.0.lock().as_ref().is_none_or(|(_, since)| since.elapsed() < DISK_LIMIT)
     }
 }
 
 impl<I: Instant> LastLeaderMessage<I> {
-    /// No contact yet.
     pub(super) fn none() -> Self {
         Self(Mutex::new(None))
     }
 
-    /// Stores the present time as that of the last contact.
     pub(super) fn record_now(&self) {
         *self.0.lock() = Some(I::now());
     }
@@ -63,10 +62,10 @@ impl<I: Instant> LastLeaderMessage<I> {
     }
 }
 
-/// Sends heartbeats whenever this member leads, until Raft has ended.
+/// Sends heartbeats whenever this member is the leader, until Raft shuts down.
 ///
-/// A lost connection triggers a round at once. If the primary's node has died, the refused
-/// heartbeat is the first signal for a failover.
+/// A lost connection triggers an immediate round. If the primary's node has died, the refused
+/// connection is the earliest sign that a failover is needed.
 pub(super) async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>, network: E::Network) {
     let mut lost_connection = false;
     while let Some(instance) = member.upgrade() {

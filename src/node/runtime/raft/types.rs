@@ -13,15 +13,12 @@ use super::formats::RaftNode;
 
 /// The term of the leader that wrote a log entry.
 type CommittedLeaderId = <LeaderId as openraft::vote::RaftLeaderId>::Committed;
-/// A term, and the candidate in it.
+/// A term together with the candidate voted for in that term.
 pub(super) type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
-/// A Raft vote.
 pub(super) type Vote = openraft::impls::Vote<LeaderId>;
 /// The position of an entry in the Raft log.
 pub(super) type LogId = openraft::LogId<CommittedLeaderId>;
-/// The content of a log entry.
 pub(super) type Payload = openraft::EntryPayload<LogEntry, Membership>;
-/// An entry of the Raft log.
 pub(super) type Entry = openraft::impls::Entry<CommittedLeaderId, Payload>;
 /// The Raft voters and learners.
 pub(super) type Membership = openraft::Membership<u64, RaftNode>;
@@ -37,8 +34,8 @@ pub(super) type TypesOf<E> = TypeConfig<<E as Env>::Rt>;
 /// The type configuration. It has no data and depends only on the async runtime `Rt`.
 pub type TypeConfig<Rt> = RaftTypes<PhantomData<fn() -> Rt>>;
 
-/// The type behind [`TypeConfig`]. Its parameter is a marker, which has all these traits even
-/// though no runtime has them.
+/// The type behind [`TypeConfig`]. It is parameterised by a marker type because openraft requires
+/// these derived traits, which the runtimes themselves do not implement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RaftTypes<Marker>(Marker);
 
@@ -66,7 +63,7 @@ impl<Rt: AsyncRuntime + Send + Sync> RaftTypeConfig for TypeConfig<Rt> {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// The release that a member needs after these entries, if one of them raises the level.
+/// Returns the release required by these entries, if any of them raises the format level.
 pub(super) fn raised_level(entries: &[Entry]) -> Option<&Release> {
     let raised = entries.iter().filter_map(|entry| match &entry.payload {
         Payload::Normal(entry) => entry.command.raises_level(),

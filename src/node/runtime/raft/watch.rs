@@ -1,8 +1,7 @@
-//! A watch channel that wakes its waiters in the order in which they started to wait.
+//! A watch channel that wakes its waiters in FIFO order.
 //!
-//! Tokio's watch channel wakes them in an order that depends on a counter of the whole process. A
-//! second run in the same process would wake them in another order, and a simulation could not be
-//! repeated.
+//! The wakeup order of Tokio's watch channel depends on a process-wide counter. A second simulation
+//! in the same process would therefore see a different order, and would not be reproducible.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -13,19 +12,19 @@ use openraft_rt::{OptionalSend, OptionalSync, Watch};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
-/// The channel, as a type for the async runtime.
+/// Plugs this channel into openraft's async runtime abstraction.
 #[derive(Clone, Copy, Debug)]
 pub struct OrderedWatch;
 
-/// The sending end.
+/// The sending half. The channel closes when the last clone is dropped.
 #[derive(Debug)]
 pub struct OrderedSender<T>(Arc<Channel<T>>);
 
-/// A receiving end.
+/// The receiving half. Each clone tracks changes independently.
 #[derive(Debug)]
 pub struct OrderedReceiver<T> {
     channel: Arc<Channel<T>>,
-    /// The last version that this end has seen.
+    /// The last version that this receiver has seen.
     seen: u64,
 }
 
@@ -48,7 +47,7 @@ struct Versioned<T> {
     value: T,
 }
 
-/// Creates a channel. The receiver counts `initial` as seen.
+/// Creates a channel whose initial value is already marked as seen.
 pub(super) fn channel<T>(initial: T) -> (OrderedSender<T>, OrderedReceiver<T>) {
     let channel = Arc::new(Channel {
         state: RwLock::new(Versioned { version: 0, closed: false, value: initial }),

@@ -1,7 +1,7 @@
-//! What the sender of a request may ask on the members' port.
+//! Authorises requests that arrive on the member-to-member port.
 //!
-//! TLS has proven the sender's number. That does not make it a member: a removed host keeps its
-//! certificate.
+//! TLS authenticates the sender's member ID, but does not prove current membership, because a
+//! removed host still has a valid certificate.
 
 use pg_replica_protocol::control::Command;
 use pg_replica_protocol::ids::{NodeId, Term};
@@ -11,23 +11,25 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::questions::introductions::is_before_membership;
 use crate::runtime::wire::Request;
 
-/// How far the term of a message may be ahead. No cluster has so many elections, and a term near
-/// the largest number would leave none for the next one.
+/// The maximum amount by which a message's term may exceed ours. No real cluster holds this many
+/// elections, and accepting a term near `u64::MAX` would make further elections impossible.
 const TERM_STEP_MAX: u64 = 1 << 32;
 
-/// What the sender is to this node.
+/// How much this node trusts the sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerKind {
-    /// A member with data, or this node itself. It passes on the requests of operators.
+    /// A data member, or this node itself. These senders may forward operator requests.
     Trusted,
-    /// A witness, or a node that is in Raft while the cluster starts or its removal is completed.
+    /// A witness, or a node that appears only in the Raft membership because bootstrap or its
+    /// removal is in progress.
     RaftOnly,
-    /// This node has never heard of it, and knows no Raft leader. It may have joined, and become
-    /// the leader, while this node was away.
+    /// An unknown sender, at a time when this node has no Raft leader. The sender may have joined
+    /// and become the leader while this node was offline.
     PossibleLeader,
-    /// It was removed, or has never been a member.
+    /// The sender has been removed, or was never a member.
     Outsider,
-    /// This node is no member yet, and the members in its file do not vouch for the sender.
+    /// This node has not joined yet, and the members in its configuration file have not vouched for
+    /// the sender.
     NotIntroduced,
 }
 
@@ -55,7 +57,8 @@ impl PeerKind {
         }
     }
 
-    /// Whether `from` may send this request to a node whose Raft has this `term`.
+    /// Checks whether `from` may send this request. `term` returns the receiver's current Raft
+    /// term.
     pub fn admits(
         self,
         from: NodeId,
@@ -64,28 +67,30 @@ impl PeerKind {
     ) -> Result<(), &'static str> {
         match request {
             Request::Stamped(_, request) => self.admits(from, request, term),
-            // A node needs these before it is a member. They change nothing.
+            // These requests are read-only, and a node needs them before it has joined.
             Request::Hello | Request::Addresses | Request::HasSent(_) => Ok(()),
-            // A lost member needs this one. The answer depends on who asks.
+            // A member that was declared lost needs this request to find out. The handler removes
+            // secrets from the response as necessary.
             Request::LastForcedQuorum { .. } => Ok(()),
-            _ if self == Self::Outsider => Err("it is not a member of this cluster"),
-            _ if self == Self::NotIntroduced => Err(
-                "the members in this node's configuration file have not confirmed it as a member; \
-                 if that lasts, list only present members in `[members]`",
-            ),
+            _ if self == Self::Outsider => Err("the sender is not a member of this cluster"),
+            _ if self == Self::NotIntroduced => {
+                Err("the members listed in the configuration file have not confirmed that the \
+                 sender is a member; if this persists, list only current members in \
+                 `[members]`")
+            }
             Request::Recall => Ok(()),
             Request::Raft(request) => {
                 let sender = request.from.node;
                 let its_term = request.from.term;
                 if sender != from {
-                    return Err("the Raft message is in the name of another member");
+                    return Err("the Raft message claims to be from a different member");
                 }
                 let is_plausible = its_term.0.saturating_sub(term().0) <= TERM_STEP_MAX;
-                is_plausible.then_some(()).ok_or("the term of the Raft message is too far ahead")
+                is_plausible.then_some(()).ok_or("the Raft message's term is too far ahead")
             }
-            _ if self == Self::PossibleLeader => Err("it is not known as a member yet"),
+            _ if self == Self::PossibleLeader => Err("the sender is not yet known to be a member"),
             Request::Heartbeat { report, relayed: false, .. } if report.node != from => {
-                Err("a member reports only for itself")
+                Err("a member may only send its own report")
             }
             Request::Heartbeat { .. } | Request::Reports => Ok(()),
             Request::Propose(command) if matches!(**command, Command::MemberMoved { .. }) => Ok(()),
@@ -93,7 +98,7 @@ impl PeerKind {
             | Request::MemberRequest(_)
             | Request::ForceQuorum(_)
             | Request::Survey { .. } => {
-                (self == Self::Trusted).then_some(()).ok_or("it is no member with data")
+                (self == Self::Trusted).then_some(()).ok_or("the sender is not a data member")
             }
         }
     }
@@ -108,7 +113,7 @@ mod tests {
     use super::*;
     use crate::runtime::raft::{Ballot, RaftCall, RaftRequest};
 
-    /// Which of these senders, all n2, may send the request.
+    /// Returns whether n2 may send this request, for each kind of peer that n2 could be.
     fn admitted(request: &Request) -> [bool; 4] {
         let senders = [Trusted, RaftOnly, PossibleLeader, Outsider];
         senders.map(|sender| sender.admits(NodeId(2), request, || Term(7)).is_ok())

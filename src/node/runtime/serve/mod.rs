@@ -1,9 +1,9 @@
-//! Answers the requests of other members. Raft messages go to Raft, heartbeats to the core. A
-//! member that is not the Raft leader relays heartbeats to the leader. Every member may be asked to
-//! promise a lease.
+//! Handles requests from other members. Raft messages are passed to Raft, and heartbeats to the
+//! core. Followers relay heartbeats to the Raft leader, except for lease promise requests, which
+//! every member handles itself.
 //!
-//! Before that, `admission` decides what the sender may ask, and `senders` tells a member from a
-//! clone of its host.
+//! Each request is first authorised by `admission`. `senders` then verifies that it comes from the
+//! real member rather than a clone of its host.
 
 mod admission;
 pub(super) mod senders;
@@ -30,7 +30,7 @@ use senders::Claim;
 /// How long to wait for the leader's reply to a relayed heartbeat.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Answers requests until the network is shut down.
+/// Serves requests until the network is shut down.
 pub(crate) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let store_id = context.raft.store_id();
     let node = Arc::downgrade(&context);
@@ -47,7 +47,7 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
     let Incoming { from, source, request, reply } = incoming;
     let term = || context.raft.term();
     if let Err(why) = PeerKind::of(&context, from).admits(from, &request, term) {
-        let line = format!("refused a request of {from} at {source}: {why}");
+        let line = format!("refused a request from {from} at {source}: {why}");
         context.refusals.write(context.env.clock().now(), line.clone());
         return reply.send(Response::Refused(Diagnostic::public(line)));
     }
@@ -58,11 +58,14 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
     if let Request::Heartbeat { report, .. } = &mut request
         && report.node != from
     {
-        // Routers and browsers would go to that address.
+        // Do not trust the API address in a relayed report, because routers and browsers would be
+        // directed to it.
         report.api = None;
     }
     match request {
-        Request::Stamped(..) => reply.send(Response::Refused("stamped twice".into())),
+        Request::Stamped(..) => {
+            reply.send(Response::Refused("the request has more than one stamp".into()))
+        }
         Request::HasSent(stamp) => {
             reply.send(Response::HasSent(context.raft.process().has_sent(stamp)))
         }
@@ -111,7 +114,8 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
     }
 }
 
-/// A node that is too old stops. It would look healthy, and could not take part in a failover.
+/// Handles a Raft RPC, and makes the node exit if its binary is too old for the cluster. The node
+/// would otherwise appear healthy while being unable to take part in a failover.
 async fn raft<E: NodeEnv>(context: &NodeContext<E>, request: RaftRequest) -> Response {
     let Some(Err(why)) = request.needs.as_ref().map(|needs| context.raft.require(needs)) else {
         return context.raft.serve(request).await;
@@ -121,9 +125,11 @@ async fn raft<E: NodeEnv>(context: &NodeContext<E>, request: RaftRequest) -> Res
     refusal
 }
 
-/// Takes the stamp off a request, and checks that it comes from the member itself if it has to. A
-/// sender that this member does not know cannot be dialled: it may be a Raft leader that joined
-/// while this member was away, and nothing else that it says counts.
+/// Strips the stamp from a request, and verifies the sender if the request type requires it.
+///
+/// An unknown sender cannot be verified, because there is no address to call back. It is let
+/// through since it may be a Raft leader that joined while this member was offline, and `admission`
+/// has already restricted what it can request.
 async fn verify_sender<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     from: NodeId,
@@ -171,8 +177,8 @@ async fn heartbeat<E: NodeEnv>(
     reply.send(Response::Heartbeat(answer));
 }
 
-/// Handles a proposed command. Other members know the leader and ask it directly. A request from
-/// this node's own host is passed on to the leader.
+/// Handles a proposed command. Only operator requests from this node's own host are forwarded to
+/// the leader, because other members contact the leader directly.
 async fn propose<E: NodeEnv>(context: &NodeContext<E>, from: NodeId, command: Command) -> Response {
     let is_own_request = from == context.config.node && matches!(command, Command::Operate { .. });
     if !is_own_request {

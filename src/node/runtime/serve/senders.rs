@@ -1,12 +1,16 @@
-//! Is the sender of a request the member that it claims to be?
+//! Verifies that a request comes from the member it claims to come from.
 //!
-//! A clone of a host has the member's certificate, store and number. What it lacks is the member's
-//! address. So a request carries a [`Stamp`], and the receiver dials the member and asks whether it
-//! has sent that request. After a yes, it is_verified this process for as long as its requests come
-//! from the same IP address: a clone that was made with the host's memory has the same number.
+//! A clone of a host has the member's certificate, Raft store and ID; only its address differs.
+//! Each request therefore carries a random [`Stamp`], which the receiver verifies by calling back
+//! the member's recorded address. For example, if n2 is at 10.0.0.2 and its clone at 10.0.0.9
+//! requests a vote from n1, then n1 asks 10.0.0.2 whether it sent that stamp. The real n2 says no,
+//! and n1 rejects the request.
 //!
-//! [`OwnProcess`] is the sender's side, and [`Senders`] the receiver's. Responses need no check:
-//! they come from the address that was dialled.
+//! A successful check is cached per process and source IP address. The address must be part of the
+//! key because a clone made from a memory snapshot also has the same process number.
+//!
+//! [`OwnProcess`] implements the sending side, and [`Senders`] the receiving side. Responses need
+//! no verification, because they come from the address that was dialled.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,58 +31,58 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::questions::moved_members::NewAddresses;
 use crate::runtime::wire::{Request, Response};
 
-/// How many of its requests a process remembers: more than a Raft leader sends while one of them
-/// is checked.
+/// The number of recent stamps that a process remembers. This must exceed the number of requests a
+/// Raft leader can send during one callback.
 const REMEMBERED_REQUESTS: usize = 1_024;
-/// How long to wait for the member's answer. It may need a new connection.
+/// Timeout for the callback, which may have to open a new connection.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the entries of a Raft leader wait for that answer.
+/// How long a Raft leader's entries are held while waiting for the callback.
 const LEADER_CALLBACK_WAIT: Duration = Duration::from_millis(50);
-/// A process is reported once it was refused for so long. A late request of the member's previous
-/// process is refused, too, and so is the first one if a packet gets lost.
+/// A process is reported only after being rejected for this long. Isolated rejections are normal,
+/// for example after packet loss or when a request from the member's previous process arrives late.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
-/// For how long after its last request `status` shows a process that was refused.
+/// How long `status` keeps showing a rejected process after its last request.
 const REPORT_FOR: Duration = Duration::from_mins(1);
-/// The limit on such processes. Further ones are refused without a report.
+/// Maximum number of rejected processes to track. Any others are rejected without being reported.
 const SUSPECTS_MAX: usize = 16;
 
-/// Which process has sent a request.
+/// Identifies a request and the process that sent it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
-    /// A random number for each start of a node.
+    /// A random number generated when the node starts.
     process: u64,
     /// A random number for each request.
     request: u64,
-    /// The version of the sender's control state. It only grows, unless the sender's disk goes
-    /// back.
+    /// The sender's control state version, which never decreases unless its disk is rolled back.
     version: u64,
 }
 
-/// Why a member does not believe a sender.
+/// The reason why a sender could not be verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Doubt {
-    /// Nothing has answered at the member's address yet. That is usual just after a boot, because
-    /// the connection from before it has to time out.
+    /// The callback has not succeeded yet. This is normal just after a reboot, because the old
+    /// connection has to time out first.
     NoAnswerYet,
-    /// Nothing answers there, and that is_persistent.
+    /// Callbacks to the member's address are failing persistently.
     NoAnswer,
-    /// Another process is the member.
+    /// The sender is a clone, because a different process is known to be the member.
     Copy,
 }
 
-/// This process, as a sender of requests.
+/// Stamps this process's outgoing requests, and tracks whether other members accept them.
 pub(crate) struct OwnProcess {
     node: NodeId,
     number: u64,
     draw: Box<dyn Fn() -> u64 + Send + Sync>,
     sent: Mutex<VecDeque<u64>>,
     standing: Mutex<Standing>,
-    /// The standing has changed.
+    /// Notified when `standing` changes.
     pub(crate) changed: Notify,
-    /// The members that have answered with another store ID, as they do after a recovery.
+    /// The members that have responded with an unexpected store ID, as happens after a forced
+    /// quorum.
     other_stores: Mutex<BTreeSet<NodeId>>,
     pub(crate) met_other_store: Notify,
-    /// Where it finds the members that are not at their recorded addresses.
+    /// Address overrides for members that have moved.
     pub(crate) new_addresses: NewAddresses,
 }
 
@@ -97,7 +101,7 @@ impl OwnProcess {
         }
     }
 
-    /// Sends a request with a stamp. `version` is that of this member's control state.
+    /// Sends a stamped request. `version` is this member's control state version.
     pub(crate) async fn call(
         &self,
         network: &impl Network<Request = Request, Response = Response>,
@@ -116,12 +120,12 @@ impl OwnProcess {
         Ok(Response::Refused(Diagnostic::public(self.note_doubt(peer.node, *doubt, address))))
     }
 
-    /// The members that have answered with another store ID since the last call.
+    /// Returns the members that have responded with an unexpected store ID since the last call.
     pub(crate) fn take_other_stores(&self) -> BTreeSet<NodeId> {
         std::mem::take(&mut *self.other_stores.lock())
     }
 
-    /// Answers a member that has dialled this one.
+    /// Handles a callback by checking whether this process issued `stamp`.
     pub(crate) fn has_sent(&self, stamp: Stamp) -> bool {
         let has_sent = stamp.process == self.number && self.sent.lock().contains(&stamp.request);
         if has_sent {
@@ -130,7 +134,7 @@ impl OwnProcess {
         has_sent
     }
 
-    /// Whether the others take this process for the member.
+    /// Returns whether the other members accept this process as the real member.
     pub(crate) fn standing(&self) -> Standing {
         self.standing.lock().clone()
     }
@@ -143,7 +147,7 @@ impl OwnProcess {
         Stamp { process: self.number, request, version }
     }
 
-    /// Another member has dialled this member, and has reached this process.
+    /// Records that another member has reached this process at this member's address.
     fn note_reached(&self) {
         if std::mem::replace(&mut *self.standing.lock(), Standing::Member) != Standing::Member {
             self.changed.notify_one();
@@ -154,21 +158,24 @@ impl OwnProcess {
         let node = self.node;
         let why = match doubt {
             Doubt::Copy => format!(
-                "this host is a clone of {node}: {by} knows another process as {node}, at \
-                 {address}; this one gets no lease, no WAL and no vote, so stop it"
+                "this host is a clone of {node}, because {by} has found the real {node} at \
+                 {address}; a clone cannot hold a lease, receive WAL or vote, so stop \
+                 pg_replica on this host"
             ),
             Doubt::NoAnswerYet => format!("{by} has not reached {node} at {address} yet"),
             Doubt::NoAnswer => format!(
-                "{by} cannot reach this process at {address}, the address of {node}, so it gets no \
-                 lease, no WAL and no vote; open that port, or run `pg_replica members move` if \
-                 {node} has moved here, or stop this host if it is a clone"
+                "{by} cannot reach this process at {address}, the address of {node}, so it \
+                 cannot hold a lease, receive WAL or vote; open that port, run `pg_replica \
+                 members move` if {node} has moved here, or shut down this host if it is a \
+                 clone"
             ),
         };
         let mut standing = self.standing.lock();
         *standing = match (&*standing, doubt) {
             (Standing::Member | Standing::Unproven(_), Doubt::Copy) => Standing::Copy(why.clone()),
             (Standing::Unproven(None), Doubt::NoAnswer) => Standing::Unproven(Some(why.clone())),
-            // One member that cannot dial this one takes back nothing that another has seen.
+            // One member's failed callback does not override what another member has already
+            // established.
             _ => return why,
         };
         self.changed.notify_one();
@@ -176,17 +183,17 @@ impl OwnProcess {
     }
 }
 
-/// What this member has found out about the senders of requests.
+/// The cached results of sender verification.
 #[derive(Debug, Default)]
 pub(crate) struct Senders {
     confirmed: BTreeMap<NodeId, Confirmed>,
-    /// The processes that were refused, by the member that they claim to be and their IP address.
+    /// Rejected processes, keyed by claimed member ID and source IP address.
     suspects: BTreeMap<(NodeId, String), Suspect>,
-    /// The highest version of the control state that each member has had.
+    /// The highest control state version seen from each member.
     versions: BTreeMap<NodeId, u64>,
 }
 
-/// The process that has answered at a member's address.
+/// A process that has been verified by a callback.
 #[derive(Debug)]
 struct Confirmed {
     process: u64,
@@ -206,7 +213,7 @@ struct Suspect {
 /// A request's claim to come from a member.
 #[derive(Clone, Debug)]
 pub(crate) struct Claim {
-    /// The member, and where it is dialled.
+    /// The claimed member, including the address to call back.
     pub(crate) member: Peer,
     /// The IP address that the request came from.
     pub(crate) source: String,
@@ -214,13 +221,13 @@ pub(crate) struct Claim {
 }
 
 impl Senders {
-    /// The highest version of the control state that this member has seen `node` have.
+    /// Returns the highest control state version seen from `node`.
     pub(crate) fn version_of(&self, node: NodeId) -> u64 {
         self.versions.get(&node).copied().unwrap_or_default()
     }
 
-    /// A warning about each process that keeps being refused, with the member that it claims to
-    /// be.
+    /// Returns the claimed member ID and a warning for each process that is being rejected
+    /// persistently.
     pub(crate) fn notices(&self, now: Moment) -> Vec<(NodeId, String)> {
         let suspects = self.suspects.iter();
         let shown =
@@ -243,7 +250,7 @@ impl Senders {
         self.confirmed.get(&claim.member.node).filter(|it| it.process == claim.stamp.process)
     }
 
-    /// What follows if the member does not answer.
+    /// Classifies a claim whose callback received no response.
     fn doubt_without_answer(&self, claim: &Claim) -> Doubt {
         let is_twin =
             self.same_process(claim).is_some_and(|it| !it.sources.contains(&claim.source));
@@ -268,7 +275,8 @@ impl Senders {
         self.suspects.remove(&(member.node, source));
     }
 
-    /// Notes a refusal. Returns a warning for the log when the refusals begin to last.
+    /// Records a rejection. Returns a warning to log the first time that rejections have persisted
+    /// for [`REPORT_AFTER`].
     fn refuse(&mut self, claim: &Claim, doubt: Doubt, now: Moment) -> Option<String> {
         self.suspects.retain(|_, it| now.since(it.last) < REPORT_FOR);
         let key = (claim.member.node, claim.source.clone());
@@ -295,20 +303,21 @@ impl Suspect {
         let address = &self.address;
         match self.doubt {
             Doubt::Copy => format!(
-                "a clone of {node} was seen at {source}, and {node} itself is at {address}; the \
-                 cluster ignores the clone, so stop it"
+                "a clone of {node} was seen at {source}, while the real {node} is at \
+                 {address}; the cluster is ignoring the clone, which should be shut down"
             ),
             Doubt::NoAnswerYet | Doubt::NoAnswer => format!(
-                "a process at {source} claims to be {node}, but {node} does not answer at \
-                 {address}; the cluster ignores that process, so open the port, or run `pg_replica \
-                 members move` if {node} has moved, or stop the process if it is a clone"
+                "a process at {source} claims to be {node}, but {node} is not responding at \
+                 {address}, so the cluster is ignoring that process; open the port, run \
+                 `pg_replica members move` if {node} has moved, or stop the process if it is a \
+                 clone"
             ),
         }
     }
 }
 
-/// Whether only the member itself may send this request. The others change nothing, or come from an
-/// operator, who may use any host.
+/// Whether this request requires sender verification. The exempt requests are either read-only or
+/// made by an operator, who may use any host.
 pub(crate) fn speaks_for_member(request: &Request) -> bool {
     match request {
         Request::Raft(_) | Request::Heartbeat { .. } | Request::Recall | Request::Stamped(..) => {
@@ -326,10 +335,11 @@ pub(crate) fn speaks_for_member(request: &Request) -> bool {
     }
 }
 
-/// Checks a claim. Dials the member unless this process was confirmed before.
+/// Verifies a claim, calling the member back unless the sending process is already verified.
 ///
-/// The entries of a Raft leader also pass if nothing answers: they may be what tells this member
-/// the leader's new address. A clone cannot have been elected, because it gets no votes.
+/// A Raft leader's entries are accepted even if the callback gets no response, because they may
+/// contain the leader's new address. This is safe because a clone receives no votes, and so cannot
+/// have been elected.
 pub(crate) async fn check<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     claim: Claim,
@@ -339,13 +349,14 @@ pub(crate) async fn check<E: NodeEnv>(
         context.raft.process().note_reached();
         return Ok(());
     }
-    // The sender should get the reason before it gives up. The answer is still useful after that.
+    // Stop waiting early enough for the rejection to reach the sender before its request times out.
+    // The callback continues in the background, and its result is cached.
     let for_others = Duration::from_millis(context.config.raft_election_ms.1 / 2);
     let wait = if is_from_leader { LEADER_CALLBACK_WAIT } else { for_others };
     let (result_tx, result_rx) = oneshot::channel();
     context.spawn(dial(context.clone(), claim.clone(), result_tx));
     let answer = E::Rt::timeout(wait, result_rx).await.ok().and_then(Result::ok);
-    // The member may also have answered for another request in the meantime.
+    // A callback for another request may have verified this process in the meantime.
     if context.senders.lock().is_verified(&claim) {
         return Ok(());
     }
@@ -378,7 +389,8 @@ async fn dial<E: NodeEnv>(
         context.senders.lock().confirm(&claim);
     }
     if result_tx.send(has_sent).is_err() && !has_sent {
-        // Too late for this request. The next one of the same process is refused.
+        // The result came too late for this request, but the process's next request will be
+        // rejected.
         refuse(&context, &claim, Doubt::Copy);
     }
 }

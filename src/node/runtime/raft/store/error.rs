@@ -1,4 +1,4 @@
-//! Why Raft could not start on this member.
+//! Errors that prevent Raft from starting on this member.
 
 use pg_replica_protocol::control::TooOld;
 use pg_replica_protocol::ids::NodeId;
@@ -14,7 +14,7 @@ pub enum OpenError {
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The file could not be read or written.
-    #[error("cannot use {FILE}: {0}")]
+    #[error("could not access {FILE}: {0}")]
     Unusable(std::io::Error),
     /// The file's content is not valid.
     #[error(
@@ -24,8 +24,8 @@ pub enum OpenError {
     Damaged(String),
     /// The store belongs to another cluster.
     #[error(
-        "the Raft store belongs to cluster {found:?}, but this node is configured for cluster \
-         {expected:?}; correct the configuration or use another directory"
+        "the Raft store belongs to cluster {found:?}, but this member is configured for \
+         cluster {expected:?}; correct the configuration or use another directory"
     )]
     OtherCluster {
         /// The cluster in the store.
@@ -35,8 +35,8 @@ pub enum OpenError {
     },
     /// The store belongs to another member.
     #[error(
-        "the Raft store belongs to member {found}, but this node is configured as {expected}; \
-         correct the configuration or use another directory"
+        "the Raft store belongs to member {found}, but this member is configured as \
+         {expected}; correct the configuration or use another directory"
     )]
     OtherNode {
         /// The member in the store.
@@ -44,10 +44,10 @@ pub enum OpenError {
         /// The member in the configuration.
         expected: NodeId,
     },
-    /// The store has a level that this program does not read.
+    /// The store's format level is too new for this binary.
     #[error(transparent)]
     Newer(#[from] TooOld),
     /// The store is valid, but the Raft library did not start.
-    #[error("cannot start Raft: {0}")]
+    #[error("could not start Raft: {0}")]
     Failed(String),
 }

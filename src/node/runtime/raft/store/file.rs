@@ -1,16 +1,16 @@
-//! The file below the Raft store: how it is checked, opened and protected.
+//! Validates, opens and protects the Raft store's underlying file.
 //!
-//! **Checked first.** The file is read into memory and checked there. It is opened for writing only
-//! if it is undamaged, belongs to this member and has a known format. A file that is refused is
-//! never changed.
+//! **The file is validated first**, using an in-memory copy. It is opened for writing only if it is
+//! intact, belongs to this member and has a supported format. A rejected file is never modified.
 //!
-//! **Rewritten before use.** What was read came from the kernel's page cache. If a sync has failed
-//! in an earlier run, the disk may have older data, and no later sync would report that. So the
-//! file is written again as it was read, and synced. While that fails, the node does not start.
+//! **The file is rewritten before use.** Reads are served from the kernel's page cache, so if an
+//! fsync failed in an earlier run, the disk may hold older data, and no later fsync would report
+//! the problem. The node therefore writes back what it read and syncs it, and refuses to start if
+//! that fails.
 //!
-//! **Written in transactions only.** The database (redb) would also write when it is closed. This
-//! is prevented, so after a clean stop the file looks the same as after a crash, and every start
-//! takes the same path.
+//! **Writes are allowed only inside transactions.** redb normally also writes when the database is
+//! closed. Blocking those writes makes a clean shutdown look the same as a crash, so every startup
+//! follows the same code path.
 
 use std::io;
 use std::ops::Bound;
@@ -21,22 +21,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use redb::backends::InMemoryBackend;
 use redb::{BackendError, Database, DatabaseError, StorageBackend};
 
-/// The memory that redb may use as a cache. In a quiet cluster, the whole store is smaller.
+/// The size of redb's cache, which is enough to hold the entire store of a quiet cluster.
 const CACHE_BYTES: usize = 512 * 1024;
 
 /// The first bytes of every redb file. When redb creates a file, it writes them last.
 const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
-/// Part of the identity in every store. A file that contains these bytes was a store at some time.
+/// A marker in every store's identity record. A file that contains it must once have been a valid
+/// store.
 pub(super) const MARKER: &str = "pg_replica store";
 
-/// The result of the check.
+/// The result of [`inspect`].
 pub(super) enum FileState {
     /// The file is empty, or its creation was interrupted.
     New,
-    /// The file is a valid database. This is a copy in memory.
+    /// The file is a valid database. Carries an in-memory copy.
     Sound(Database),
-    /// The file is something else, for this reason.
+    /// The file is not a valid database, for the given reason.
     Damaged(String),
 }
 
@@ -45,8 +46,8 @@ pub(super) enum FileState {
 pub(super) struct WriteGate(Arc<AtomicUsize>);
 
 impl WriteGate {
-    /// Runs `work` and allows writes meanwhile. A panic is returned as an error, because redb does
-    /// not expect a damaged file and may panic on one.
+    /// Runs `work` with writes enabled. Panics are converted to errors, because redb can panic on a
+    /// corrupt file.
     pub(super) fn allow_writes<T>(
         &self,
         work: impl FnOnce() -> Result<T, redb::Error>,
@@ -108,8 +109,8 @@ pub(super) fn open<F: StorageBackend>(
     })
 }
 
-/// Writes the file again as it was read, and syncs it. A sync alone is not enough if an earlier one
-/// has failed.
+/// Rewrites the file's contents and syncs them. After a failed fsync the kernel may have marked the
+/// pages clean, so another fsync alone would not be enough.
 fn rewrite_and_sync(file: &impl StorageBackend) -> io::Result<()> {
     const CHUNK: u64 = 64 * 1024;
     let length = file.len()?;
@@ -131,8 +132,8 @@ pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> io::Result<T> {
     })
 }
 
-/// Whether redb was interrupted while it created the file. The magic number is then missing or
-/// incomplete. If the file contains an identity as well, it is a damaged store instead.
+/// Whether redb was interrupted while creating the file, leaving the magic number missing or
+/// incomplete. A file that also contains an identity record is treated as a damaged store instead.
 fn creation_was_interrupted(bytes: &[u8]) -> bool {
     let head = &bytes[..bytes.len().min(MAGIC.len())];
     let complete = head.len() == MAGIC.len() && head == MAGIC;

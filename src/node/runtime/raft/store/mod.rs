@@ -1,14 +1,13 @@
-//! The Raft store of a member: the Raft log, the vote, the store's identity and the applied control
-//! state, in one redb file.
+//! A member's Raft store: a single redb file holding the Raft log, the vote, the store's identity
+//! and the applied control state.
 //!
-//! The log and the vote are also kept in memory. New log entries can be read there before they are
-//! durable, because the Raft library already sends them to the other members; it counts them only
-//! after the store has reported that they are durable. Anything else is changed in the file first,
-//! and in memory once that is durable. Raft's commit index is not stored: the applied state is
-//! durable before it is used, and replaces it.
+//! The log and the vote are cached in memory. New entries become readable before they are durable,
+//! so that openraft can replicate them while the local write is in progress; they count towards the
+//! quorum only once the store reports them as flushed. All other changes are made durable before
+//! the cache is updated. The commit index is not stored, because the durable applied state serves
+//! the same purpose.
 //!
-//! `open` reads the store, on top of `file`. `reset` replaces its content after `pg_replica
-//! force-quorum`.
+//! `open` loads the store using `file`, and `reset` replaces its contents after a forced quorum.
 
 mod error;
 mod file;
@@ -46,7 +45,8 @@ pub const FILE: &str = "raft.redb";
 
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
-/// Each level that the store has had, with a version that reads it. Every release reads this table.
+/// Every format level that the store has used, with a version that supports it. All releases can
+/// read this table.
 const LEVELS: TableDefinition<u32, &str> = TableDefinition::new("levels");
 const IDENTITY: &str = "identity";
 const VOTE: &str = "vote";
@@ -55,30 +55,30 @@ const APPLIED: &str = "applied";
 const CONTROL: &str = "control";
 const PRIMARY_POSITION: &str = "primary_position";
 const BOOT_MARK: &str = "boot_mark";
-/// The first control state after the last recovery.
+/// The key for the initial control state of the latest forced quorum.
 const FORCED_QUORUM: &str = "recovery";
 
 /// The member that a store belongs to.
 #[derive(Clone, Debug)]
 pub struct StoreOwner {
-    /// The member.
+    /// The member ID, which must match that of an existing store.
     pub node: NodeId,
-    /// The cluster's name.
+    /// The cluster name, which must match that of an existing store.
     pub cluster: String,
-    /// Its program.
+    /// The running release, which must support the store's format level.
     pub release: Release,
     /// The store ID for a new store. An existing store keeps its own.
     pub new_store_id: StoreId,
 }
 
-/// The applied state in the store, from which the state machine continues.
+/// The persisted state from which the state machine resumes.
 #[derive(Debug)]
 pub struct StoredState {
     pub(super) progress: AppliedProgress,
     pub(super) control: ControlState,
 }
 
-/// The store. Clones share everything.
+/// A handle to the open Raft store. Clones refer to the same store.
 #[derive(Clone, Debug)]
 pub struct Store<D: Disk> {
     disk: D,
@@ -126,7 +126,7 @@ impl RaftLogCache {
 }
 
 impl<D: Disk> Store<D> {
-    /// Opens the store, or creates it if there is none. A file that is refused is not changed.
+    /// Opens the store, creating it if necessary. A file that fails validation is left unmodified.
     pub async fn open(
         disk: &D,
         owner: StoreOwner,
@@ -137,7 +137,7 @@ impl<D: Disk> Store<D> {
         Ok((Self { disk: disk.clone(), store: Arc::new(store) }, stored))
     }
 
-    /// The store ID.
+    /// Returns the random ID that distinguishes this store from any replacement.
     #[must_use]
     pub fn store_id(&self) -> StoreId {
         self.store.store_id
@@ -157,7 +157,7 @@ impl<D: Disk> Store<D> {
         self.cache().entries.range(first..).any(|(_, entry)| is_wanted(entry))
     }
 
-    /// Whether this entry is in the log, or was there before the log was shortened.
+    /// Whether this entry is in the log or has been purged from it.
     pub(super) fn has(&self, id: LogId) -> bool {
         let cache = self.cache();
         cache.contains(id) || cache.purged.is_some_and(|purged| id.index <= purged.index)
@@ -179,7 +179,7 @@ impl<D: Disk> Store<D> {
         cache.vote == Some(vote) && has_entry
     }
 
-    /// The primary's WAL position that was saved last.
+    /// Returns the most recently saved WAL position of the primary.
     pub(super) fn primary_position(&self) -> Option<WalPosition> {
         self.cache().primary_position
     }
@@ -191,14 +191,14 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// The vote on disk, and the end of the log.
+    /// Returns the durable vote and the ID of the last log entry.
     pub(super) fn vote_and_last_entry(&self) -> (Option<Vote>, Option<LogId>) {
         let cache = self.cache();
         (cache.vote, cache.entries.last_key_value().map(|(_, it)| it.log_id).max(cache.purged))
     }
 
-    /// The [`Disk::boot_mark`] under which this member last made sure that it has forgotten
-    /// nothing, as the store had it when it was opened.
+    /// Returns the [`Disk::boot_mark`] that was saved when this member last completed recall. The
+    /// value is read once, when the store is opened.
     pub(crate) fn boot_mark(&self) -> Option<String> {
         self.cache().boot_mark.clone()
     }
@@ -207,8 +207,8 @@ impl<D: Disk> Store<D> {
         self.save(BOOT_MARK, serde_json::to_vec(mark)?).await
     }
 
-    /// Saves the first control state after a recovery. The store begins again with it when it is
-    /// opened the next time.
+    /// Saves the initial control state of a forced quorum. The store is reset to that state the
+    /// next time it is opened.
     pub(crate) async fn save_forced_quorum(&self, first: &ControlState) -> io::Result<()> {
         let needs = first.needs.clone();
         let first = serde_json::to_vec(first)?;
@@ -219,20 +219,22 @@ impl<D: Disk> Store<D> {
         .await
     }
 
-    /// The control state with which the store began again; `None` if it never did.
+    /// Returns the state that the store was last reset to, or `None` if no quorum was ever forced.
     #[must_use]
     pub fn first_after_forced_quorum(&self) -> Option<Arc<ControlState>> {
         self.cache().first_after_forced_quorum.clone()
     }
 
-    /// The number of the oldest write that has not ended; `None` if all have.
+    /// Returns the sequence number of the oldest unfinished write, if there is one.
     pub(super) fn unfinished_write(&self) -> Option<u64> {
         self.store.write_order.unfinished()
     }
 
-    /// Stores the applied state. `control` is `None` if it has not changed. Without `sync`, it is
-    /// durable only after the next write that is synced. That is soon enough: the entries since
-    /// then are still in the log, because removing them is such a write.
+    /// Saves the applied state. `control` is `None` if the control state is unchanged.
+    ///
+    /// Without `sync`, the change becomes durable only with the next synced write. This is safe
+    /// because the entries can be reapplied from the log until they are purged, and a purge is
+    /// itself a synced write.
     pub(super) async fn save_applied(
         &self,
         progress: &AppliedProgress,
@@ -294,8 +296,8 @@ impl<D: Disk> Store<D> {
 
 impl Drop for OpenStore {
     fn drop(&mut self) {
-        // After a panic, redb may panic again when it is closed. Two panics at once would abort the
-        // process. Nothing is lost: the gate blocks what redb would write here.
+        // After one panic, redb may panic again on close, and a double panic would abort the
+        // process. Ignoring it loses nothing, because the gate blocks any writes at this point.
         let _ = file::catch_panic(|| drop(self.database.take()));
     }
 }
@@ -352,8 +354,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         let needs = raised_level(&entries).cloned();
         let last = entries.last().map(|entry| entry.log_id);
         self.cache().entries.extend(entries.into_iter().map(|e| (e.log_id.index, e)));
-        // The Raft library does nothing else while this function runs, so a slow disk would delay
-        // the renewal of leases.
+        // Write in the background. openraft is blocked until this function returns, so a slow disk
+        // would otherwise delay lease renewals.
         let store = self.clone();
         let turn = self.store.write_order.next_turn();
         drop(Rt::spawn(async move {
@@ -400,8 +402,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
     }
 }
 
-/// Part of each write that may be the first of a level. An older program then knows that the store
-/// is newer, and does not take it for damaged.
+/// Records the format level. Call this in every transaction that might be the first to use a new
+/// level, so that an older binary reports the store as too new rather than damaged.
 fn note_level(transaction: &WriteTransaction, needs: &Release) -> Result<(), redb::Error> {
     let mut levels = transaction.open_table(LEVELS)?;
     if levels.get(needs.level)?.is_none() {

@@ -72,7 +72,7 @@ pub(super) fn open_file<F: redb::StorageBackend>(
     Ok((store, contents.stored))
 }
 
-/// Begins again if a recovery was saved that the control state does not have yet.
+/// Resets the store if a forced quorum has been saved but not yet applied.
 fn apply_forced_quorum(
     database: &Database,
     contents: Contents,
@@ -89,7 +89,9 @@ fn apply_forced_quorum(
     let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
     commit(database, Durability::Immediate, |it| reset(it, &first, &identity))?;
     let contents = read(database, owner).ok().flatten();
-    contents.ok_or_else(|| io::Error::other("the recovered store cannot be read").into())
+    contents.ok_or_else(|| {
+        io::Error::other("could not read the Raft store after forcing a quorum").into()
+    })
 }
 
 /// Writes the identity into a new store.
@@ -142,7 +144,8 @@ fn read(database: &Database, owner: &StoreOwner) -> Result<Option<Contents>, Ope
         let version = version.value().to_owned().into();
         owner.release.satisfies(&Release { version, level: level.value() })?;
     }
-    let identity = value(&meta, IDENTITY)?.ok_or_else(|| damaged("it has no identity"))?;
+    let identity =
+        value(&meta, IDENTITY)?.ok_or_else(|| damaged("the identity record is missing"))?;
     let mut entries = BTreeMap::new();
     for row in transaction.open_table(LOG).map_err(damaged)?.iter().map_err(damaged)? {
         let (index, bytes) = row.map_err(damaged)?;

@@ -1,5 +1,6 @@
-//! After a recovery, the Raft store begins again: as if its member had just installed a snapshot
-//! with the first control state of the new Raft group. All remaining members install the same one.
+//! Resets the Raft store after a forced quorum. The result looks as if the member had just
+//! installed a snapshot of the new Raft group's initial control state, which is identical on all
+//! surviving members.
 
 use std::io;
 
@@ -14,10 +15,11 @@ use super::{
     APPLIED, AppliedProgress, CONTROL, IDENTITY, LOG, META, PRIMARY_POSITION, PURGED, VOTE,
 };
 
-/// I7: what the store had before each recovery, by the count of that recovery and the former key.
+/// I7: the store's contents before each forced quorum, keyed by the forced quorum's sequence number
+/// and the original key.
 const RETAINED: TableDefinition<(u64, &str), &[u8]> = TableDefinition::new("retained");
 
-/// Moves the content of the store retained, and replaces it.
+/// Copies the store's contents to [`RETAINED`], then reinitialises the store from `first`.
 pub(super) fn reset(
     transaction: &WriteTransaction,
     first: &ControlState,

@@ -1,4 +1,4 @@
-//! The order of the store's writes. Each write takes its turn when it is requested.
+//! Serialises the store's writes. Each write reserves its place in the queue when it is requested.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,17 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Runs the writes in the order in which they were requested, also those that run in the
-/// background.
+/// Ensures that all writes, including background writes, run in the order they were requested.
 #[derive(Debug, Default)]
 pub(super) struct WriteOrder {
-    /// Closed when the last requested write has ended.
+    /// A channel that closes when the most recently requested write finishes.
     last: Mutex<Option<oneshot::Receiver<()>>>,
     requested: AtomicU64,
     ended: AtomicU64,
 }
 
-/// The turn of one write. Dropping it lets the next one begin.
+/// One write's place in the queue. Dropping it allows the next write to start.
 pub(super) struct WriteTurn {
     order: Arc<WriteOrder>,
     previous: Option<oneshot::Receiver<()>>,
@@ -31,7 +30,7 @@ impl WriteOrder {
         WriteTurn { order: self.clone(), previous: last.replace(ended), _ends: ends }
     }
 
-    /// The number of the oldest write that has not ended; `None` if all have.
+    /// Returns the sequence number of the oldest unfinished write, if there is one.
     pub(super) fn unfinished(&self) -> Option<u64> {
         let ended = self.ended.load(Ordering::Relaxed);
         (ended < self.requested.load(Ordering::Relaxed)).then_some(ended)
@@ -47,7 +46,8 @@ impl Drop for WriteTurn {
 impl WriteTurn {
     pub(super) async fn begin(&mut self) {
         if let Some(previous) = self.previous.take() {
-            // The sender is dropped, never used.
+            // The previous write signals completion by dropping its sender, so an error is
+            // expected.
             let _ = previous.await;
         }
     }
