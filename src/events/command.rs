@@ -11,7 +11,7 @@ pub trait LogCommand {
     fn subjects(&self) -> Vec<String>;
 
     /// Checks the invariants, and returns the events that follow. An error refuses the command.
-    fn decide(&self, history: &History) -> Result<Vec<NewEvent>, String>;
+    fn decide(&self, history: &History) -> anyhow::Result<Vec<NewEvent>>;
 }
 
 /// The events on which a decision depends.
@@ -41,8 +41,8 @@ impl History {
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     /// The command itself refused, for this reason.
-    #[error("{0}")]
-    Refused(String),
+    #[error("{0:#}")]
+    Refused(anyhow::Error),
     /// The event log could not be used. If this [is transient](Error::is_transient), the events may
     /// have been appended: repeat the command with the same ID.
     #[error("{0}")]

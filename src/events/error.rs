@@ -46,11 +46,11 @@ impl Error {
 
 impl From<tokio_postgres::Error> for Error {
     fn from(error: tokio_postgres::Error) -> Self {
-        let Some(of_server) = error.as_db_error() else {
+        let Some(db_error) = error.as_db_error() else {
             return Self::Disconnected(error.to_string());
         };
-        let code = of_server.code();
-        let text = of_server.message().to_owned();
+        let code = db_error.code();
+        let text = db_error.message().to_owned();
         if [SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED].contains(code) {
             return Self::Conflict(text);
         }

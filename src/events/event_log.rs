@@ -15,9 +15,9 @@ use super::sql::{append, events_of, literal, read_events, texts};
 use super::{Error, NewEvent, StoredEvent};
 
 /// For how long a call tries, by default: longer than a failover takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for one answer. A server that was cut off from the network never answers.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait before the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a reader who has read everything looks for new events.
@@ -39,7 +39,7 @@ impl Connect for Config {
             config.connect_timeout(Duration::from_secs(1));
         }
         if config.get_tcp_user_timeout().is_none() {
-            config.tcp_user_timeout(ANSWER_TIMEOUT);
+            config.tcp_user_timeout(RESPONSE_TIMEOUT);
         }
         let (client, connection) = config.connect(NoTls).await?;
         // If the connection ends, the next call reports it.
@@ -60,7 +60,7 @@ pub struct EventLog<C = Config> {
 impl<C: Connect> EventLog<C> {
     /// The event log in this database. Connects when it is first used.
     pub fn new(database: C) -> Self {
-        Self { database, client: None, patience: PATIENCE }
+        Self { database, client: None, patience: RETRY_TIMEOUT }
     }
 
     /// Sets for how long a call tries.
@@ -83,9 +83,9 @@ impl<C: Connect> EventLog<C> {
         let mut attempts = Retries::new(self.patience);
         loop {
             let attempt = async { append(self.client().await?, events, &BTreeMap::new()).await };
-            match in_time(attempt).await {
+            match with_timeout(attempt).await {
                 Ok(position) => return Ok(position),
-                Err(error) => self.recover(error, &mut attempts).await?,
+                Err(error) => self.prepare_retry(error, &mut attempts).await?,
             }
         }
     }
@@ -99,13 +99,13 @@ impl<C: Connect> EventLog<C> {
         let mut attempts = Retries::new(self.patience);
         loop {
             let attempt = async { read_events(self.client().await?, after, at_most).await };
-            match in_time(attempt).await {
+            match with_timeout(attempt).await {
                 Ok(events) if events.is_empty() => {
                     attempts = Retries::new(self.patience);
                     sleep(POLL_INTERVAL).await;
                 }
                 Ok(events) => return Ok(events),
-                Err(error) => self.recover(error, &mut attempts).await?,
+                Err(error) => self.prepare_retry(error, &mut attempts).await?,
             }
         }
     }
@@ -120,8 +120,8 @@ impl<C: Connect> EventLog<C> {
     ) -> Result<Option<i64>, CommandError> {
         let mut attempts = Retries::new(self.patience);
         loop {
-            match in_time(self.execute_once(id, actor, command)).await {
-                Err(CommandError::Log(error)) => self.recover(error, &mut attempts).await?,
+            match with_timeout(self.execute_once(id, actor, command)).await {
+                Err(CommandError::Log(error)) => self.prepare_retry(error, &mut attempts).await?,
                 ended => return ended,
             }
         }
@@ -160,7 +160,7 @@ impl<C: Connect> EventLog<C> {
             let attempt = async { project::<P>(self.client().await?).await };
             match attempt.await {
                 Ok(progressed) => return Ok(progressed),
-                Err(error) => self.recover(error, &mut attempts).await?,
+                Err(error) => self.prepare_retry(error, &mut attempts).await?,
             }
         }
     }
@@ -172,7 +172,7 @@ impl<C: Connect> EventLog<C> {
     }
 
     /// Waits before the next attempt, or returns the error if there should be none.
-    async fn recover(&mut self, error: Error, attempts: &mut Retries) -> Result<(), Error> {
+    async fn prepare_retry(&mut self, error: Error, attempts: &mut Retries) -> Result<(), Error> {
         if !error.is_transient() || attempts.until <= Instant::now() {
             return Err(error);
         }
@@ -197,7 +197,9 @@ impl Retries {
     }
 }
 
-async fn in_time<T, E: From<Error>>(attempt: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-    let silent = || Error::Disconnected(format!("no answer within {ANSWER_TIMEOUT:?}"));
-    timeout(ANSWER_TIMEOUT, attempt).await.unwrap_or_else(|_| Err(silent().into()))
+async fn with_timeout<T, E: From<Error>>(
+    attempt: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let silent = || Error::Disconnected(format!("no answer within {RESPONSE_TIMEOUT:?}"));
+    timeout(RESPONSE_TIMEOUT, attempt).await.unwrap_or_else(|_| Err(silent().into()))
 }

@@ -201,12 +201,12 @@ fn key_column<P: Projection>(table: &str) -> &'static str {
 pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> {
     let name = literal(P::NAME);
     // The usual case costs one short query.
-    let has_news = format!(
+    let is_up_to_date = format!(
         "select 1 from replica.projections where name = {name} and version = {} \
          and position >= (select last_value from replica.last_position)",
         P::VERSION
     );
-    if !texts(client, &has_news).await?.is_empty() {
+    if !texts(client, &is_up_to_date).await?.is_empty() {
         return Ok(false);
     }
     let transaction =
@@ -234,15 +234,15 @@ pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> 
             P::NAME
         )));
     }
-    let begins = version < Some(P::VERSION.into()) || position < 0;
-    if begins {
+    let is_rebuild = version < Some(P::VERSION.into()) || position < 0;
+    if is_rebuild {
         for Table { name, .. } in P::TABLES {
             transaction.batch_execute(&format!("delete from {name}")).await?;
         }
         position = 0;
     }
-    let mut rows = Rows { stored: !begins, ..Rows::default() };
-    let mut progressed = begins;
+    let mut rows = Rows { stored: !is_rebuild, ..Rows::default() };
+    let mut progressed = is_rebuild;
     loop {
         let events = read_events(&transaction, position, BATCH).await?;
         for event in &events {
@@ -253,7 +253,7 @@ pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> 
         rows.write::<P>(&transaction).await?;
         // A new projection reads all events in one transaction, so that its tables are never seen
         // half full.
-        if !begins || events.len() < BATCH as usize {
+        if !is_rebuild || events.len() < BATCH as usize {
             break;
         }
         rows = Rows { stored: true, ..Rows::default() };

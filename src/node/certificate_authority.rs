@@ -161,7 +161,7 @@ pub struct SharedSecret(Vec<String>);
 
 impl SharedSecret {
     /// Refuses a weak secret: everybody who sees a certificate can test guesses.
-    pub fn new(text: &str) -> Result<Self, String> {
+    pub fn new(text: &str) -> anyhow::Result<Self> {
         let is_strong = |word: &str| {
             let word = word.as_bytes();
             let repeats = (1..=word.len() / 2).any(|period| word.starts_with(&word[period..]));
@@ -171,9 +171,10 @@ impl SharedSecret {
         if (1..=2).contains(&words.len()) && words.iter().all(|word| is_strong(word)) {
             return Ok(Self(words));
         }
-        Err("the secret is too weak: expected 32 to 128 random characters, for example from \
+        anyhow::bail!(
+            "the secret is too weak: expected 32 to 128 random characters, for example from \
              `openssl rand -hex 32`"
-            .into())
+        )
     }
 
     /// A new certificate with this name, in memory. It also contains those of `hosts` that it can.
@@ -464,7 +465,8 @@ mod tests {
             secret.issue("main", "n1.main.pg-replica", &["db1"]).unwrap().pem()
         };
         let trusts = |verifier: &str, signer: &str| {
-            let ([authority, ..], [_, certificate, key]) = (issue(verifier), issue(signer));
+            let [authority, ..] = issue(verifier);
+            let [_, certificate, key] = issue(signer);
             let all = Certificates::new([authority, certificate, key]).unwrap();
             all.check_as_member(NodeId(1), "main").is_ok()
         };

@@ -19,23 +19,23 @@ pub(crate) struct RefusalLog(Mutex<RecentRefusals>);
 struct RecentRefusals {
     since: Moment,
     lines: BTreeSet<String>,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl RefusalLog {
     pub(crate) fn write(&self, now: Moment, line: String) {
         let mut recent = self.0.lock();
-        let mut left_out = 0;
+        let mut suppressed = 0;
         if now.since(recent.since) >= PERIOD {
-            left_out = recent.left_out;
+            suppressed = recent.suppressed;
             *recent = RecentRefusals { since: now, ..RecentRefusals::default() };
         }
         let is_new = recent.lines.len() < LINES_MAX && recent.lines.insert(line.clone());
-        recent.left_out += u64::from(!is_new);
+        recent.suppressed += u64::from(!is_new);
         // Writing to the log may block.
         drop(recent);
-        if left_out > 0 {
-            tracing::warn!("refused {left_out} more requests in the minute of the last refusal");
+        if suppressed > 0 {
+            tracing::warn!("refused {suppressed} more requests in the minute of the last refusal");
         }
         if is_new {
             tracing::warn!("{line}");

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::bail;
 use clap::Parser;
 use pg_replica_events::{
     CommandError, Error, EventLog, History, LogCommand, NewEvent, Projection, Rows, Stop,
@@ -66,7 +67,7 @@ impl LogCommand for AddMachine {
         vec![self.name.clone()]
     }
 
-    fn decide(&self, history: &History) -> Result<Vec<NewEvent>, String> {
+    fn decide(&self, history: &History) -> anyhow::Result<Vec<NewEvent>> {
         if history.of(&self.name).next().is_some() {
             return Ok(Vec::new());
         }
@@ -82,11 +83,11 @@ impl LogCommand for Allocate {
         vec![self.0.machine.clone()]
     }
 
-    fn decide(&self, history: &History) -> Result<Vec<NewEvent>, String> {
+    fn decide(&self, history: &History) -> anyhow::Result<Vec<NewEvent>> {
         let Allocation { machine, cores, .. } = &self.0;
         let free = CORES.saturating_sub(used(history.of(machine))?.values().sum());
         if free < *cores {
-            return Err(format!("{machine} has {free} free cores, and {cores} are needed"));
+            bail!("{machine} has {free} free cores, but {cores} are needed");
         }
         Ok(vec![NewEvent::new(machine, "allocated", &self.0)])
     }
@@ -103,11 +104,11 @@ impl LogCommand for Deallocate {
         vec![self.machine.clone()]
     }
 
-    fn decide(&self, history: &History) -> Result<Vec<NewEvent>, String> {
+    fn decide(&self, history: &History) -> anyhow::Result<Vec<NewEvent>> {
         let tenant = self.tenant.clone();
         let machine = self.machine.clone();
         match used(history.of(&machine))?.get(&tenant) {
-            None | Some(0) => Err(format!("{tenant} has no cores on {machine}")),
+            None | Some(0) => bail!("{tenant} has no cores on {machine}"),
             Some(&cores) => {
                 let released = Allocation { tenant, machine: machine.clone(), cores };
                 Ok(vec![NewEvent::new(machine, "released", released)])
@@ -117,13 +118,11 @@ impl LogCommand for Deallocate {
 }
 
 /// The cores that each tenant has on a machine.
-fn used<'a>(
-    events: impl Iterator<Item = &'a StoredEvent>,
-) -> Result<BTreeMap<String, u64>, String> {
+fn used<'a>(events: impl Iterator<Item = &'a StoredEvent>) -> Result<BTreeMap<String, u64>, Error> {
     let mut used: BTreeMap<String, u64> = BTreeMap::new();
     for event in events.filter(|event| ["allocated", "released"].contains(&event.kind.as_str())) {
         // An event of a later version stops the program. It could misunderstand it.
-        let Allocation { tenant, cores, .. } = event.data(1).map_err(|why| why.to_string())?;
+        let Allocation { tenant, cores, .. } = event.data(1)?;
         let of_tenant = used.entry(tenant).or_default();
         let is_more = event.kind == "allocated";
         *of_tenant = if is_more { *of_tenant + cores } else { of_tenant.saturating_sub(cores) };
@@ -243,7 +242,8 @@ pub(crate) async fn run(
         longest = longest.max(done.longest);
     }
 
-    let (mut position, mut appended) = (0, BTreeMap::<Uuid, u64>::new());
+    let mut position = 0;
+    let mut appended = BTreeMap::<Uuid, u64>::new();
     let mut cores_used: BTreeMap<String, u64> = BTreeMap::new();
     let end: i64 = log
         .client()
@@ -255,14 +255,14 @@ pub(crate) async fn run(
         for event in log.next_events(position, 1_000).await? {
             position = event.position;
             *appended.entry(event.id).or_default() += 1;
-            let of_machine = cores_used.entry(event.subject.clone()).or_default();
+            let allocated = cores_used.entry(event.subject.clone()).or_default();
             match event.kind.as_str() {
-                "allocated" => *of_machine += event.data::<Allocation>(1)?.cores,
-                "released" => *of_machine -= event.data::<Allocation>(1)?.cores,
+                "allocated" => *allocated += event.data::<Allocation>(1)?.cores,
+                "released" => *allocated -= event.data::<Allocation>(1)?.cores,
                 _ => {}
             }
-            if *of_machine > CORES {
-                return Err(format!("{} gave away {of_machine} cores", event.subject).into());
+            if *allocated > CORES {
+                return Err(format!("{} gave away {allocated} cores", event.subject).into());
             }
         }
     }
@@ -278,7 +278,7 @@ pub(crate) async fn run(
     }
     Ok(format!(
         "{} commands carried out exactly once, {refused} refused; the longest took {} ms\n\
-         no machine gave away more cores than it has, and its table follows from the events",
+          no machine was overcommitted, and the rebuilt table matches the original",
         carried_out.len(),
         longest.as_millis()
     ))

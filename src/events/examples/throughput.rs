@@ -1,7 +1,9 @@
 //! Measures how many events per second several clients append, and how far a subscriber is behind.
 //!
-//! ```text cargo run --release -p pg_replica_events --example throughput -- --database 'host=…
-//! user=postgres' ```
+//! ```text
+//! cargo run --release -p pg_replica_events --example throughput -- \
+//!     --database 'host=… user=postgres'
+//! ```
 #![allow(clippy::disallowed_methods, reason = "it measures a real database")]
 
 use std::time::Duration;

@@ -14,12 +14,12 @@ CREATE TABLE replica.events (
     login name NOT NULL DEFAULT session_user,
     UNIQUE (subject, sequence)
 );
-COMMENT ON TABLE replica.events IS 'what was decided: events are appended, and never changed or deleted';
-COMMENT ON COLUMN replica.events.position IS 'grows with every event; gaps mean nothing';
-COMMENT ON COLUMN replica.events.sequence IS 'the number of the event among those of its subject';
-COMMENT ON COLUMN replica.events.id IS 'chosen by the sender: a second event with the same ID is not appended';
-COMMENT ON COLUMN replica.events.actor IS 'who caused the event, as the application says';
-COMMENT ON COLUMN replica.events.login IS 'the role that was logged in, which no application can choose';
+COMMENT ON TABLE replica.events IS 'append-only event log; rows are never updated or deleted';
+COMMENT ON COLUMN replica.events.position IS 'position in the log; increases with every event, and may have gaps';
+COMMENT ON COLUMN replica.events.sequence IS 'sequence number of the event within its subject';
+COMMENT ON COLUMN replica.events.id IS 'idempotency key chosen by the client; a second event with the same ID is not appended';
+COMMENT ON COLUMN replica.events.actor IS 'who caused the event, as reported by the application';
+COMMENT ON COLUMN replica.events.login IS 'session user that appended the event; cannot be set by the application';
 
 -- The last position. Positions have the form ERA 000000000000, and every timeline has an era of its own:
 -- a failover can lose the last events in async mode, and somebody may have read them, so their positions
@@ -94,7 +94,7 @@ BEGIN
             USING ERRCODE = 'read_only_sql_transaction';
     END IF;
     IF current_setting('transaction_isolation') <> 'read committed' THEN
-        RAISE EXCEPTION 'append_events() needs the isolation level READ COMMITTED'
+        RAISE EXCEPTION 'append_events() requires isolation level READ COMMITTED'
             USING ERRCODE = 'invalid_transaction_state';
     END IF;
     IF total IS NULL OR expected IS NULL THEN
@@ -139,9 +139,9 @@ BEGIN
             SELECT coalesce(max(e.sequence), 0) INTO present
                 FROM replica.events AS e WHERE e.subject = event_subject;
             IF present <> wanted THEN
-                RAISE EXCEPTION '% has % events, and % were expected: somebody else has appended some',
+                RAISE EXCEPTION '% has % events, but % were expected',
                     event_subject, present, wanted
-                    USING ERRCODE = 'serialization_failure', HINT = 'Read them, decide again, and retry.';
+                    USING ERRCODE = 'serialization_failure', HINT = 'Read the new events, then retry.';
             END IF;
         END LOOP;
     END IF;
@@ -191,12 +191,12 @@ DECLARE
     complete_to bigint;
 BEGIN
     IF pg_is_in_recovery() THEN
-        RAISE EXCEPTION 'this server is a standby, which does not know whether events are missing'
+        RAISE EXCEPTION 'read_events() cannot be executed on a standby'
             USING ERRCODE = 'object_not_in_prerequisite_state',
                 HINT = 'Call read_events() on the primary, or query the table replica.events.';
     END IF;
     IF current_setting('transaction_isolation') <> 'read committed' THEN
-        RAISE EXCEPTION 'read_events() needs the isolation level READ COMMITTED'
+        RAISE EXCEPTION 'read_events() requires isolation level READ COMMITTED'
             USING ERRCODE = 'invalid_transaction_state';
     END IF;
     -- These three steps need this order, and each a snapshot of its own. The locks have the last 32 bits
@@ -215,7 +215,7 @@ BEGIN
 END
 $$;
 COMMENT ON FUNCTION replica.read_events IS
-    'the next events after a position; a reader who continues from the last one misses none';
+    'returns the events after a position; resuming from the last position returned never skips an event';
 
 REVOKE ALL ON FUNCTION replica.refuse_change, replica.begin_era, replica.append_events, replica.read_events
     FROM PUBLIC;

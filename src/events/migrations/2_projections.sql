@@ -5,7 +5,7 @@ CREATE TABLE replica.projections (
     version integer NOT NULL,
     position bigint NOT NULL
 );
-COMMENT ON TABLE replica.projections IS 'the tables that are derived from events, and up to which position';
+COMMENT ON TABLE replica.projections IS 'the last event position applied by each projection';
 
 CREATE FUNCTION replica.allow_events(role_name name) RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$

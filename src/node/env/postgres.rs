@@ -153,7 +153,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **Not durable across a restart:** `start` sets the upstream again.
     /// - **If cancelled**, the standby may stream from `upstream`, or from no server.
-    /// - **A second call is harmless.** It reconnects.
+    /// - **A second call** is harmless, but reconnects.
     fn follow(&self, upstream: &Upstream)
     -> impl Future<Output = Result<(), PostgresError>> + Send;
 
@@ -163,7 +163,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// - **When it returns**, no receiver runs or can start, all WAL that was received is flushed,
     ///   and this standby confirms no more commits. The change of the configuration is durable.
     /// - **If cancelled**, the receiver may still run.
-    /// - **A second call is harmless.**
+    /// - **Idempotent.**
     fn detach(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Removes what holds up the replay of a standby ([`Observation::replay_hold`]): it ends the
@@ -172,7 +172,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// instead; the next `start` raises them.
     ///
     /// - **If cancelled**, the replay may go on or not.
-    /// - **A second call is harmless.**
+    /// - **Idempotent.**
     fn release_replay(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Sets the synchronous standbys and waits until they are in force.
@@ -185,7 +185,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///   then on, not earlier.
     /// - **If cancelled**, either the old or the new standbys are in force, or a setting under
     ///   which no commit is acknowledged.
-    /// - **A second call is harmless.**
+    /// - **Idempotent.**
     fn set_sync_standbys(
         &self,
         sync: &SyncStandbys,
@@ -200,7 +200,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// - **When it returns**, the parameters are durable. A running server uses them, except those
     ///   in `pending_restart` of [`Observation::details`].
     /// - **If cancelled**, either the old or the new parameters are set.
-    /// - **A second call is harmless.**
+    /// - **Idempotent.**
     fn set_parameters(
         &self,
         parameters: &BTreeMap<String, String>,
@@ -226,11 +226,11 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// write in the meantime. [`Observation::checkpointing`] tells when it has ended.
     ///
     /// - **If cancelled**, the checkpoint may go on.
-    /// - **A second call is harmless.**
+    /// - **Idempotent.**
     fn checkpoint(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Begins to delete the data directories and WAL that base backups and rewinds have moved
-    /// aside, and returns. **A second call is harmless.**
+    /// aside, and returns. **Idempotent.**
     fn purge(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Takes a step of a major upgrade that ends `epoch`.
@@ -247,14 +247,14 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **Not durable across a restart:** a primary starts without clients.
     /// - **If cancelled**, clients may or may not be able to connect.
-    /// - **A second call is harmless.**
+    /// - **Idempotent.**
     fn accept_clients(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Tells the commit fence until when PostgreSQL may acknowledge commits. Only a lease of the
     /// epoch in which the server is the primary counts. Without a commit fence, nothing happens.
     ///
     /// - **If cancelled**, either the old or the new lease is in force.
-    /// - **A second call is harmless.** So is a late one: an earlier end of the lease changes
+    /// - **Idempotent.** So is a late one: an earlier end of the lease changes
     ///   nothing.
     fn extend_lease(
         &self,
@@ -267,7 +267,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, the log has every entry once, as safely as any acknowledged commit.
     /// - **If cancelled**, it may have some of the missing entries, the oldest first.
-    /// - **A second call is harmless.**
+    /// - **Idempotent.**
     fn record_history(
         &self,
         history: &RecentHistory,

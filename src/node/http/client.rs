@@ -93,7 +93,7 @@ impl<'a> HttpRequest<'a> {
         connection.send(self, deadline).await
     }
 
-    fn build(self, address: &str) -> Result<Request<Full<Bytes>>, String> {
+    fn build(self, address: &str) -> axum::http::Result<Request<Full<Bytes>>> {
         let mut request =
             Request::builder().method(self.method).uri(self.path).header(header::HOST, address);
         if let Some(token) = self.token {
@@ -108,7 +108,7 @@ impl<'a> HttpRequest<'a> {
         if !self.body.is_empty() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
-        request.body(Full::from(self.body)).map_err(|error| error.to_string())
+        request.body(Full::from(self.body))
     }
 }
 
@@ -171,13 +171,13 @@ impl<S: Sockets> HttpConnection<S> {
             .build(address)
             .map_err(|why| HttpError::NotSent(format!("{address}: {why}")))?;
         let answer = async {
-            sender.ready().await.map_err(|error| error.to_string())?;
-            let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
+            sender.ready().await?;
+            let response = sender.send_request(request).await?;
             let status = response.status().as_u16();
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| error.to_string())?.to_bytes().to_vec();
+            let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes().to_vec();
             let certificate = chain.first().cloned();
-            Ok::<_, String>(HttpResponse { status, body, names: names_in(chain), certificate })
+            anyhow::Ok(HttpResponse { status, body, names: names_in(chain), certificate })
         };
         match with_timeout::<S::Rt, _>(deadline, answer).await {
             Ok(Ok(answer)) => Ok(answer),

@@ -73,8 +73,8 @@ async fn handle_connection<S: Sockets>(
         Some(_) => with_timeout::<S::Rt, _>(HEADER_TIMEOUT, stream.peek(&mut first)).await??,
         None => 0,
     };
-    match tls.filter(|_| peeked > 0 && first[0] == TLS_HANDSHAKE_RECORD) {
-        Some(tls) => {
+    match tls {
+        Some(tls) if peeked > 0 && first[0] == TLS_HANDSHAKE_RECORD => {
             let accepting = tls.now().any_client.accept(stream);
             let stream = with_timeout::<S::Rt, _>(HEADER_TIMEOUT, accepting).await??;
             // The TLS handshake has verified the certificate.
@@ -82,7 +82,7 @@ async fn handle_connection<S: Sockets>(
             let caller = Caller { encrypted: true, names, ..caller };
             serve_http::<S::Rt>(stream, caller, router, slot).await
         }
-        None => serve_http::<S::Rt>(stream, caller, router, slot).await,
+        Some(_) | None => serve_http::<S::Rt>(stream, caller, router, slot).await,
     }
 }
 

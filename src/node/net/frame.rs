@@ -11,7 +11,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 /// The longest message. The longest that members send is the control state, which is much shorter.
 pub(super) const FRAME_MAX: usize = 8 << 20;
 /// The longest message of a sender that is not known as a member.
-pub(super) const STRANGERS_FRAME_MAX: usize = 16 << 10;
+pub(super) const UNTRUSTED_FRAME_MAX: usize = 16 << 10;
 
 /// A connection between two members, as a stream of messages.
 pub(super) type FramedTls<Stream> = Framed<TlsStream<Stream>, LengthDelimitedCodec>;

@@ -17,20 +17,20 @@ use tokio::time::timeout;
 
 /// How long a connection waits for a lookup if there is an earlier answer. A DNS server that is
 /// down often does not answer at all, and a lookup then takes longer than a lease lasts.
-const LOOKUP_PATIENCE: Duration = Duration::from_millis(100);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 
-static OF_PROCESS: HostNames = HostNames::new(|address| Ok(address.to_socket_addrs()?.collect()));
+static DNS_CACHE: HostNames = HostNames::new(|address| Ok(address.to_socket_addrs()?.collect()));
 
 /// Connects to `address`, a `host:port`.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
-    OF_PROCESS.connect(address).await
+    DNS_CACHE.connect(address).await
 }
 
 /// The IP address at which the last connection to this `host:port` succeeded; `None` if there was
 /// none, or if `host` is not a name.
 #[must_use]
 pub fn last_ip_address(address: &str) -> Option<IpAddr> {
-    OF_PROCESS.names.lock().get(address)?.worked.map(|at| at.ip())
+    DNS_CACHE.names.lock().get(address)?.worked.map(|at| at.ip())
 }
 
 /// What is known about each `host:port`. There are only as many as members have had addresses.
@@ -61,8 +61,8 @@ impl HostNames {
         if let Ok(plain) = address.parse::<SocketAddr>() {
             return TcpStream::connect(plain).await;
         }
-        let (mut lookup, patience) = self.begin_lookup(address)?;
-        let _ = timeout(patience, lookup.changed()).await;
+        let (mut lookup, wait) = self.begin_lookup(address)?;
+        let _ = timeout(wait, lookup.changed()).await;
         let stream = TcpStream::connect(&self.addresses(address)?[..]).await?;
         self.names.lock().entry(address.to_owned()).or_default().worked = stream.peer_addr().ok();
         Ok(stream)
@@ -72,17 +72,18 @@ impl HostNames {
     fn begin_lookup(&'static self, address: &str) -> io::Result<(watch::Receiver<()>, Duration)> {
         let mut names = self.names.lock();
         let name = names.entry(address.to_owned()).or_default();
-        let patience = if name.found.is_empty() { Duration::MAX } else { LOOKUP_PATIENCE };
+        let wait = if name.found.is_empty() { Duration::MAX } else { LOOKUP_TIMEOUT };
         if let Some(lookup) = &name.lookup {
-            return Ok((lookup.clone(), patience));
+            return Ok((lookup.clone(), wait));
         }
-        let ((running, lookup), address) = (watch::channel(()), address.to_owned());
+        let (running, lookup) = watch::channel(());
+        let address = address.to_owned();
         // Not a thread of the runtime, whose shutdown would wait for it.
         thread::Builder::new().name("dns".into()).spawn(move || {
             self.note_answer(&address, (self.look_up)(&address));
             drop(running);
         })?;
-        Ok((name.lookup.insert(lookup).clone(), patience))
+        Ok((name.lookup.insert(lookup).clone(), wait))
     }
 
     fn note_answer(&self, address: &str, answer: io::Result<Vec<SocketAddr>>) {
@@ -158,8 +159,7 @@ mod tests {
         });
         let port_of = async |name: &str, dns: u16| {
             DNS.store(dns, Ordering::SeqCst);
-            let stream = NAMES.connect(name).await.map_err(|why| why.to_string())?;
-            Ok::<_, String>(stream.peer_addr().unwrap().port())
+            NAMES.connect(name).await.map(|stream| stream.peer_addr().unwrap().port())
         };
         let end_of_lookup = async || {
             while NAMES.names.lock()["db1:1"].lookup.is_some() {
@@ -169,16 +169,16 @@ mod tests {
         let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listeners = [listen().await, listen().await];
         let [old, new] = [0, 1].map(|at| listeners[at].local_addr().unwrap().port());
-        assert!(port_of("db1:1", FAILS).await.unwrap_err().contains("DNS"));
+        assert!(port_of("db1:1", FAILS).await.unwrap_err().to_string().contains("DNS"));
         for dns in [old, FAILS, HANGS, HANGS] {
-            assert_eq!(port_of("db1:1", dns).await, Ok(old));
+            assert_eq!(port_of("db1:1", dns).await.unwrap(), old);
         }
         // An answer that comes late counts for the next connection.
         DNS.store(new, Ordering::SeqCst);
         end_of_lookup().await;
-        assert_eq!(port_of("db1:1", FAILS).await, Ok(new));
+        assert_eq!(port_of("db1:1", FAILS).await.unwrap(), new);
         end_of_lookup().await;
-        assert_eq!(port_of("db2:1", new).await, Ok(new));
+        assert_eq!(port_of("db2:1", new).await.unwrap(), new);
         assert!(port_of("db1:1", FAILS).await.is_err(), "db2 has its address now");
     }
 }

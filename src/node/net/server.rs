@@ -17,7 +17,7 @@ use crate::runtime::wire::{Request, Response};
 
 use super::super::connection_slots::{ConnectionSlot, accept_all};
 use super::super::sockets::{Socket, Sockets, with_timeout};
-use super::frame::{FRAME_MAX, FramedTls, STRANGERS_FRAME_MAX, decode, encode, frames};
+use super::frame::{FRAME_MAX, FramedTls, UNTRUSTED_FRAME_MAX, decode, encode, frames};
 use super::tls::{Certificates, Chain, Loaded, names_in};
 use super::{
     Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, IncomingRequest, NetworkState,
@@ -96,7 +96,7 @@ async fn handshake<S: Sockets>(
         network.warnings.warn(&source, &problem);
     })?;
     let mut stream = Framed::new(stream, frames());
-    stream.codec_mut().set_max_frame_length(STRANGERS_FRAME_MAX);
+    stream.codec_mut().set_max_frame_length(UNTRUSTED_FRAME_MAX);
     let Some(frame) = stream.next().await else { return Ok(None) };
     let handshake: Handshake = decode(&frame?)?;
     let reply = check_handshake(&handshake, &network, &names_in(&certificate));
@@ -149,7 +149,7 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
         stream.codec_mut().set_max_frame_length(if is_known() {
             FRAME_MAX
         } else {
-            STRANGERS_FRAME_MAX
+            UNTRUSTED_FRAME_MAX
         });
         tokio::select! {
             biased;
@@ -160,9 +160,10 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
             frame = with_timeout::<Rt, _>(SILENCE_TIMEOUT, stream.next()),
                 if room.available_permits() > 0 =>
             {
-                let Some(frame) = frame?.filter(|_| client.is_still_trusted()) else {
+                let Some(frame) = frame? else { return Ok(()) };
+                if !client.is_still_trusted() {
                     return Ok(());
-                };
+                }
                 let Envelope { id, body } = decode::<Envelope<Request>>(&frame?)?;
                 let permit = room.clone().try_acquire_owned().map_err(io::Error::other)?;
                 let answers = answers.clone();

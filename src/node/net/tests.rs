@@ -52,7 +52,8 @@ async fn hello(caller: &OsNetwork, peer: &Peer) -> Result<Response, NetworkError
 
 #[tokio::test]
 async fn a_request_gets_its_response_and_the_server_knows_the_caller() {
-    let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
+    let (one, _) = member(1).await;
+    let (two, to_two) = member(2).await;
     serve(two, 2);
     sleep(Duration::from_millis(20)).await;
     for _ in 0..3 {
@@ -66,7 +67,8 @@ async fn a_request_gets_its_response_and_the_server_knows_the_caller() {
 
 #[tokio::test]
 async fn a_request_to_a_member_with_another_store_id_fails() {
-    let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
+    let (one, _) = member(1).await;
+    let (two, to_two) = member(2).await;
     serve(two, 7);
     sleep(Duration::from_millis(20)).await;
     assert_eq!(hello(&one, &to_two).await.unwrap_err(), NetworkError::WrongStoreId(NodeId(2)));
@@ -74,7 +76,8 @@ async fn a_request_to_a_member_with_another_store_id_fails() {
 
 #[tokio::test]
 async fn a_new_member_is_reached_at_the_address_of_a_former_one() {
-    let ((one, _), (five, to_five)) = (member(1).await, member(5).await);
+    let (one, _) = member(1).await;
+    let (five, to_five) = member(5).await;
     serve(five, 5);
     sleep(Duration::from_millis(20)).await;
     let unknown = |node| Peer { node: NodeId(node), store_id: StoreId(0), ..to_five.clone() };
@@ -98,7 +101,8 @@ async fn a_closed_port_fails_at_once_and_a_silent_server_after_the_deadline() {
 
 #[tokio::test]
 async fn invalid_clients_do_not_disturb_a_member() {
-    let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
+    let (one, _) = member(1).await;
+    let (two, to_two) = member(2).await;
     serve(two, 2);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 64], &[0, 0, 0, 2, b'{', b'}'], &[]] {
         let mut client = TcpStream::connect(&to_two.address).await.unwrap();
@@ -113,7 +117,8 @@ async fn invalid_clients_do_not_disturb_a_member() {
 
 #[tokio::test]
 async fn idle_clients_cannot_keep_a_member_out() {
-    let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
+    let (one, _) = member(1).await;
+    let (two, to_two) = member(2).await;
     serve(two, 2);
     let mut clients = Vec::new();
     for _ in 0..server::CONNECTIONS_MAX + 10 {
@@ -124,7 +129,8 @@ async fn idle_clients_cannot_keep_a_member_out() {
 
 #[tokio::test]
 async fn the_certificate_of_a_removed_member_cannot_keep_a_member_out() {
-    let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
+    let (one, _) = member(1).await;
+    let (two, to_two) = member(2).await;
     serve(two, 2);
     sleep(Duration::from_millis(20)).await;
     let first = serde_json::to_vec(&Handshake { from: NodeId(3), ..handshake() });
@@ -228,7 +234,8 @@ async fn a_restarted_member_is_reached_again() {
 
 #[tokio::test]
 async fn an_open_connection_ends_when_its_ca_is_no_longer_trusted() {
-    let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
+    let (one, _) = member(1).await;
+    let (two, to_two) = member(2).await;
     let in_use = two.0.tls.clone();
     serve(two, 2);
     sleep(Duration::from_millis(20)).await;

@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use webpki::{EndEntityCert, KeyUsage};
 
-/// A certificate, followed by those of the CAs between it and a root.
+/// A certificate, followed by those of the CAs intermediates it and a root.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
 /// Why certificates cannot be used.
@@ -297,13 +297,13 @@ struct AnyMemberVerifier {
 impl ServerCertVerifier for AnyMemberVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let chain: Vec<_> = [shown].into_iter().chain(between).cloned().collect();
+        let chain: Vec<_> = [leaf].into_iter().chain(intermediates).cloned().collect();
         let why = match verify_chain(&chain, &self.roots, KeyUsage::server_auth()) {
             Err(error) => format!("not signed by the cluster's CA: {error}"),
             Ok(()) if names_in(&chain).iter().any(|name| is_server_name(name)) => {
@@ -317,21 +317,21 @@ impl ServerCertVerifier for AnyMemberVerifier {
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let known = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, shown, signature, known)
+        rustls::crypto::verify_tls12_signature(message, leaf, signature, known)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let known = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, shown, signature, known)
+        rustls::crypto::verify_tls13_signature(message, leaf, signature, known)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -341,7 +341,7 @@ impl ServerCertVerifier for AnyMemberVerifier {
 
 /// The DNS names in a certificate.
 pub(crate) fn names_in(chain: &[CertificateDer<'_>]) -> Vec<String> {
-    let parsed = chain.first().and_then(|shown| EndEntityCert::try_from(shown).ok());
+    let parsed = chain.first().and_then(|leaf| EndEntityCert::try_from(leaf).ok());
     parsed.iter().flat_map(|it| it.valid_dns_names()).map(str::to_ascii_lowercase).collect()
 }
 
@@ -361,11 +361,11 @@ fn verify_at(
     usage: KeyUsage,
     time: UnixTime,
 ) -> Result<(), webpki::Error> {
-    let (shown, between) = chain.split_first().ok_or(webpki::Error::BadDer)?;
+    let (leaf, intermediates) = chain.split_first().ok_or(webpki::Error::BadDer)?;
     let anchors: Result<Vec<_>, _> = roots.iter().map(webpki::anchor_from_trusted_cert).collect();
-    let shown = EndEntityCert::try_from(shown)?;
+    let leaf = EndEntityCert::try_from(leaf)?;
     let algorithms = webpki::ALL_VERIFICATION_ALGS;
-    shown.verify_for_usage(algorithms, &anchors?, between, time, usage, None, None).map(drop)
+    leaf.verify_for_usage(algorithms, &anchors?, intermediates, time, usage, None, None).map(drop)
 }
 
 /// The library tells this only in the error about a certificate that has expired.
@@ -400,9 +400,9 @@ mod tests {
         let verifier = AnyMemberVerifier { roots, provider: provider() };
         let accepts = |name: &str| {
             let params = CertificateParams::new([name.to_owned()]).unwrap();
-            let shown = params.signed_by(&KeyPair::generate().unwrap(), &authority).unwrap();
+            let leaf = params.signed_by(&KeyPair::generate().unwrap(), &authority).unwrap();
             let host = ServerName::try_from("db1").unwrap();
-            verifier.verify_server_cert(shown.der(), &[], &host, &[], UnixTime::now()).is_ok()
+            verifier.verify_server_cert(leaf.der(), &[], &host, &[], UnixTime::now()).is_ok()
         };
         let names =
             ["n2.main.pg-replica", "*.main.pg-replica", "alice.main.pg-replica", "*.example.org"];
