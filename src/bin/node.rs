@@ -1,5 +1,5 @@
-//! The program `pg_replica` under the name that the tests and scripts of this repository use.
-//! Without a command, it starts the demo.
+//! The `pg_replica` binary, under the name used by this repository's tests and scripts. Running it
+//! without a subcommand starts the demo.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The program that runs on every member. Its subcommands are in `cli`.
+//! The binary that runs on every member. Its subcommands are implemented in `src/cli`.
 
 use std::process::ExitCode;
 

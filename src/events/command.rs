@@ -1,25 +1,27 @@
-//! Commands: decisions that depend on earlier events.
+//! Commands, which validate a change against earlier events before appending new ones.
 
 use std::collections::BTreeMap;
 
 use super::{Error, NewEvent, StoredEvent};
 
-/// A decision. It is a value without side effects, because it may have to decide again.
+/// A command that derives new events from existing ones. It must have no side effects, because it
+/// is re-evaluated after a conflict.
 pub trait LogCommand {
-    /// The subjects on whose events the decision depends. If somebody else appends to one of them
-    /// in the meantime, the command decides again.
+    /// The subjects whose events this command depends on. If another client appends to any of them
+    /// concurrently, the command is re-evaluated.
     fn subjects(&self) -> Vec<String>;
 
-    /// Checks the invariants, and returns the events that follow. An error refuses the command.
+    /// Checks the application's invariants and returns the events to append. Returning an error
+    /// rejects the command.
     fn decide(&self, history: &History) -> anyhow::Result<Vec<NewEvent>>;
 }
 
-/// The events on which a decision depends.
+/// The existing events for a command's subjects.
 #[derive(Clone, Debug, Default)]
 pub struct History(Vec<StoredEvent>);
 
 impl History {
-    /// These events, oldest first.
+    /// Creates a history from events that are ordered oldest first.
     #[must_use]
     pub fn new(events: Vec<StoredEvent>) -> Self {
         Self(events)
@@ -30,21 +32,21 @@ impl History {
         self.0.iter().filter(move |event| event.subject == subject)
     }
 
-    /// The number of the last event of each of these subjects.
+    /// Returns the latest sequence number for each subject, or zero if the subject has no events.
     pub(super) fn last_sequences(&self, subjects: &[String]) -> BTreeMap<String, i64> {
         let last = |subject: &String| self.of(subject).map(|event| event.sequence).max();
         subjects.iter().map(|name| (name.clone(), last(name).unwrap_or_default())).collect()
     }
 }
 
-/// Why a command was not carried out.
+/// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
-    /// The command itself refused, for this reason.
+    /// The command's own validation rejected it.
     #[error("{0:#}")]
     Refused(anyhow::Error),
-    /// The event log could not be used. If this [is transient](Error::is_transient), the events may
-    /// have been appended: repeat the command with the same ID.
+    /// The event log could not be accessed. If the error [is transient](Error::is_transient), the
+    /// events may already have been appended, so retry with the same command ID.
     #[error("{0}")]
     Log(#[from] Error),
 }

@@ -1,32 +1,32 @@
-//! Why the event log could not be used, in one sentence.
+//! Classifies database errors, so that callers can tell which ones are worth retrying.
 
 use tokio_postgres::error::SqlState;
 
-/// Why the event log could not be used.
+/// An error from reading or writing the event log.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Somebody else appended to the same subject.
+    /// Another client appended to the same subject concurrently.
     #[error("{0}")]
     Conflict(String),
-    /// The server is a standby, or a primary that may not write at the moment.
-    #[error("the database accepts no events now: {0}")]
+    /// The server is a standby, or a primary that is not currently accepting writes.
+    #[error("could not append events because the database is read-only: {0}")]
     ReadOnly(String),
-    /// The server has no space left.
-    #[error("the disk of the database is full, so it accepts no events: {0}")]
+    /// The server is out of disk space.
+    #[error("could not append events because the database's disk is full: {0}")]
     DiskFull(String),
-    /// There is no connection, or it has ended.
+    /// The connection could not be established, or was lost.
     #[error("no connection to the database: {0}")]
     Disconnected(String),
     /// The tables or functions are missing.
     #[error(
-        "something is missing in the database: {0}. If it is in the schema replica, a superuser \
-         has to create or update the event log with `migrate`"
+        "a database object is missing or out of date: {0}; if it belongs to schema \
+         \"replica\", run `migrate` as a superuser to create or update the event log"
     )]
     Schema(String),
-    /// This program is older than the event, or than the tables.
+    /// An event or table was written by a newer version of this application.
     #[error("{0}")]
     Outdated(String),
-    /// Any other error of the database, in its words.
+    /// Any other database error, with the server's message.
     #[error("{0}")]
     Database(String),
 }
@@ -69,10 +69,10 @@ impl From<tokio_postgres::Error> for Error {
         if missing.contains(code) {
             return Self::Schema(text);
         }
-        // 57: the server is starting or shutting down. 08: connections. 53300: too many of them.
+        // Class 57 covers server startup and shutdown, and class 08 covers connection failures.
         let ends_session = ["57", "08"].iter().any(|class| code.code().starts_with(class));
         // A new primary rejects clients through `pg_hba.conf` until it is safe to use. A wrong
-        // password has another code.
+        // password has a different SQLSTATE, and is not retried.
         let is_rejected = *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
         if ends_session || is_rejected || *code == SqlState::TOO_MANY_CONNECTIONS {
             return Self::Disconnected(text);

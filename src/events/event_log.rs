@@ -1,4 +1,4 @@
-//! The event log of a cluster: connects to the primary, and to the next one after a failover.
+//! An event log client that connects to the primary and reconnects after a failover.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -14,23 +14,23 @@ use super::projection::{Projection, project, rebuild};
 use super::sql::{append, events_of, literal, read_events, texts};
 use super::{Error, NewEvent, StoredEvent};
 
-/// For how long a call tries, by default: longer than a failover takes.
+/// The default time limit for retrying a call, which is long enough to ride out a failover.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for one answer. A server that was cut off from the network never answers.
+/// Timeout for a single attempt. Without it, a call to a partitioned server would hang.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait before the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a reader who has read everything looks for new events.
+/// How often a reader that has caught up polls for new events.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Opens connections to the primary. For TLS, implement it for a type of your own.
+/// Opens connections to the primary. To use TLS, implement this trait for your own type.
 pub trait Connect {
     /// Opens a connection, and spawns the task that drives it.
     fn connect(&self) -> impl Future<Output = Result<Client, tokio_postgres::Error>> + Send;
 }
 
-/// Connects without TLS, to the member that accepts writes. The configuration should name all
-/// members, so that this works after a failover, too.
+/// Connects without TLS to whichever member accepts writes. List all members in the configuration,
+/// so that the new primary can be found after a failover.
 impl Connect for Config {
     async fn connect(&self) -> Result<Client, tokio_postgres::Error> {
         let mut config = self.clone();
@@ -42,14 +42,14 @@ impl Connect for Config {
             config.tcp_user_timeout(RESPONSE_TIMEOUT);
         }
         let (client, connection) = config.connect(NoTls).await?;
-        // If the connection ends, the next call reports it.
+        // If the connection is lost, the next call reports the error.
         drop(tokio::spawn(connection));
         Ok(client)
     }
 }
 
-/// An event log. `append`, `next_events`, `execute` and `project` try again after a failover, by
-/// default for 30 seconds. `client` and `rebuild` do not.
+/// An event log client. `append`, `next_events`, `execute` and `project` retry across a failover,
+/// for up to 30 seconds by default. `client` and `rebuild` do not retry.
 #[derive(Debug)]
 pub struct EventLog<C = Config> {
     database: C,
@@ -58,18 +58,18 @@ pub struct EventLog<C = Config> {
 }
 
 impl<C: Connect> EventLog<C> {
-    /// The event log in this database. Connects when it is first used.
+    /// Creates a client for the event log in `database`. The connection is opened on first use.
     pub fn new(database: C) -> Self {
         Self { database, client: None, patience: RETRY_TIMEOUT }
     }
 
-    /// Sets for how long a call tries.
+    /// Sets how long a call keeps retrying after transient errors.
     #[must_use]
     pub fn with_patience(self, patience: Duration) -> Self {
         Self { patience, ..self }
     }
 
-    /// The connection, for statements of your own.
+    /// Returns the underlying connection, for running your own statements.
     pub async fn client(&mut self) -> Result<&mut Client, Error> {
         if self.client.as_ref().is_none_or(Client::is_closed) {
             self.client = Some(self.database.connect().await?);
@@ -77,8 +77,8 @@ impl<C: Connect> EventLog<C> {
         self.client.as_mut().ok_or_else(|| Error::Disconnected("no connection".into()))
     }
 
-    /// Appends these events, all or none, and returns the position of the last one. Give every
-    /// event an ID: without one, an answer that was lost can mean that it is appended twice.
+    /// Appends events atomically, and returns the position of the last one. Give every event an ID;
+    /// otherwise a retry after a lost response can append it twice.
     pub async fn append(&mut self, events: &[NewEvent]) -> Result<i64, Error> {
         let mut attempts = Retries::new(self.patience);
         loop {
@@ -90,7 +90,7 @@ impl<C: Connect> EventLog<C> {
         }
     }
 
-    /// Reads the next events after a position, and waits until there is one.
+    /// Reads the events after a position, waiting until at least one is available.
     pub async fn next_events(
         &mut self,
         after: i64,
@@ -110,8 +110,8 @@ impl<C: Connect> EventLog<C> {
         }
     }
 
-    /// Carries out a command once, however often it is repeated with the same ID, and returns the
-    /// position of its last event. Returns `None` if it had nothing to append.
+    /// Executes a command, and returns the position of its last event, or `None` if it produced no
+    /// events. Repeating the call with the same ID never appends the events again.
     pub async fn execute(
         &mut self,
         id: Uuid,
@@ -142,7 +142,8 @@ impl<C: Connect> EventLog<C> {
         let subjects = command.subjects();
         let history = History::new(events_of(client, &subjects).await?);
         let mut events = command.decide(&history).map_err(CommandError::Refused)?;
-        // The last event has the ID of the command, the others those before it.
+        // The last event gets the command's ID, and earlier events count down from it, so a retry
+        // generates the same IDs.
         for (before, event) in events.iter_mut().rev().enumerate() {
             event.id = Some(Uuid::from_u128(id.as_u128().wrapping_sub(before as u128)));
             event.actor.get_or_insert_with(|| actor.to_owned());
@@ -153,7 +154,7 @@ impl<C: Connect> EventLog<C> {
         Ok(Some(append(client, &events, &history.last_sequences(&subjects)).await?))
     }
 
-    /// Brings the tables of a projection up to date. Returns whether there was something to do.
+    /// Applies new events to a projection's tables. Returns whether any progress was made.
     pub async fn project<P: Projection>(&mut self) -> Result<bool, Error> {
         let mut attempts = Retries::new(self.patience);
         loop {
@@ -165,13 +166,14 @@ impl<C: Connect> EventLog<C> {
         }
     }
 
-    /// Derives the tables of a projection again, from the first event on. Others see the old rows
-    /// until it is done.
+    /// Rebuilds a projection's tables from the start of the log. Other sessions see the old rows
+    /// until the rebuild commits.
     pub async fn rebuild<P: Projection>(&mut self) -> Result<(), Error> {
         rebuild::<P>(self.client().await?).await
     }
 
-    /// Waits before the next attempt, or returns the error if there should be none.
+    /// Prepares for another attempt, or returns the error if it is permanent or the deadline has
+    /// passed.
     async fn prepare_retry(&mut self, error: Error, attempts: &mut Retries) -> Result<(), Error> {
         if !error.is_transient() || attempts.until <= Instant::now() {
             return Err(error);
@@ -179,14 +181,14 @@ impl<C: Connect> EventLog<C> {
         if matches!(error, Error::Conflict(_)) {
             return Ok(());
         }
-        // The server may be a former primary.
+        // Reconnect, because this server may no longer be the primary.
         self.client = None;
         sleep(RETRY_INTERVAL).await;
         Ok(())
     }
 }
 
-/// Until when a call may be repeated.
+/// The deadline for retrying a call.
 struct Retries {
     until: Instant,
 }
@@ -200,6 +202,6 @@ impl Retries {
 async fn with_timeout<T, E: From<Error>>(
     attempt: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let silent = || Error::Disconnected(format!("no answer within {RESPONSE_TIMEOUT:?}"));
+    let silent = || Error::Disconnected(format!("no response within {RESPONSE_TIMEOUT:?}"));
     timeout(RESPONSE_TIMEOUT, attempt).await.unwrap_or_else(|_| Err(silent().into()))
 }

@@ -1,14 +1,15 @@
-//! An append-only event log in PostgreSQL, for programs that have to know later who decided what.
+//! An append-only event log in PostgreSQL, for applications that need an audit trail of their
+//! decisions.
 //!
-//! - A [`StoredEvent`] says what was decided. Events are appended, and PostgreSQL itself refuses to
-//!   change or delete them.
-//! - A [`LogCommand`] decides by the events of some subjects. Its new events are appended only if
-//!   no other program has appended to these subjects in the meantime.
+//! - A [`StoredEvent`] records a decision. PostgreSQL itself rejects any attempt to update or
+//!   delete an event.
+//! - A [`LogCommand`] derives new events from the history of one or more subjects. The new events
+//!   are appended only if no other client has appended to those subjects in the meantime.
 //! - A [`Projection`] is a pure function that derives tables from the events.
 //!
-//! Everything goes on through a failover: an [`EventLog`] connects to the next primary and tries
-//! again, and nothing is appended twice. `docs/reference/events.md` explains how to build on it,
-//! and `examples/control_plane.rs` is a complete program.
+//! After a failover, an [`EventLog`] reconnects to the new primary and retries, using event IDs to
+//! avoid duplicates. See `docs/reference/events.md` for a guide, and `examples/control_plane.rs`
+//! for a complete application.
 #![allow(clippy::disallowed_methods, reason = "it waits for a real database")]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by a panic"))]
 

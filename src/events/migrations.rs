@@ -1,7 +1,7 @@
-//! Creates and updates the tables of the event log.
+//! Creates and migrates the event log's schema.
 //!
-//! A script only adds. So a program of the previous version can still append while the others are
-//! being updated.
+//! Migrations are purely additive, so the previous version of an application can keep appending
+//! during a rolling upgrade.
 
 use std::fmt::Write;
 
@@ -13,8 +13,8 @@ use super::sql::{literal, texts};
 const SCRIPTS: [&str; 2] =
     [include_str!("migrations/1_events.sql"), include_str!("migrations/2_projections.sql")];
 
-/// What comes before the scripts. It refuses a schema whose owner could change the log, before
-/// anything in that schema is used.
+/// The preamble to every migration script. Before using anything in the schema, it checks that the
+/// schema is owned by a superuser, since the owner could tamper with the log.
 const BEGIN: &str = "
     IF NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) THEN
         RAISE EXCEPTION 'only a superuser can create or update the event log';
@@ -37,9 +37,9 @@ pub fn event_log_script() -> String {
     migration_script("events", &SCRIPTS)
 }
 
-/// A script that runs those of the numbered scripts that the database has not run yet. `component`
-/// is your program: each has its own numbers. The scripts have to name the schemas of what they
-/// use.
+/// Builds a script that applies whichever of `scripts` the database has not applied yet.
+/// `component` names your application; each component is versioned separately. The scripts must
+/// schema-qualify all object names.
 #[must_use]
 pub fn migration_script(component: &str, scripts: &[&str]) -> String {
     let component = literal(component);
@@ -55,20 +55,20 @@ pub fn migration_script(component: &str, scripts: &[&str]) -> String {
              EXECUTE $script${script}$script$;\n        \
              INSERT INTO replica.migrations VALUES ({component}, {version});\n    END IF;\n"
         )
-        .expect("a String takes everything");
+        .expect("writing to a String cannot fail");
     }
     text + "END\n$migrate$;\n"
 }
 
-/// Creates the event log in the database, or updates it. Only a superuser can. For others, it
-/// checks that the log is there.
+/// Creates or updates the event log when run by a superuser. For any other role, it only checks
+/// that the log exists and is up to date.
 pub async fn migrate(client: &mut Client) -> Result<(), Error> {
     if texts(client, "show is_superuser").await?.first().is_some_and(|is| is == "on") {
         return run_migrations(client, &event_log_script()).await;
     }
     let newest = "select 1 from replica.migrations where component = 'events' and version >= ";
     let is_current = texts(client, &format!("{newest}{}", SCRIPTS.len())).await?;
-    let outdated = || Error::Schema("it has an older version".into());
+    let outdated = || Error::Schema("the event log schema is an older version".into());
     is_current.first().map(drop).ok_or_else(outdated)
 }
 

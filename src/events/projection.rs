@@ -1,8 +1,8 @@
-//! Projections: tables that are derived from the events.
+//! Projections, which derive tables from the event log.
 //!
-//! A projection is a pure function. It gets one event and the rows that it asks for, and changes
-//! rows. So the tables depend on nothing but the events: they continue after a crash, and can be
-//! derived again from the first event on, with the same result.
+//! A projection is a pure function from an event and the current rows to a set of row changes.
+//! Because its tables depend only on the events, it can resume after a crash, and rebuilding it
+//! from the start of the log gives the same result.
 
 use std::collections::BTreeMap;
 
@@ -17,30 +17,32 @@ use super::{Error, StoredEvent};
 /// How many events are read at a time.
 const BATCH: u32 = 1_000;
 
-/// A table whose rows a projection owns. It has to exist.
+/// A table whose rows are managed by a projection. The table must already exist.
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
-    /// Its name, with the schema.
+    /// The schema-qualified table name.
     pub name: &'static str,
     /// The column that identifies a row.
     pub key: &'static str,
 }
 
-/// Derives the rows of some tables from the events.
+/// Derives the contents of one or more tables from the events.
 pub trait Projection {
-    /// Its name, which no other projection of the database has.
+    /// The projection's name, which must be unique within the database.
     const NAME: &'static str;
-    /// Increase it when [`apply`](Self::apply) changes. The tables are then derived again.
+    /// Increment this whenever [`apply`](Self::apply) changes, to trigger a rebuild of the tables.
     const VERSION: u32;
-    /// Its tables.
+    /// The tables that this projection manages.
     const TABLES: &'static [Table];
 
-    /// Changes the rows that change with this event. Always use `?` on [`Rows::get`]: if the row is
-    /// not in memory yet, it returns an error, the row is loaded, and `apply` runs again.
+    /// Updates the rows affected by `event`.
+    ///
+    /// Always propagate errors from [`Rows::get`] with `?`. It signals a cache miss by returning an
+    /// error, after which the row is loaded and `apply` is called again.
     fn apply(event: &StoredEvent, rows: &mut Rows) -> Result<(), Stop>;
 }
 
-/// Why a projection did not finish an event.
+/// The reason why a projection could not finish applying an event.
 #[derive(Debug)]
 pub struct Stop(Reason);
 
@@ -57,20 +59,20 @@ impl From<Error> for Stop {
     }
 }
 
-/// The name of a table, and the key of a row.
+/// A table name and a row key.
 type RowName = (&'static str, String);
 
-/// The rows that a projection sees and changes. A row is a value that can be written as a JSON
-/// object with the names of the columns.
+/// A projection's view of its tables. A row can be any value that serialises to a JSON object keyed
+/// by column name.
 #[derive(Clone, Debug, Default)]
 pub struct Rows {
-    /// `None`: there is no such row.
+    /// Cached rows. `None` means that the row is known not to exist.
     known: BTreeMap<RowName, Option<Value>>,
-    /// The changes of the present event.
+    /// The changes made by the event currently being applied.
     changes: BTreeMap<RowName, Option<Value>>,
     /// The rows that were changed since they were last written.
     unwritten: Vec<RowName>,
-    /// Whether other rows exist, which have to be loaded.
+    /// Whether the database may contain rows that are not in `known`.
     stored: bool,
 }
 
@@ -89,7 +91,7 @@ impl Rows {
         };
         let read = |row: &Value| T::deserialize(row);
         row.as_ref().map(read).transpose().map_err(|why| {
-            let text = format!("cannot read the row {} of {}: {why}", name.1, name.0);
+            let text = format!("could not decode row {} of table {}: {why}", name.1, name.0);
             Stop(Reason::Failed(Error::Outdated(text)))
         })
     }
@@ -114,7 +116,7 @@ impl Rows {
         self.changes.insert((table.name, key.to_string()), None);
     }
 
-    /// All rows of a table that are in memory, in the order of their keys as texts.
+    /// Iterates over a table's in-memory rows, sorted by the text form of their keys.
     pub fn of(&self, table: &Table) -> impl Iterator<Item = &Value> {
         let name = table.name;
         self.known
@@ -123,13 +125,13 @@ impl Rows {
             .filter_map(|(_, row)| row.as_ref())
     }
 
-    /// Applies an event in memory, without a database: for tests and simulations.
+    /// Applies an event in memory, for tests and simulations that have no database.
     pub fn apply<P: Projection>(&mut self, event: &StoredEvent) -> Result<(), Error> {
         match self.try_apply::<P>(event) {
             Ok(()) => Ok(()),
             Err(Reason::Failed(error)) => Err(error),
             Err(Reason::Missing((table, key))) => {
-                Err(Error::Database(format!("the row {key} of {table} is not loaded")))
+                Err(Error::Database(format!("row {key} of table {table} is not loaded")))
             }
         }
     }
@@ -166,7 +168,7 @@ impl Rows {
         }
     }
 
-    /// Writes all changes.
+    /// Flushes the changed rows to the database.
     async fn write<P: Projection>(&mut self, client: &impl GenericClient) -> Result<(), Error> {
         let mut changed = std::mem::take(&mut self.unwritten);
         changed.sort();
@@ -196,11 +198,11 @@ fn key_column<P: Projection>(table: &str) -> &'static str {
     found.expect("a projection reads its own tables only").key
 }
 
-/// Brings the tables of a projection up to date, up to a thousand events at a time. Returns whether
-/// there was something to do.
+/// Applies new events to a projection's tables, in batches of up to 1,000. Returns whether any
+/// progress was made.
 pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> {
     let name = literal(P::NAME);
-    // The usual case costs one short query.
+    // Fast path: usually there are no new events, and one short query is enough.
     let is_up_to_date = format!(
         "select 1 from replica.projections where name = {name} and version = {} \
          and position >= (select last_value from replica.last_position)",
@@ -217,7 +219,7 @@ pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> 
         P::VERSION
     );
     transaction.batch_execute(&checkpoint).await?;
-    // Another program may run the same projection: it waits here.
+    // The row lock serialises clients that are running the same projection.
     let checkpoint =
         format!("select to_jsonb(p) from replica.projections as p where name = {name} for update");
     let checkpoint: Vec<Value> = texts(&transaction, &checkpoint)
@@ -230,7 +232,8 @@ pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> 
     let mut position = number("position").unwrap_or(-1);
     if version > Some(P::VERSION.into()) {
         return Err(Error::Outdated(format!(
-            "a later version of this program derives the tables of {}: update the program",
+            "projection {} is maintained by a newer version of this application; upgrade the \
+             application",
             P::NAME
         )));
     }
@@ -251,8 +254,8 @@ pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> 
         }
         progressed |= !events.is_empty();
         rows.write::<P>(&transaction).await?;
-        // A new projection reads all events in one transaction, so that its tables are never seen
-        // half full.
+        // A rebuild processes all events in one transaction, so that readers never see partially
+        // populated tables.
         if !is_rebuild || events.len() < BATCH as usize {
             break;
         }
@@ -267,8 +270,8 @@ pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> 
     Ok(progressed)
 }
 
-/// Derives the tables of a projection again, from the first event on. Others see the old rows until
-/// it is done.
+/// Rebuilds a projection's tables from the start of the log. Other sessions see the old rows until
+/// the rebuild commits.
 pub async fn rebuild<P: Projection>(client: &mut Client) -> Result<(), Error> {
     let name = literal(P::NAME);
     client
@@ -285,7 +288,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts the events of each subject, and forgets a subject that has ended.
+    /// Counts events per subject, and deletes the subject's row on an `ended` event.
     struct Counts;
 
     const COUNTS: Table = Table { name: "counts", key: "subject" };
@@ -338,8 +341,8 @@ mod tests {
         let why = rows.apply::<Counts>(&event("a", "counted", 2)).unwrap_err().to_string();
         assert_eq!(
             why,
-            "the event counted at position 1 has version 2, and this program knows versions up to \
-             1: update the program"
+            "event counted at position 1 has version 2, but this application supports only \
+             versions up to 1; upgrade the application"
         );
         assert_eq!(rows.of(&COUNTS).count(), 0);
     }

@@ -1,7 +1,7 @@
-//! The statements, for a connection of the caller's.
+//! Low-level event log operations that run on a connection supplied by the caller.
 //!
-//! All of them use the simple query protocol. So they also work through a pooler that gives every
-//! transaction another connection, and on a connection for replication.
+//! They all use the simple query protocol, so they also work through a transaction-mode pooler and
+//! on replication connections.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,18 +10,20 @@ use tokio_postgres::{GenericClient, SimpleQueryMessage};
 
 use super::{Error, NewEvent, StoredEvent};
 
-/// A text as SQL, whatever the settings of the session are.
+/// Quotes `text` as an SQL string literal that is valid regardless of
+/// `standard_conforming_strings`.
 #[must_use]
 pub fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-/// Appends these events, all or none, and returns the position of the last one.
+/// Appends events atomically, and returns the position of the last one.
 ///
-/// `expected` names the subjects on which the decision was based, each with the number of its last
-/// event. If there are more by now, nothing is appended, and the error is [`Error::Conflict`].
+/// `expected` maps each subject that the caller relied on to its last sequence number. If any of
+/// them has advanced since, nothing is appended and the call fails with [`Error::Conflict`].
 ///
-/// In a transaction, append at its end: until it has ended, no reader gets a later event.
+/// Inside a transaction, append as late as possible, because readers cannot see any later events
+/// until the transaction ends.
 pub async fn append(
     client: &impl GenericClient,
     events: &[NewEvent],
@@ -30,7 +32,7 @@ pub async fn append(
     let events = literal(&json(events)?);
     let mut call = format!("select replica.append_events({events}");
     if !expected.is_empty() {
-        write!(call, ", {}", literal(&json(expected)?)).expect("a String takes everything");
+        write!(call, ", {}", literal(&json(expected)?)).expect("writing to a String cannot fail");
     }
     call.push(')');
     let position = texts(client, &call).await?.into_iter().next();
@@ -38,8 +40,8 @@ pub async fn append(
     position.ok_or_else(|| Error::Database("PostgreSQL returned no position".into()))
 }
 
-/// Reads the next events after a position, at most so many. A reader that continues from the last
-/// position misses none, although events are appended at the same time.
+/// Reads up to `at_most` events after a position. A reader that resumes from the last position it
+/// received never skips an event, even with concurrent appends.
 pub async fn read_events(
     client: &impl GenericClient,
     after: i64,
@@ -67,7 +69,7 @@ async fn events(client: &impl GenericClient, query: &str) -> Result<Vec<StoredEv
     texts(client, query).await?.iter().map(|text| parsed(text)).collect()
 }
 
-/// The first column of the result, without nulls.
+/// Runs a query and returns the non-null values in its first column.
 pub(crate) async fn texts(client: &impl GenericClient, query: &str) -> Result<Vec<String>, Error> {
     let messages = client.simple_query(query).await?;
     let first = |message| {
@@ -78,7 +80,8 @@ pub(crate) async fn texts(client: &impl GenericClient, query: &str) -> Result<Ve
 }
 
 pub(crate) fn parsed<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, Error> {
-    serde_json::from_str(text).map_err(|why| Error::Database(format!("cannot read {text}: {why}")))
+    serde_json::from_str(text)
+        .map_err(|why| Error::Database(format!("could not parse {text}: {why}")))
 }
 
 pub(crate) fn json(value: &(impl serde::Serialize + ?Sized)) -> Result<String, Error> {

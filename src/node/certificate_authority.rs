@@ -1,8 +1,9 @@
-//! The private certificate authority (CA) of a cluster, and the certificates that it signs.
+//! A cluster's private certificate authority (CA) and the certificates it issues.
 //!
-//! There are two kinds. [`provide`] keeps a CA in a directory, with a certificate and key for every
-//! member and every person. Existing files are never overwritten, so a member that is added later
-//! gets a certificate of the same CA. A [`SharedSecret`] derives the CA instead, and needs no file.
+//! The CA can be managed in two ways. [`provide`] keeps it in a directory, together with a
+//! certificate and key for each member and user. Existing files are never overwritten, so members
+//! added later get certificates from the same CA. Alternatively, the CA can be derived from a
+//! [`SharedSecret`], which requires no files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -25,42 +26,43 @@ use crate::net::{Certificates, Pem, TlsError, verify_chain};
 /// The certificates to create.
 #[derive(Clone, Debug, Default)]
 pub struct CertificatePlan {
-    /// The name of the cluster.
+    /// The cluster name, which is part of every certificate's name.
     pub cluster: String,
     /// The members that need a certificate.
     pub nodes: Vec<NodeId>,
-    /// Host names and addresses of the HTTP API, of one member or (with `None`) of all members.
+    /// Host names and IP addresses for the HTTP API. Each applies to one member, or to all members
+    /// if paired with `None`.
     pub hosts: Vec<(Option<NodeId>, String)>,
-    /// The directory for the files.
+    /// The output directory, which is created if necessary.
     pub directory: PathBuf,
-    /// People and tools that need a certificate, beside `operator`.
+    /// The users and tools that need a certificate, in addition to `admin`.
     pub users: Vec<String>,
 }
 
 /// A file that `provide` has created or found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProvidedFile {
-    /// The certificate. Its key is next to it.
+    /// The certificate's path. The key has the same name with a `.key` extension.
     pub file: PathBuf,
     /// Whether the file already existed.
     pub kept: bool,
 }
 
-/// Why certificates cannot be made.
+/// An error from creating certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     /// A file cannot be read or written.
     #[error("{}: {cause}", file.display())]
     File {
-        /// The file.
+        /// The path that could not be accessed.
         file: PathBuf,
-        /// The error.
+        /// The underlying I/O error.
         cause: io::Error,
     },
-    /// Only one of two files that belong together exists.
+    /// A certificate exists without its key, or vice versa.
     #[error(
-        "{} exists, but {} does not; restore the missing file, or move the other one away to \
-         create both again",
+        "{} exists, but {} does not; restore the missing file, or move the remaining file \
+         elsewhere to regenerate both",
         present.display(),
         absent.display()
     )]
@@ -72,40 +74,43 @@ pub enum AuthorityError {
     },
     /// An existing certificate belongs to another member or cluster.
     #[error(
-        "{0}; use a directory of its own for each cluster, or move the file away to create a new one"
+        "{0}; use a separate directory for each cluster, or move the file elsewhere to \
+         generate a new one"
     )]
     Foreign(#[from] TlsError),
     /// The existing CA belongs to another cluster.
     #[error(
-        "{} is not the CA of the cluster {cluster} ({why}); use a directory of its own for each \
+        "{} is not the CA for cluster {cluster} ({why}); use a separate directory for each \
          cluster",
         file.display()
     )]
     ForeignAuthority {
         /// The CA's certificate.
         file: PathBuf,
-        /// The cluster.
+        /// The cluster for which certificates were requested.
         cluster: String,
-        /// The reason.
+        /// The verification error.
         why: String,
     },
-    /// A certificate cannot contain this host.
-    #[error("`{0}` is not a host name or address that a certificate can contain; remove it")]
+    /// The host name is malformed, or is in the domain reserved for members.
+    #[error("\"{0}\" is not a valid host name or address for a certificate; remove it")]
     Host(String),
-    /// A person cannot have this name.
-    #[error("`{0}` cannot be the name of a user; use letters, digits and hyphens, as in `alice`")]
+    /// The user name is malformed or reserved.
+    #[error(
+        "invalid user name \"{0}\"; use lowercase letters, digits and hyphens, as in \"alice\""
+    )]
     User(String),
     /// The cryptographic library returned an error.
-    #[error("cannot create a certificate: {0}")]
+    #[error("could not create a certificate: {0}")]
     Making(#[from] rcgen::Error),
 }
 
-/// Creates the files that are missing, the CA first, and returns all files.
+/// Creates any missing certificates, starting with the CA, and returns both new and existing ones.
 pub fn provide(wanted: &CertificatePlan) -> Result<Vec<ProvidedFile>, AuthorityError> {
     provide_with(wanted, None)
 }
 
-/// The same. A new CA follows from this secret, if there is one.
+/// Like [`provide`], but a new CA is derived from `secret` if one is given.
 pub fn provide_with(
     wanted: &CertificatePlan,
     secret: Option<&SharedSecret>,
@@ -126,7 +131,8 @@ pub fn provide_with(
     for node in &wanted.nodes {
         let own = hosts.iter().filter(|(whose, _)| whose.is_none_or(|whose| whose == *node));
         let own = own.map(|(_, host)| host.clone()).collect();
-        // On the member's host, the key belongs to root, and the node reads it through its group.
+        // On the member's host, the key is owned by root and the node reads it through group
+        // permissions.
         let pair = key_pair_files(directory, &node.to_string(), 0o640, || {
             issue(&issuer, &member_name(*node, &wanted.cluster), own)
         })?;
@@ -152,15 +158,17 @@ fn user_name(user: &str, cluster: &str) -> Result<String, AuthorityError> {
     if is_valid { Ok(name) } else { Err(AuthorityError::User(user.to_owned())) }
 }
 
-/// A secret that all members have, and from which each derives the same CA. Its holder can issue
-/// any certificate.
+/// A secret shared by all members, from which each derives the same CA. Anyone who has the secret
+/// can issue any certificate.
 ///
-/// While it is being replaced, it has several words. The first one signs, and all are trusted.
+/// During rotation, the value consists of two secrets separated by whitespace. The first is used
+/// for signing, and both are trusted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SharedSecret(Vec<String>);
 
 impl SharedSecret {
-    /// Refuses a weak secret: everybody who sees a certificate can test guesses.
+    /// Parses a secret and rejects weak ones, because anyone who sees a certificate can test
+    /// guesses offline.
     pub fn new(text: &str) -> anyhow::Result<Self> {
         let is_strong = |word: &str| {
             let word = word.as_bytes();
@@ -177,7 +185,7 @@ impl SharedSecret {
         )
     }
 
-    /// A new certificate with this name, in memory. It also contains those of `hosts` that it can.
+    /// Issues an in-memory certificate for `name` and `hosts`, skipping any hosts that are invalid.
     pub fn issue(
         &self,
         cluster: &str,
@@ -195,7 +203,7 @@ impl SharedSecret {
     }
 }
 
-/// A value that only somebody who knows the secret can compute.
+/// Derives key material from the secret using HKDF.
 fn derive(secret: &str, cluster: &str, purpose: &str) -> [u8; 32] {
     let key = hkdf::Salt::new(hkdf::HKDF_SHA256, b"pg_replica").extract(secret.as_bytes());
     let mut value = [0; 32];
@@ -207,7 +215,7 @@ fn derive(secret: &str, cluster: &str, purpose: &str) -> [u8; 32] {
 
 /// The CA's key, which is the same on every member that knows the secret.
 fn derived_key(secret: &str, cluster: &str) -> Result<KeyPair, AuthorityError> {
-    // Almost every value is a valid key. If one is not, the next one is taken.
+    // Almost every value is a valid P-256 key. In the rare case that one is not, try the next.
     let valid = (0..u32::MAX).find_map(|attempt| {
         let value = derive(secret, cluster, &format!("authority {attempt}"));
         p256::SecretKey::from_slice(&value).ok()
@@ -218,7 +226,7 @@ fn derived_key(secret: &str, cluster: &str) -> Result<KeyPair, AuthorityError> {
 
 fn authority_params(cluster: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
-    // Must not change: certificates name their CA by it.
+    // Do not change this name, because existing certificates refer to it as their issuer.
     let name = format!("authority of the cluster {cluster}");
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -255,8 +263,8 @@ fn provide_authority(
     Ok((issuer, pair))
 }
 
-/// Creates a certificate and its key. It does not expire in practice: a cluster must not stop
-/// because a date has passed or a clock is wrong.
+/// Creates a certificate and its key. The certificate effectively never expires, so that neither a
+/// missed renewal nor a wrong clock can take the cluster down.
 fn issue(
     issuer: &Issuer<'static, KeyPair>,
     name: &str,
@@ -302,7 +310,7 @@ fn key_pair_files(
 /// Writes a new file and syncs it. Fails if the file exists.
 fn write_new(file: &Path, text: &str, mode: u32) -> io::Result<()> {
     let mut new = OpenOptions::new().write(true).create_new(true).mode(mode).open(file)?;
-    // Whatever the umask is.
+    // Set the mode explicitly, since the umask may have cleared some bits.
     new.set_permissions(fs::Permissions::from_mode(mode))?;
     new.write_all(text.as_bytes())?;
     new.sync_all()
@@ -318,8 +326,8 @@ pub fn is_certifiable(host: &str) -> bool {
     host_name(host).is_ok()
 }
 
-/// A host name or address as it is written in a certificate. Names in the members' domain are
-/// refused: with such a certificate, one member could pretend to be another.
+/// Converts a host name or address to a subject alternative name. Names in the members' domain are
+/// rejected, because they would let one member impersonate another.
 fn host_name(host: &str) -> Result<SanType, AuthorityError> {
     let refused = || AuthorityError::Host(host.to_owned());
     let plain = host.trim_end_matches('.').to_ascii_lowercase();
@@ -522,7 +530,7 @@ mod tests {
         let directory = AuthorityDirectory::new("authority-foreign");
         provide(&directory.wanted("other", &[1])).unwrap();
         let why = provide(&directory.wanted("main", &[2])).unwrap_err().to_string();
-        assert!(why.contains("not the CA of the cluster main"), "{why}");
+        assert!(why.contains("not the CA for cluster main"), "{why}");
         assert!(!directory.0.join("n2.crt").exists());
     }
 

@@ -1,9 +1,9 @@
-//! A limit on open connections that idle clients cannot use up.
+//! A connection limit that idle clients cannot exhaust.
 //!
-//! A new connection is *unidentified* until its rights were checked: it is from a member, or has an
-//! request that its author may give. If all slots are taken, a new connection replaces the oldest
-//! unidentified one. So strangers can never keep out a member or a load balancer. Only the newest
-//! few connections of each member count as identified.
+//! A new connection is *unidentified* until it authenticates as a member or sends an authorised
+//! request. When all slots are taken, a new connection evicts the oldest unidentified one, so
+//! unauthenticated clients can never lock out a member or a load balancer. Only each member's most
+//! recent connections are protected from eviction.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,13 +18,14 @@ use tokio::sync::oneshot;
 use crate::net::PeerWarnings;
 use crate::sockets::{IpAddr, Sockets};
 
-/// Twice as many connections as a member usually has to another.
+/// The number of protected connections per member, which is twice what a member normally opens to
+/// one peer.
 const IDENTIFIED_PER_MEMBER: usize = 8;
 /// The pause after a failed `accept`, usually because the process has no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections until the future is dropped, and serves up to `max` of them, each in a task
-/// of its own. `port` names the listener in the log.
+/// Accepts connections until the future is dropped, and serves up to `max` of them concurrently in
+/// separate tasks. `port` identifies the listener in log messages.
 pub(super) async fn accept_all<S: Sockets, Served>(
     listener: S::Listener,
     port: &'static str,
@@ -39,20 +40,21 @@ pub(super) async fn accept_all<S: Sockets, Served>(
         let (stream, from) = match S::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
-                warnings.warn(port, &format!("cannot accept connections: {error}; retrying"));
+                warnings.warn(port, &format!("could not accept a connection: {error}; retrying"));
                 S::Rt::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         let Some((slot, evicted)) = slots.acquire() else {
-            warnings.warn(port, &format!("refused a connection from {from}: {max} are open"));
+            warnings
+                .warn(port, &format!("refused a connection from {from}: limit of {max} reached"));
             continue;
         };
         let served = serve(stream, from, slot);
         drop(S::Rt::spawn(async move {
             tokio::select! {
                 biased;
-                Ok(()) = evicted => tracing::debug!("{port}: closed the idle connection of {from}"),
+                Ok(()) = evicted => tracing::debug!("{port}: evicted a connection from {from}"),
                 end = served => if let Err(why) = end {
                     tracing::debug!("{port}: the connection from {from} failed: {why}");
                 },
@@ -61,7 +63,7 @@ pub(super) async fn accept_all<S: Sockets, Served>(
     }
 }
 
-/// The slots of one listener. Clones share them.
+/// A shared handle to one listener's slot table.
 #[derive(Clone)]
 struct ConnectionSlots(Arc<SlotTable>);
 
@@ -90,20 +92,19 @@ enum SlotHolder {
     Member(NodeId),
 }
 
-/// The slot of one connection. Dropping it frees the slot.
+/// A slot held by one connection, and released on drop.
 pub(super) struct ConnectionSlot {
     slots: ConnectionSlots,
     number: u64,
 }
 
 impl ConnectionSlots {
-    /// Allows at most `max` connections.
     fn new(max: usize) -> Self {
         Self(Arc::new(SlotTable { max, open: Mutex::default() }))
     }
 
-    /// Takes a slot for a new connection; `None` if identified clients use all of them. The
-    /// receiver is told when this connection has to make room for a new one.
+    /// Acquires a slot for a new connection, or returns `None` if identified clients hold them all.
+    /// The returned receiver fires if this connection is evicted.
     fn acquire(&self) -> Option<(ConnectionSlot, oneshot::Receiver<()>)> {
         let mut open = self.open();
         if open.by_number.len() >= self.0.max {
@@ -111,7 +112,7 @@ impl ConnectionSlots {
                 open.by_number.iter().find(|(_, it)| it.holder == SlotHolder::Unidentified);
             let oldest = *oldest?.0;
             if let Some(oldest) = open.by_number.remove(&oldest) {
-                // An error means that the connection has just ended by itself.
+                // An error means that the connection has already closed.
                 let _ = oldest.evict.send(());
             }
         }
@@ -129,15 +130,15 @@ impl ConnectionSlots {
 }
 
 impl ConnectionSlot {
-    /// Marks the client as identified: the connection cannot be evicted any more.
+    /// Marks the client as identified, which protects the connection from eviction.
     pub(super) fn mark_identified(&self) {
         if let Some(own) = self.slots.open().by_number.get_mut(&self.number) {
             own.holder = SlotHolder::Identified;
         }
     }
 
-    /// The same for a client with the certificate of `node`, whose older connections may lose that
-    /// protection.
+    /// Protects a connection that has authenticated as `node`. That member's oldest connections may
+    /// lose their protection as a result.
     pub(super) fn mark_as_member(&self, node: NodeId) {
         let open = &mut self.slots.open().by_number;
         if let Some(own) = open.get_mut(&self.number) {
@@ -172,7 +173,7 @@ mod tests {
         let (fourth, _) = slots.acquire().unwrap();
         let evicted = || [&one, &two, &three].map(|one| one.clone().now_or_never() == Some(Ok(())));
         assert_eq!(evicted(), [false, true, false]);
-        // The fourth connection has its slot already: this frees none.
+        // This frees nothing, because the slot has already been given to the fourth connection.
         drop(second);
         third.mark_identified();
         fourth.mark_identified();

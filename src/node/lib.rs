@@ -1,12 +1,12 @@
-//! A node of `pg_replica`: the code that runs both in production and in the simulator.
+//! The parts of the `pg_replica` node that run both in production and in the simulator.
 //!
 //! Read the modules in this order:
 //!
-//! 1. [`mod@env`]: the traits for everything outside: clock, disk, network, PostgreSQL, guard.
-//! 2. [`runtime`]: the event loop around the protocol, and Raft.
-//! 3. [`api`]: the HTTP interface. [`event_log`]: the cluster's history as events.
-//! 4. [`net`] and [`http`]: connections between members and from operators, over [`sockets`], with
-//!    the certificates of [`certificate_authority`].
+//! 1. [`mod@env`] defines traits for the clock, the disk, the network, PostgreSQL and the guard.
+//! 2. [`runtime`] contains Raft and the event loop that drives the protocol.
+//! 3. [`api`] implements the HTTP API, and [`event_log`] converts the cluster's history to events.
+//! 4. [`net`] and [`http`] handle connections from members and operators, using [`sockets`] and the
+//!    certificates issued by [`certificate_authority`].
 
 pub mod api;
 pub mod certificate_authority;

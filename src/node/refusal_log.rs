@@ -1,4 +1,4 @@
-//! Logs refused requests, without letting a stranger fill the log.
+//! Logs refused requests, with rate limiting so that an untrusted client cannot flood the log.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pg_replica_protocol::ids::Moment;
 
-/// The same refusal is logged once in this time.
+/// Identical refusals are logged only once per period.
 const PERIOD: Duration = Duration::from_mins(1);
-/// So many different ones are logged in that time. The others are counted.
+/// Maximum number of distinct refusals logged per period. The rest are only counted.
 const LINES_MAX: usize = 100;
 
-/// The refusals of one port.
+/// The rate limiter for one listening port.
 #[derive(Debug, Default)]
 pub(crate) struct RefusalLog(Mutex<RecentRefusals>);
 
@@ -35,7 +35,7 @@ impl RefusalLog {
         // Writing to the log may block.
         drop(recent);
         if suppressed > 0 {
-            tracing::warn!("refused {suppressed} more requests in the minute of the last refusal");
+            tracing::warn!("suppressed {suppressed} earlier log messages about refused requests");
         }
         if is_new {
             tracing::warn!("{line}");

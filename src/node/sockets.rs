@@ -1,4 +1,4 @@
-//! TCP connections, with the tasks and timers that serve them.
+//! An abstraction over TCP connections and the async runtime that serves them.
 //!
 //! The network between members and the HTTP server use only the traits in this file. The simulator
 //! implements them with simulated connections, which can fail in ways that a test on a real network
@@ -37,7 +37,7 @@ pub trait Sockets: Clone + fmt::Debug + Send + Sync + 'static {
     ) -> impl Future<Output = io::Result<(Self::Stream, IpAddr)>> + Send;
 }
 
-/// An open connection. Written data is sent at once, without waiting for more.
+/// An open connection that sends written data immediately, without coalescing small writes.
 pub trait Socket: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin + 'static {
     /// The address of this end.
     fn local_address(&self) -> io::Result<IpAddr>;
@@ -66,16 +66,16 @@ impl Sockets for Tcp {
 
     async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, IpAddr)> {
         let (stream, from) = listener.accept().await?;
-        // This fails only if the connection has already ended, which its handler will notice.
+        // This fails only if the connection is already closed, which its handler will detect.
         let _ = set_tcp_options(&stream);
         Ok((stream, from.ip()))
     }
 }
 
-/// Disables delays that would cost lease time. Data is sent at once, and a lost packet is sent
-/// again about every 200 ms; by default TCP doubles that interval each time.
+/// Disables TCP delays that would eat into a lease. Nagle's algorithm is turned off, and a lost
+/// packet is retransmitted about every 200 ms instead of with exponential backoff.
 fn set_tcp_options(stream: &TcpStream) -> io::Result<()> {
-    // An error means that the kernel does not support this option. Then its default applies.
+    // If the kernel does not support this option, fall back to its default behaviour.
     let _ = set_tcp_thin_linear_timeouts(stream, true);
     stream.set_nodelay(true)
 }
@@ -94,8 +94,7 @@ impl Socket for TcpStream {
     }
 }
 
-/// The node's Unix socket, through which the SQL functions of its own PostgreSQL reach the HTTP
-/// interface.
+/// The node's Unix socket, which the extension's SQL functions use to reach the HTTP API.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Local;
 
@@ -125,7 +124,7 @@ impl Socket for UnixStream {
     }
 
     async fn peek(&self, _into: &mut [u8]) -> io::Result<usize> {
-        // Only a server with TLS needs it, and these connections do not use TLS.
+        // Peeking is needed only to detect TLS, which these connections never use.
         Err(io::ErrorKind::Unsupported.into())
     }
 }

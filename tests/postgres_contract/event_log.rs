@@ -236,10 +236,7 @@ fn an_event_is_appended_once_and_only_if_nobody_else_was_faster() {
         let expected = |count| BTreeMap::from([("a".to_owned(), count)]);
         let late = append(&app, &[event("a")], &expected(0)).await.unwrap_err();
         assert!(matches!(late, Error::Conflict(_)) && late.is_transient(), "{late}");
-        assert_eq!(
-            late.to_string(),
-            "a has 1 events, and 0 were expected: somebody else has appended some"
-        );
+        assert_eq!(late.to_string(), "a has 1 events, but 0 were expected");
         append(&app, &[event("a")], &expected(1)).await.unwrap();
         // A repetition is recognised although the subject has changed since.
         let again = append(&app, std::slice::from_ref(&first), &expected(0)).await.unwrap();
@@ -286,6 +283,6 @@ fn the_log_is_updated_while_older_programs_use_it() {
         assert_eq!(why, "only a superuser can create or update the event log");
         superuser.batch_execute("drop schema replica cascade").await.unwrap();
         let why = append(&app, &[event("a")], &BTreeMap::new()).await.unwrap_err().to_string();
-        assert!(why.contains("a superuser has to create or update the event log"), "{why}");
+        assert!(why.contains("as a superuser to create or update the event log"), "{why}");
     });
 }

@@ -1,9 +1,8 @@
-//! A small control plane: tenants get cores on machines, and give them back.
+//! A small control plane that allocates CPU cores on machines to tenants.
 //!
-//! It allocates and releases at random with several workers for some seconds, also while the
-//! cluster fails over, and then checks the result: every command was carried out exactly once, no
-//! machine ever gave away more cores than it has, and the tables can be derived again from the
-//! events.
+//! Several workers allocate and release cores at random for a few seconds, continuing through any
+//! failover. The example then verifies that every command was executed exactly once, that no
+//! machine was ever overcommitted, and that the tables can be rebuilt from the events.
 //!
 //! Start `cargo run --bin node`, which prints a connection string, and pass it here:
 //!
@@ -42,7 +41,7 @@ const CORES: u64 = 16;
 const TENANTS: u64 = 5;
 const WORKERS: u64 = 4;
 
-/// What the events contain.
+/// The payload of `allocated` and `released` events.
 #[derive(Serialize, Deserialize)]
 struct Allocation {
     tenant: String,
@@ -75,7 +74,7 @@ impl LogCommand for AddMachine {
     }
 }
 
-/// Gives a tenant cores on a machine, if there are enough.
+/// Allocates cores on a machine to a tenant, if enough are free.
 struct Allocate(Allocation);
 
 impl LogCommand for Allocate {
@@ -93,7 +92,7 @@ impl LogCommand for Allocate {
     }
 }
 
-/// Takes all cores of a tenant on a machine back.
+/// Releases all of a tenant's cores on a machine.
 struct Deallocate {
     tenant: String,
     machine: String,
@@ -121,7 +120,7 @@ impl LogCommand for Deallocate {
 fn used<'a>(events: impl Iterator<Item = &'a StoredEvent>) -> Result<BTreeMap<String, u64>, Error> {
     let mut used: BTreeMap<String, u64> = BTreeMap::new();
     for event in events.filter(|event| ["allocated", "released"].contains(&event.kind.as_str())) {
-        // An event of a later version stops the program. It could misunderstand it.
+        // Fail on an event with a newer version rather than risk misinterpreting it.
         let Allocation { tenant, cores, .. } = event.data(1)?;
         let of_tenant = used.entry(tenant).or_default();
         let is_more = event.kind == "allocated";
@@ -130,7 +129,7 @@ fn used<'a>(events: impl Iterator<Item = &'a StoredEvent>) -> Result<BTreeMap<St
     Ok(used)
 }
 
-/// The table `machines`: how many cores each machine has, and has given away.
+/// Maintains the `machines` table, which holds each machine's total and allocated cores.
 struct Machines;
 
 const TABLE: Table = Table { name: "public.machines", key: "machine" };
@@ -164,7 +163,7 @@ impl Projection for Machines {
     }
 }
 
-/// What a worker has seen.
+/// One worker's results.
 #[derive(Default)]
 struct Work {
     carried_out: Vec<Uuid>,
@@ -199,7 +198,7 @@ async fn work(database: Config, number: u64, until: Instant) -> Result<Work, Err
     Ok(done)
 }
 
-/// The table as text, to compare it.
+/// Dumps the table as text for comparison.
 async fn table(log: &mut EventLog) -> Result<String, Error> {
     let rows = log.client().await?.query("select m::text from public.machines m order by 1", &[]);
     Ok(rows.await?.iter().map(|row| row.get::<_, String>(0) + "\n").collect())
@@ -262,7 +261,7 @@ pub(crate) async fn run(
                 _ => {}
             }
             if *allocated > CORES {
-                return Err(format!("{} gave away {allocated} cores", event.subject).into());
+                return Err(format!("{} is overcommitted: {allocated} cores", event.subject).into());
             }
         }
     }
@@ -274,7 +273,7 @@ pub(crate) async fn run(
     let before = table(&mut log).await?;
     log.rebuild::<Machines>().await?;
     if table(&mut log).await? != before {
-        return Err("the derived table differs after it was derived again".into());
+        return Err("the rebuilt table differs from the original".into());
     }
     Ok(format!(
         "{} commands carried out exactly once, {refused} refused; the longest took {} ms\n\

@@ -1,4 +1,4 @@
-//! Measures how many events per second several clients append, and how far a subscriber is behind.
+//! Measures append throughput with several concurrent clients, and the lag of a subscriber.
 //!
 //! ```text
 //! cargo run --release -p pg_replica_events --example throughput -- \
@@ -17,13 +17,13 @@ use tokio_postgres::Config;
 
 #[derive(Parser)]
 struct ThroughputArgs {
-    /// Connection string. The role has to be a superuser, because the program creates the log.
+    /// Connection string. The role must be a superuser, because this example creates the event log.
     #[arg(long)]
     database: Config,
-    /// How many clients append at the same time.
+    /// Number of concurrent clients.
     #[arg(long, default_value_t = 16)]
     clients: u64,
-    /// For how long.
+    /// Duration of the run, in seconds.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
 }
@@ -40,7 +40,7 @@ async fn append(database: Config, client: u64, until: Instant) -> Result<u64, Er
     Ok(count)
 }
 
-/// Reads until there is no new event for a second. Returns the delays, sorted.
+/// Reads events until none has arrived for a second, and returns their sorted delivery delays.
 async fn subscribe(database: Config, mut position: i64) -> Result<Vec<Duration>, Error> {
     let mut log = EventLog::new(database);
     let mut delays = Vec::new();

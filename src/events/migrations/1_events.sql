@@ -1,5 +1,6 @@
--- The events. Only a superuser owns anything here, so nobody else can change the tables, the trigger or
--- the functions. Other roles append through append_events(), which runs with the owner's rights.
+-- The event log. All objects are owned by a superuser, so other roles cannot alter the tables, the
+-- trigger or the functions. They append through append_events(), which runs with the owner's
+-- privileges.
 
 CREATE TABLE replica.events (
     position bigint PRIMARY KEY,
@@ -21,10 +22,10 @@ COMMENT ON COLUMN replica.events.id IS 'idempotency key chosen by the client; a 
 COMMENT ON COLUMN replica.events.actor IS 'who caused the event, as reported by the application';
 COMMENT ON COLUMN replica.events.login IS 'session user that appended the event; cannot be set by the application';
 
--- The last position. Positions have the form ERA 000000000000, and every timeline has an era of its own:
--- a failover can lose the last events in async mode, and somebody may have read them, so their positions
--- must not be used again. The era is the number of the timeline, plus an offset if the database was moved
--- to a new cluster, whose timelines begin at 1.
+-- The last position assigned. A position is era * 10^12 + counter, and each timeline has its own
+-- era. This prevents positions from being reused when a failover in async mode loses events that a
+-- client has already read. The era is the timeline ID, plus an offset if the database was moved to
+-- a new cluster, where timeline IDs restart at 1.
 CREATE SEQUENCE replica.last_position MINVALUE 0 START 0;
 CREATE SEQUENCE replica.era_offset MINVALUE 0 START 0;
 SELECT nextval('replica.last_position'), nextval('replica.era_offset');
@@ -34,7 +35,7 @@ LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     last_era bigint;
 BEGIN
-    -- Not a lock of the transaction: nobody has to wait until it ends.
+    -- Use a session-level lock, so that other sessions need not wait for this transaction to end.
     PERFORM pg_advisory_lock(1380274254, 0);
     BEGIN
         last_era := pg_sequence_last_value('replica.last_position') / 1000000000000;
@@ -62,17 +63,17 @@ END
 $$;
 CREATE TRIGGER refuse_change BEFORE UPDATE OR DELETE OR TRUNCATE ON replica.events
     FOR EACH STATEMENT EXECUTE FUNCTION replica.refuse_change();
--- Also for sessions that switch ordinary triggers off (session_replication_role).
+-- Fire even in sessions that disable ordinary triggers with session_replication_role.
 ALTER TABLE replica.events ENABLE ALWAYS TRIGGER refuse_change;
 
--- An event gets its position before its transaction commits, so an event with a later position can become
--- visible first. That is why every appending transaction holds a shared advisory lock until it ends. The keys
--- of the lock are 1380274252 and the position that was the last one before this transaction appended.
--- read_events() returns no event after the lowest position that is locked. Appending transactions do not
--- wait for each other.
+-- Positions are assigned before commit, so event 11 can become visible before event 10, and a naive
+-- reader would skip event 10. To prevent this, every appending transaction holds a shared advisory
+-- lock keyed by 1380274252 and the last position assigned before it started appending.
+-- read_events() returns nothing beyond the lowest locked position. Because the lock is shared,
+-- appending transactions do not block each other.
 --
--- Only events of one subject are appended one after the other: their transactions hold an exclusive lock with
--- the keys 1380274253 and a hash of the subject.
+-- Only appends to the same subject are serialised, by an exclusive lock keyed by 1380274253 and a
+-- hash of the subject.
 
 CREATE FUNCTION replica.append_events(new_events jsonb, expected jsonb DEFAULT '{}') RETURNS bigint
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
@@ -101,14 +102,14 @@ BEGIN
         RAISE EXCEPTION 'the arguments of append_events() must not be null'
             USING ERRCODE = 'null_value_not_allowed';
     END IF;
-    -- An event that others have seen must survive a crash of the server.
+    -- An event that other sessions have seen must survive a server crash.
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
     IF total = 1 AND expected = '{}' THEN
         PERFORM pg_advisory_xact_lock(1380274253, hashtext(new_events->0->>'subject'));
     ELSE
-        -- In order, to prevent deadlocks.
+        -- Take the locks in sorted order to prevent deadlocks.
         FOR lock_key IN
             SELECT DISTINCT hashtext(subjects.name) FROM (
                 SELECT e->>'subject' FROM jsonb_array_elements(new_events) AS e
@@ -118,7 +119,7 @@ BEGIN
         END LOOP;
     END IF;
 
-    -- A repetition: the events of one call are appended together or not at all.
+    -- Detect a retry. Looking up the first ID is enough, because each call appends atomically.
     event_id := new_events->0->>'id';
     IF event_id IS NOT NULL THEN
         PERFORM FROM replica.events AS e WHERE e.id = event_id;
@@ -199,8 +200,9 @@ BEGIN
         RAISE EXCEPTION 'read_events() requires isolation level READ COMMITTED'
             USING ERRCODE = 'invalid_transaction_state';
     END IF;
-    -- These three steps need this order, and each a snapshot of its own. The locks have the last 32 bits
-    -- of their positions. Those after `last` were taken since the first step, and do not matter.
+    -- These three steps must run in this order, each with its own snapshot. A lock key holds only
+    -- the low 32 bits of a position. Locks beyond `last` were taken after the first step, and can
+    -- be ignored.
     SELECT last_value INTO last FROM replica.last_position;
     IF last <= after THEN
         RETURN;

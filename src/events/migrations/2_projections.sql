@@ -1,4 +1,4 @@
--- How far each projection has come.
+-- Tracks the progress of each projection.
 
 CREATE TABLE replica.projections (
     name text PRIMARY KEY,

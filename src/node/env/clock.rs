@@ -1,19 +1,19 @@
-//! The clocks of a host.
+//! Access to the host's clocks.
 
 use std::future::Future;
 
 use pg_replica_protocol::ids::Moment;
 
-/// The clocks of a host.
+/// A host's monotonic clock and wall clock.
 pub trait Clock: Clone + Send + Sync + 'static {
-    /// The monotonic clock. It also runs while the host is suspended (`CLOCK_BOOTTIME`, not
-    /// `CLOCK_MONOTONIC`), so a lease can expire during a suspend.
+    /// Reads the monotonic clock. It keeps running while the host is suspended (`CLOCK_BOOTTIME`,
+    /// not `CLOCK_MONOTONIC`), so a suspend cannot prolong a lease.
     fn now(&self) -> Moment;
 
-    /// The wall clock, in milliseconds since 1970. It can jump in both directions. It is shown to
-    /// people and is part of IDs, but no decision depends on it.
+    /// Reads the wall clock, in milliseconds since the Unix epoch. It can jump in either direction,
+    /// so it is used for display and in IDs, but never for decisions.
     fn wall_ms(&self) -> u64;
 
-    /// Returns at `deadline` or later, never earlier. Harmless to cancel.
+    /// Sleeps until `deadline` or later, never earlier. This method is cancellation-safe.
     fn sleep_until(&self, deadline: Moment) -> impl Future<Output = ()> + Send;
 }

@@ -6,32 +6,32 @@ use std::future::Future;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskError {
     /// The operating system returned an error.
-    #[error("cannot open {file}: {cause}")]
+    #[error("could not open {file}: {cause}")]
     Open {
         /// The file's name.
         file: String,
-        /// The error.
+        /// The operating system's error message.
         cause: String,
     },
 }
 
-/// The disk of a host, as far as the node uses it.
+/// The disk operations that the node needs for its own files.
 pub trait Disk: Clone + Send + Sync + 'static {
-    /// An open file, in the form that the embedded database (redb) needs: read, write at an offset,
-    /// set the length, sync.
+    /// An open file that supports the operations redb needs: positional reads and writes, resizing
+    /// and syncing.
     ///
-    /// A write is durable only after the next sync. After a crash, any part of the writes since the
-    /// last sync may be on disk, cut off at any byte.
+    /// A write is durable only after the next sync. After a crash, any subset of the unsynced
+    /// writes may be on disk, and each may be torn at any byte.
     type File: redb::StorageBackend;
 
-    /// Opens the file `name`, and creates an empty one if it does not exist. The file's name is
-    /// durable when this returns.
+    /// Opens the file `name`, creating it if it does not exist. The directory entry is durable when
+    /// this returns.
     ///
     /// Two calls return two handles to the same file. The caller opens each file once per process.
     fn open(&self, name: &str) -> Result<Self::File, DiskError>;
 
-    /// A text that stays the same until the host boots again, or another file takes the name
-    /// `name`. `None` if that cannot be found out.
+    /// Returns an opaque token that changes when the host reboots or the file `name` is replaced,
+    /// or `None` if this cannot be determined.
     fn boot_mark(&self, name: &str) -> Option<String>;
 
     /// Runs `work`, which reads, writes and syncs files and may block.

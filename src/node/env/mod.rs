@@ -1,13 +1,13 @@
-//! Everything that a node needs from outside, as traits.
+//! Traits for everything that a node needs from the outside world.
 //!
-//! Two sets of types implement these traits: `src/host` with a real host, and the simulator
-//! with simulated ones. All time, randomness, disk access and network traffic goes through here, so
-//! the same node code runs in both, and a simulation can be repeated exactly.
+//! There are two implementations: `src/host` for real hosts, and the simulator. All access to time,
+//! randomness, disks and the network goes through these traits, so the same node code runs in both,
+//! and simulations are exactly reproducible.
 //!
-//! The documentation of each method is its contract. It says what the method does, what is durable
-//! when it returns, what a cancelled call may leave behind, and whether a second call is harmless.
-//! *Cancelled* means that the caller dropped the future. *Durable* means that it survives a power
-//! loss.
+//! Each method's documentation is its contract. It states what the method does, what is durable on
+//! return, what a cancelled call may leave behind, and whether the method is idempotent.
+//! *Cancelled* means that the caller dropped the future, and *durable* means that the change
+//! survives a power failure.
 
 mod clock;
 mod disk;
@@ -23,22 +23,21 @@ pub use guard::{Guard, GuardError};
 pub use network::{Incoming, IsKnown, Network, NetworkError, Peer, ReplyTo};
 pub use postgres::Postgres;
 
-/// The environment of one node: all the traits together.
+/// Bundles the implementations of all the environment traits for one node.
 pub trait Env: Clone + Send + Sync + 'static {
-    /// Tasks, timers and channels, in the form that the Raft library needs. The node's own loops
-    /// use the same runtime.
+    /// The async runtime, which provides tasks, timers and channels to both openraft and the node.
     type Rt: openraft_rt::AsyncRuntime + Send + Sync;
     /// The host's clocks.
     type Clock: Clock;
-    /// Messages to other members.
+    /// The transport for messages between members.
     type Network: Network;
     /// The node's own files. PostgreSQL's files are not accessed through this.
     type Disk: Disk;
     /// The PostgreSQL server on this host.
     type Postgres: Postgres;
-    /// The process that kills PostgreSQL when its lease ends.
+    /// The process that kills PostgreSQL when its lease expires.
     type Guard: Guard;
-    /// Random numbers.
+    /// The source of all randomness, including store IDs and request stamps.
     type Entropy: Entropy;
 
     /// This host's clocks.
@@ -51,6 +50,6 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn postgres(&self) -> Option<&Self::Postgres>;
     /// This host's guard; `None` on a witness.
     fn guard(&self) -> Option<&Self::Guard>;
-    /// This host's random numbers.
+    /// This host's random number generator.
     fn entropy(&self) -> &Self::Entropy;
 }

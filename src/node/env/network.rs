@@ -9,11 +9,11 @@ use pg_replica_protocol::ids::{NodeId, StoreId};
 /// The member that a request is sent to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The member.
+    /// The member ID that the peer's certificate must match.
     pub node: NodeId,
-    /// The address of its node, such as `10.0.0.2:7400`.
+    /// The node's address, such as `10.0.0.2:7400`.
     pub address: String,
-    /// The store ID that it is expected to have; zero if the caller does not know it yet.
+    /// The peer's expected store ID, or zero to skip the check.
     pub store_id: StoreId,
 }
 
@@ -21,17 +21,19 @@ pub struct Peer {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
     /// Nothing was sent, or the peer refused the connection. The request had no effect.
-    #[error("cannot connect to {0}")]
+    #[error("could not connect to {0}")]
     Unreachable(NodeId),
-    /// A node runs at that address, but one side does not trust the other's certificate. The
+    /// A node is running at that address, but one side does not trust the other's certificate. The
     /// request had no effect.
-    #[error("{0} answers, but TLS fails because of a certificate; check the CA on both hosts")]
+    #[error(
+        "{0} is reachable, but TLS certificate verification failed; check the CA on both hosts"
+    )]
     Untrusted(NodeId),
     /// The deadline passed. The request may have been carried out.
-    #[error("{0} did not answer in time")]
+    #[error("{0} did not respond in time")]
     TimedOut(NodeId),
-    /// The node at that address has another store ID than expected: its disk was replaced, or the
-    /// address belongs to another node now. The request had no effect.
+    /// The peer has an unexpected store ID, because its disk was replaced or the address now
+    /// belongs to another node. The request had no effect.
     #[error(
         "{0} has a different store ID than the cluster has on record (was its disk replaced?); \
          remove the member and add it under a new number"
@@ -40,7 +42,7 @@ pub enum NetworkError {
 }
 
 impl NetworkError {
-    /// Whether the request may have been carried out although no response came.
+    /// Whether the request may have been executed even though no response arrived.
     #[must_use]
     pub fn outcome_unknown(&self) -> bool {
         matches!(self, Self::TimedOut(_))
@@ -68,28 +70,28 @@ impl<R> fmt::Debug for ReplyTo<R> {
     }
 }
 
-/// A request that has arrived.
+/// A request received from another node.
 #[derive(Debug)]
 pub struct Incoming<Q, R> {
-    /// The sender.
+    /// The sender's authenticated member ID.
     pub from: NodeId,
     /// The IP address that the request came from.
     pub source: String,
-    /// The request.
+    /// The decoded request body.
     pub request: Q,
-    /// For the response.
+    /// The channel for sending the response.
     pub reply: ReplyTo<R>,
 }
 
-/// Whether a sender may ask more than who this node is.
+/// A predicate that returns whether a sender is allowed more than the basic discovery requests.
 pub type IsKnown = Box<dyn Fn(NodeId) -> bool + Send>;
 
 /// The network, as one member sees it. It may lose, delay, reorder and duplicate requests, and the
 /// callers have to cope with that.
 pub trait Network: Clone + Send + Sync + 'static {
-    /// What members ask each other.
+    /// The type of request that members send to each other.
     type Request: Send + 'static;
-    /// What they answer.
+    /// The corresponding response type.
     type Response: Send + 'static;
 
     /// Sends `request` to `peer` and returns the response. Gives up after `deadline`.
@@ -110,13 +112,14 @@ pub trait Network: Clone + Send + Sync + 'static {
         std::future::pending()
     }
 
-    /// Only known senders get memory for long messages, and connections that cannot be evicted.
+    /// Sets the predicate for known senders. Only they may send large messages or hold connections
+    /// that are protected from eviction.
     fn set_known(&self, _: IsKnown) {}
 
-    /// Returns the next request to this member, or `None` once the network was shut down.
+    /// Returns the next incoming request, or `None` once the network has been shut down.
     ///
-    /// `store_id` is this member's own store ID. Requests for another store ID are refused and are
-    /// not returned here.
+    /// `store_id` is this member's own store ID. Requests addressed to a different store ID are
+    /// rejected, and never returned.
     fn accept(
         &self,
         store_id: StoreId,

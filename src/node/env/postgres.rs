@@ -1,4 +1,4 @@
-//! The PostgreSQL server of this host, as the operations that a node may ask for.
+//! The operations that a node can perform on its local PostgreSQL server.
 //!
 //! The real server and the simulator's model both implement [`Postgres`] and pass the same contract
 //! tests (`tests/postgres_contract/`). There is no `query(&str)`: everything that a node can do to
@@ -19,42 +19,43 @@ use pg_replica_protocol::postgres::{
 
 use crate::event_log::RecentHistory;
 
-/// The PostgreSQL server of this host.
+/// The PostgreSQL server on this host.
 ///
-/// The node calls one operation at a time, with two exceptions. `observe`, `ended`, `check`,
-/// `maintain` and `record_history` may be called at any time. `stop` may be called while another
-/// operation runs, and then that operation fails.
+/// The node runs one operation at a time, with two exceptions. First, `observe`, `ended`, `check`,
+/// `maintain` and `record_history` may be called at any time. Second, `stop` may be called while
+/// another operation is running, in which case that operation fails.
 pub trait Postgres: Clone + Send + Sync + 'static {
-    /// Returns the state of the server. Changes nothing. A server that does not answer within
+    /// Returns the server's state without changing anything. A server that does not respond within
     /// `OBSERVE_TIMEOUT` is reported as `Process::Hung`.
     ///
-    /// The fields are read in this order: `sync`, `receiver`, `flush_lsn`. Two conclusions depend
-    /// on it. If `sync` is in force, `flush_lsn` includes every commit that was acknowledged before
-    /// it was. If there is no receiver, `flush_lsn` includes everything that this standby ever
-    /// confirmed.
+    /// The fields must be read in the order `sync`, `receiver`, `flush_lsn`, because the protocol
+    /// relies on two inferences. If `sync` is in effect, `flush_lsn` covers every commit
+    /// acknowledged before it took effect. If there is no WAL receiver, `flush_lsn` covers
+    /// everything that this standby has ever confirmed.
     fn observe(&self) -> impl Future<Output = Result<Observation, PostgresError>> + Send;
 
-    /// Returns when the server that `observe` has seen last ends, for whatever reason. This saves
-    /// the time until the next observation; nothing may depend on it.
+    /// Completes when the server last seen by `observe` exits, for any reason. This only avoids
+    /// waiting for the next observation, so correctness must not depend on it.
     fn ended(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// Tries something that clients or a failover need. It writes no WAL, so an idle cluster stays
-    /// idle, and it leaves nothing behind.
+    /// Probes a capability that clients or a failover depend on. Checks leave nothing behind and
+    /// write no WAL, so an idle cluster stays idle.
     ///
-    /// It may never return: the caller cancels it. A sync that hangs cannot be cancelled, so the
-    /// next check of the disk goes on waiting for the same sync.
+    /// A check may hang, so the caller must apply a timeout. A hung fsync cannot be cancelled, and
+    /// the next disk check continues waiting for the same fsync.
     fn check(&self, check: &Check) -> impl Future<Output = Result<(), CheckFailure>> + Send;
 
-    /// Reads the user's configuration files now, and names the first line that PostgreSQL would
-    /// refuse. No operation depends on these files: each uses their last good version.
+    /// Validates the user's configuration files, and reports the first line that PostgreSQL would
+    /// reject. Other operations are unaffected by such errors, because they use the last valid
+    /// version of the files.
     fn broken_file(&self) -> impl Future<Output = Option<Diagnostic>> + Send {
         std::future::ready(None)
     }
 
-    /// Runs `initdb`: creates a database in an empty data directory. Its first timeline belongs to
-    /// `epoch`. The directory, and every copy of it, names `cluster` as its creator.
+    /// Runs `initdb` in an empty data directory, and assigns the first timeline to `epoch`. The
+    /// directory and all copies of it record `cluster` as their creator.
     ///
     /// - **When it returns**, the database is durable.
     /// - **If cancelled or interrupted**, the directory is still empty.
@@ -65,12 +66,13 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         epoch: Epoch,
     ) -> impl Future<Output = Result<SystemId, PostgresError>> + Send;
 
-    /// Replaces the data directory with a base backup, as a standby that is not started.
+    /// Replaces the data directory with a base backup, configured as a standby but not started.
     ///
-    /// The last of the `sources` is the primary, the others are standbys. If one of these streams
-    /// from the primary, it is copied, which spares the primary.
+    /// The last entry in `sources` is the primary, and the others are standbys. To reduce load on
+    /// the primary, the backup is taken from a standby if one is streaming from the primary.
     ///
-    /// The old directory is retained at the very end. It is never deleted (I7).
+    /// The old directory is replaced only as the final step, and is retained rather than deleted
+    /// (I7).
     ///
     /// - **When it returns**, the new directory is durable.
     /// - **If cancelled or interrupted**, the old directory is unchanged.
@@ -80,60 +82,59 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         sources: &[Upstream],
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Runs `pg_rewind`: takes the data directory of a stopped server back to the point where its
-    /// history and that of `source` part, and makes it a standby.
+    /// Runs `pg_rewind` to take a stopped server back to the point where its history diverged from
+    /// that of `source`, and configures the server as a standby.
     ///
-    /// It first recovers a directory that crashed, and asks the source for a checkpoint. WAL that
-    /// only this directory has is retained (I7). If the source writes during the rewind, the
-    /// directory is not [`complete`](Observation::complete) afterwards.
+    /// It first performs crash recovery if necessary, and requests a checkpoint on the source. WAL
+    /// that exists only in this directory is retained (I7). If the source accepts writes during the
+    /// rewind, the directory is not [`complete`](Observation::complete) afterwards.
     ///
     /// Do not call it if the two histories contain a timeline with the same number and different
     /// epochs. `pg_rewind` compares timelines by number only: it would find nothing to do, or
     /// rewind to the wrong point.
     ///
     /// - **When it returns**, the rewound directory is durable.
-    /// - **If it fails or is cancelled**, [`Observation::unusable`] says what is left: the
-    ///   directory as it was, one that needs another `rewind`, or one that needs a `base_backup`.
+    /// - **If it fails or is cancelled**, [`Observation::unusable`] shows whether the directory is
+    ///   unchanged, needs another `rewind`, or needs a `base_backup`.
     /// - **A second call** finds nothing to rewind.
     fn rewind(
         &self,
         source: &Upstream,
     ) -> impl Future<Output = Result<RewindReport, PostgresError>> + Send;
 
-    /// Starts a stopped server and waits until it is up. By then a primary has finished its
-    /// recovery. A standby is consistent and may still be replaying WAL.
+    /// Starts a stopped server and waits until it is up. At that point a primary has finished
+    /// recovery, while a standby has reached consistency but may still be replaying WAL.
     ///
-    /// Before the process exists, the upstream in the configuration is replaced durably with the
-    /// given one, or removed. A standby also discards the history of timelines that it has no WAL
-    /// of.
+    /// Before the server is launched, the configured upstream is durably replaced or removed. A
+    /// standby also discards the history files of timelines for which it has no WAL.
     ///
-    /// If the server does not start with new parameters, it starts with its earlier ones, and the
-    /// next `set_parameters` with the new ones fails.
+    /// If the server fails to start with new parameters, it is started with the previous ones, and
+    /// the next `set_parameters` call with the new values fails.
     ///
-    /// - **If cancelled**, the server may be running or not: observe it.
-    /// - **A second call fails** while the server runs.
+    /// - **If cancelled**, the server may or may not be running; call `observe` to find out.
+    /// - **A second call fails** while the server is running.
     /// - **With an upstream**, it may fail and continue in the background, as `follow` does.
     fn start(&self, how: &StartMode) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Promotes a standby: it replays all WAL that it has received and starts a new timeline, which
-    /// belongs to `epoch` and has the number `timeline_of_promotion`. Queries that hold up the
-    /// replay are cancelled.
+    /// Promotes a standby. The server replays all the WAL it has received, then starts a new
+    /// timeline that belongs to `epoch` and is numbered by `timeline_of_promotion`. Queries that
+    /// block replay are cancelled.
     ///
-    /// The synchronous standbys that `set_sync_standbys` has set apply from the first write. If
-    /// there are any, clients cannot connect until `accept_clients`. It fails while a WAL receiver
-    /// runs or an upstream is configured: call `detach` first.
+    /// The synchronous standbys configured by `set_sync_standbys` apply from the first write. If
+    /// there are any, clients cannot connect until `accept_clients` is called. Call `detach` first,
+    /// because promotion fails while a WAL receiver is running or an upstream is configured.
     ///
-    /// The new timeline has to start where this standby's WAL ends. If the standby knows the
-    /// history of another timeline, PostgreSQL could start elsewhere. The server is then restarted
-    /// without that history and this call fails; call `set_sync_standbys` again before the next
-    /// attempt.
+    /// The new timeline must branch at the end of this standby's WAL, but a history file for
+    /// another timeline could make PostgreSQL branch elsewhere. In that case the server is
+    /// restarted without the file and this call fails; call `set_sync_standbys` again before
+    /// retrying.
     ///
-    /// - **Durable:** the epoch, before PostgreSQL is asked to promote, so no crash can leave a
-    ///   timeline without one. When it returns, the timeline is durable too.
+    /// - **Durability:** the epoch is saved before promotion starts, so a crash cannot leave a
+    ///   timeline without an epoch. The timeline itself is durable on return.
     /// - **If cancelled**, the promotion may still complete later (see [`Observation::promoting`]).
-    /// - **A second call** with the same epoch returns the same timeline. If a crash has
-    ///   interrupted the promotion after that timeline was created, it fails with
-    ///   [`PostgresError::Permanent`]: this standby can only be promoted in another epoch.
+    /// - **A second call** with the same epoch returns the same timeline. If a crash interrupted
+    ///   the promotion after the timeline was created, the call fails with
+    ///   [`PostgresError::Permanent`], and this standby can be promoted only in a new epoch.
     fn promote(
         &self,
         epoch: Epoch,
@@ -141,15 +142,14 @@ pub trait Postgres: Clone + Send + Sync + 'static {
 
     /// Makes a running standby stream from `upstream`, under a name that contains the epoch.
     ///
-    /// It returns when the configuration is in force. The stream starts once the WAL on this disk
-    /// is replayed; `observe` then shows a receiver. If the standby knows the history of a timeline
-    /// that the upstream does not have, the server is restarted without it, which takes as long as
-    /// a recovery.
+    /// The call returns once the configuration is in effect. Streaming starts after the local WAL
+    /// has been replayed, at which point `observe` shows a WAL receiver. If the standby has a
+    /// history file for a timeline that the upstream does not have, the server is restarted without
+    /// that file, and has to go through recovery again.
     ///
-    /// Some questions to the upstream have to be answered first. This call does not wait for them
-    /// longer than `observe` would, because no other operation can run meanwhile. It then fails,
-    /// the questions continue in the background, and the next call for the same upstream picks them
-    /// up.
+    /// The upstream must be queried first. Because this call blocks all other operations, it waits
+    /// for those queries no longer than `observe` would. On timeout the call fails, but the queries
+    /// continue in the background, and the next call for the same upstream picks up their results.
     ///
     /// - **Not durable across a restart:** `start` sets the upstream again.
     /// - **If cancelled**, the standby may stream from `upstream`, or from no server.
@@ -157,34 +157,34 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     fn follow(&self, upstream: &Upstream)
     -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Stops streaming: removes the upstream from the configuration and ends the WAL receiver. It
-    /// does not wait for the replay.
+    /// Stops streaming by removing the upstream from the configuration and terminating the WAL
+    /// receiver. It does not wait for replay to finish.
     ///
-    /// - **When it returns**, no receiver runs or can start, all WAL that was received is flushed,
-    ///   and this standby confirms no more commits. The change of the configuration is durable.
-    /// - **If cancelled**, the receiver may still run.
+    /// - **When it returns**, no WAL receiver is running or can start, all received WAL is flushed,
+    ///   and this standby confirms no further commits. The configuration change is durable.
+    /// - **If cancelled**, the WAL receiver may still be running.
     /// - **Idempotent.**
     fn detach(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Removes what holds up the replay of a standby ([`Observation::replay_hold`]): it ends the
-    /// queries that are in the way, resumes a paused replay, or turns a delay off until the next
-    /// start. A server that has paused itself, because its parameters are too low, shuts down
-    /// instead; the next `start` raises them.
+    /// Unblocks WAL replay on a standby (see [`Observation::replay_hold`]) by terminating
+    /// conflicting queries, resuming paused replay, or disabling the replay delay until the next
+    /// start. A server that paused because its parameter settings are too low shuts down instead,
+    /// and the next `start` raises them.
     ///
-    /// - **If cancelled**, the replay may go on or not.
+    /// - **If cancelled**, replay may or may not resume.
     /// - **Idempotent.**
     fn release_replay(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Sets the synchronous standbys and waits until they are in force.
+    /// Sets the synchronous standbys and waits until the change has taken effect.
     ///
-    /// PostgreSQL's own settings do not prove that: sessions and WAL senders decide by copies of
-    /// `synchronous_standby_names`, which they update later. On a primary this can take as long as
-    /// its disk is busy. On a standby it is quick.
+    /// Reading the setting back is not sufficient, because backends and WAL senders each update
+    /// their own copy of `synchronous_standby_names` asynchronously. On a primary, the wait can
+    /// last as long as the disk is busy; on a standby it is short.
     ///
-    /// - **When it returns**, every commit waits for these standbys. `observe` reports them from
-    ///   then on, not earlier.
-    /// - **If cancelled**, either the old or the new standbys are in force, or a setting under
-    ///   which no commit is acknowledged.
+    /// - **When it returns**, every commit waits for these standbys. Only then does `observe`
+    ///   report them.
+    /// - **If cancelled**, the server is left with the old standbys, the new standbys, or a setting
+    ///   under which no commit is acknowledged.
     /// - **Idempotent.**
     fn set_sync_standbys(
         &self,
@@ -206,34 +206,33 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         parameters: &BTreeMap<String, String>,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// What has to be done regularly, at any time:
+    /// Performs periodic maintenance, which may run concurrently with other operations.
     ///
-    /// - It keeps the WAL that `members` would need to stream from this server, or to be rewound to
-    ///   it, if it became the primary. WAL that was kept for others is released. A standby keeps
-    ///   what its upstream keeps at that moment. There is a limit to how much WAL is kept.
-    ///   The `cascaded` members stream from a standby, and have WAL up to these LSNs.
-    /// - It restores settings that only the node may change, if a user has changed them.
+    /// - It retains, up to a limit, the WAL that `members` would need to stream from this server or
+    ///   rewind against it if it became the primary, and releases WAL retained for any other
+    ///   member. A standby mirrors its upstream's current retention. `cascaded` gives the WAL
+    ///   positions of members that stream from a standby.
+    /// - It reverts any user changes to settings that the node manages.
     ///
-    /// **If it fails or is cancelled**, some of this may not be done. **A second call is
-    /// harmless.**
+    /// **If it fails or is cancelled**, the work may be incomplete. **Idempotent.**
     fn maintain(
         &self,
         members: &BTreeSet<NodeId>,
         cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Begins a checkpoint and returns soon. A shutdown has less to write after it, and clients can
-    /// write in the meantime. [`Observation::checkpointing`] tells when it has ended.
+    /// Starts a checkpoint without waiting for it. This shortens a subsequent shutdown, while
+    /// clients can still write. [`Observation::checkpointing`] shows when it has finished.
     ///
-    /// - **If cancelled**, the checkpoint may go on.
+    /// - **If cancelled**, the checkpoint may continue.
     /// - **Idempotent.**
     fn checkpoint(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Begins to delete the data directories and WAL that base backups and rewinds have moved
-    /// aside, and returns. **Idempotent.**
+    /// Starts deleting, in the background, the data directories and WAL retained by base backups
+    /// and rewinds. **Idempotent.**
     fn purge(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Takes a step of a major upgrade that ends `epoch`.
+    /// Performs one step of the major upgrade that ends `epoch`.
     ///
     /// **If it fails or is cancelled**, one complete directory is in use, and
     /// [`Observation::second_directory`] says which. `UpgradeWork::KeepOld` restores the old one.
@@ -245,28 +244,30 @@ pub trait Postgres: Clone + Send + Sync + 'static {
 
     /// Lets clients connect.
     ///
-    /// - **Not durable across a restart:** a primary starts without clients.
+    /// - **Not durable across a restart:** a primary always starts with clients locked out.
     /// - **If cancelled**, clients may or may not be able to connect.
     /// - **Idempotent.**
     fn accept_clients(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Tells the commit fence until when PostgreSQL may acknowledge commits. Only a lease of the
-    /// epoch in which the server is the primary counts. Without a commit fence, nothing happens.
+    /// Sets the time until which the commit fence lets PostgreSQL acknowledge commits. The lease is
+    /// honoured only if this server is the primary of `epoch`. Does nothing if there is no commit
+    /// fence.
     ///
-    /// - **If cancelled**, either the old or the new lease is in force.
-    /// - **Idempotent.** So is a late one: an earlier end of the lease changes
-    ///   nothing.
+    /// - **If cancelled**, either the old or the new lease is in effect.
+    /// - **Idempotent.** Delayed calls are also harmless, because an earlier expiry time is
+    ///   ignored.
     fn extend_lease(
         &self,
         epoch: Epoch,
         until: Moment,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Appends to the event log in the database what that lacks of the cluster's history. Only a
-    /// primary that accepts clients can do it.
+    /// Appends any missing history entries to the event log in the database. This works only on a
+    /// primary that is accepting clients.
     ///
-    /// - **When it returns**, the log has every entry once, as safely as any acknowledged commit.
-    /// - **If cancelled**, it may have some of the missing entries, the oldest first.
+    /// - **When it returns**, the log contains every entry exactly once, with the same durability
+    ///   as any acknowledged commit.
+    /// - **If cancelled**, some of the missing entries may have been appended, oldest first.
     /// - **Idempotent.**
     fn record_history(
         &self,
@@ -275,12 +276,12 @@ pub trait Postgres: Clone + Send + Sync + 'static {
 
     /// Stops the server.
     ///
-    /// A `Fast` stop waits for the standbys and may never return. The caller then calls it again
-    /// with `Immediate`. The control file is no proof: it may say "shut down" while the process
-    /// still runs.
+    /// A `Fast` stop waits for the standbys and may never return, in which case the caller
+    /// escalates to `Immediate`. Implementations must not rely on `pg_control`, which can say "shut
+    /// down" while the server is still running.
     ///
-    /// - **When it returns**, no process of the server exists, so no commit can be acknowledged.
+    /// - **When it returns**, all server processes have exited, so no commit can be acknowledged.
     /// - **If cancelled**, the server may still be stopping.
-    /// - **A second call is harmless**, and so is one for a stopped server.
+    /// - **Idempotent**, including when the server is already stopped.
     fn stop(&self, how: StopMode) -> impl Future<Output = Result<(), PostgresError>> + Send;
 }

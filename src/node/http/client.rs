@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest response body that is accepted.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// Why there is no response.
+/// The reason why a request received no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HttpError {
     /// The request was not sent.
@@ -33,12 +33,12 @@ pub enum HttpError {
     NoAnswer(String),
 }
 
-/// An HTTP response.
+/// A fully read HTTP response, together with the server's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
-    /// The status code.
+    /// The HTTP status code, which may indicate an error.
     pub status: u16,
-    /// The body.
+    /// The complete response body.
     pub body: Vec<u8>,
     /// The names in the server's certificate; none without TLS.
     pub names: Vec<String>,
@@ -46,32 +46,32 @@ pub struct HttpResponse {
     pub certificate: Option<CertificateDer<'static>>,
 }
 
-/// An HTTP request.
+/// A request to a node's HTTP API.
 #[derive(Clone, Debug)]
 pub struct HttpRequest<'a> {
-    /// The method.
+    /// The HTTP method, such as `GET` or `POST`.
     pub method: Method,
-    /// The path.
+    /// The request path, including any query string.
     pub path: &'a str,
-    /// The bearer token.
+    /// The bearer token for the `Authorization` header.
     pub token: Option<&'a str>,
-    /// The person who sends it, such as `alice@host`.
+    /// The user making the request, such as `alice@host`, sent in the `From` header.
     pub from: Option<&'a str>,
-    /// Whether to ask for a response without private text.
+    /// Whether to ask the server to redact private text from the response.
     pub redact: bool,
-    /// The body.
+    /// The JSON request body; empty if there is none.
     pub body: Vec<u8>,
 }
 
 impl<'a> HttpRequest<'a> {
-    /// A request for a page.
+    /// Creates a `GET` request without a token.
     #[must_use]
     pub fn get(path: &'a str) -> Self {
         Self { method: Method::GET, path, token: None, from: None, redact: false, body: Vec::new() }
     }
 
-    /// Sends the request to the node at `address` and waits for the response, at most for
-    /// `deadline`. Uses TLS if a connector is given.
+    /// Sends the request to the node at `address`, and waits up to `deadline` for the response.
+    /// Uses TLS if a connector is given.
     pub async fn send(
         self,
         address: &str,
@@ -81,7 +81,7 @@ impl<'a> HttpRequest<'a> {
         self.send_over(&Tcp, address, tls, deadline).await
     }
 
-    /// The same, over any kind of connection.
+    /// Like [`Self::send`], but over the given transport.
     pub async fn send_over<S: Sockets>(
         self,
         sockets: &S,
@@ -131,7 +131,7 @@ impl<S: Sockets> HttpConnection<S> {
     ) -> Result<Self, HttpError> {
         let not_sent = |why: String| HttpError::NotSent(format!("{address}: {why}"));
         let connected = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, sockets.connect(address)).await;
-        let connected = connected.map_err(|_| not_sent("cannot connect in time".into()))?;
+        let connected = connected.map_err(|_| not_sent("connection timed out".into()))?;
         let stream = connected.map_err(|error| not_sent(error.to_string()))?;
         let Some(connector) = tls else {
             return Self::start(stream, address, Vec::new()).await;
@@ -139,7 +139,7 @@ impl<S: Sockets> HttpConnection<S> {
         // The connector accepts the certificate of any member.
         let name = ServerName::try_from("node").map_err(|error| not_sent(error.to_string()))?;
         let secured = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, connector.connect(name, stream));
-        let secured = secured.await.map_err(|_| not_sent("no TLS handshake in time".into()))?;
+        let secured = secured.await.map_err(|_| not_sent("TLS handshake timed out".into()))?;
         let stream = secured.map_err(|error| not_sent(format!("TLS handshake failed: {error}")))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         Self::start(stream, address, chain).await
@@ -160,7 +160,7 @@ impl<S: Sockets> HttpConnection<S> {
         Ok(Self { address: address.to_owned(), sender, chain, sockets: PhantomData })
     }
 
-    /// Sends a request and waits for the response, at most for `deadline`.
+    /// Sends a request, and waits up to `deadline` for the response.
     pub async fn send(
         &mut self,
         request: HttpRequest<'_>,
@@ -182,7 +182,7 @@ impl<S: Sockets> HttpConnection<S> {
         match with_timeout::<S::Rt, _>(deadline, answer).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(why)) => Err(HttpError::NoAnswer(format!("{address}: {why}"))),
-            Err(_) => Err(HttpError::NoAnswer(format!("{address}: no response in time"))),
+            Err(_) => Err(HttpError::NoAnswer(format!("{address}: request timed out"))),
         }
     }
 }

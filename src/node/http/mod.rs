@@ -1,4 +1,4 @@
-//! The HTTP server below `api`, and the HTTP client of the command line. `api` itself opens no
+//! The HTTP server that hosts `api`, and the HTTP client used by the CLI. `api` itself opens no
 //! sockets.
 
 mod client;
@@ -15,7 +15,7 @@ use std::path::Path;
 pub use client::{HttpConnection, HttpError, HttpRequest, HttpResponse};
 pub use server::{CONNECTIONS_MAX, serve};
 
-/// The longest token file that is accepted. It should contain one line.
+/// Maximum size of a token file, in bytes.
 const TOKEN_MAX: u64 = 4_096;
 
 /// Reads an API token from a file. Fails if other users can read the file.
@@ -34,7 +34,7 @@ pub fn read_token(path: &Path) -> io::Result<String> {
     let text = fs::read_to_string(path).map_err(|error| token_error(error.to_string()))?;
     let token = text.trim();
     if token.is_empty() || token.contains(char::is_whitespace) {
-        return Err(token_error("not a valid token: expected one line without blanks".into()));
+        return Err(token_error("not a valid token: expected one line without spaces".into()));
     }
     Ok(token.to_owned())
 }

@@ -30,12 +30,12 @@ use super::timer::HyperTimer;
 pub const CONNECTIONS_MAX: usize = 256;
 /// How long a client may take to send the header of its request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the handling of a request may take. Longer than the API waits for the result of an
-/// request.
+/// Timeout for handling a request. It must exceed the time that the API waits for a change to
+/// complete.
 const REQUEST_MAX: Duration = Duration::from_secs(60);
-/// How long a connection may last, including a client that reads the response slowly.
+/// Maximum lifetime of a connection, which also limits clients that read responses slowly.
 const CONNECTION_MAX: Duration = Duration::from_secs(120);
-/// The longest request header.
+/// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: usize = 16 << 10;
 /// The first byte of a TLS connection. No HTTP method starts with it.
 const TLS_HANDSHAKE_RECORD: u8 = 0x16;
@@ -63,7 +63,7 @@ async fn handle_connection<S: Sockets>(
     tls: Option<Certificates>,
     slot: Arc<ConnectionSlot>,
 ) -> io::Result<()> {
-    // Only a process on this host can connect to one of its addresses from the same address.
+    // If the source and destination addresses are equal, the client must be on this host.
     let own = stream.local_address()?.to_canonical();
     let from = from.to_canonical();
     let loopback = from.is_loopback() || from == own;
@@ -94,12 +94,13 @@ async fn serve_http<Rt: AsyncRuntime>(
 ) -> io::Result<()> {
     let service = TowerToHyperService::new(router);
     let service_with_caller = service_fn(move |mut request: axum::http::Request<Incoming>| {
-        // The check of the rights protects the slot of a request against eviction.
+        // Pass the slot along, so that the access check can protect an authorised request from
+        // eviction.
         request.extensions_mut().insert(slot.clone());
         request.extensions_mut().insert(caller.clone());
         let only_reads = request.method().is_safe();
-        // Routers poll all the time. Any other connection ends after one request, because a slot
-        // that has served a request cannot be evicted.
+        // Allow keep-alive only for routers, which poll continuously. Other connections are closed
+        // after one request, because they may be holding a slot that cannot be evicted.
         let stays_open = only_reads && request.uri().path() == "/route";
         let answer =
             with_timeout::<Rt, _>(REQUEST_MAX, run::<Rt>(service.call(request), only_reads));
@@ -122,8 +123,8 @@ async fn serve_http<Rt: AsyncRuntime>(
         .map_err(io::Error::other)
 }
 
-/// A change gets a task that outlives its connection. Otherwise, a client could hang up between
-/// the change and its entry in the history.
+/// Runs mutating requests in a separate task that outlives the connection. Otherwise a client could
+/// disconnect after a change was made but before it was recorded in the history.
 async fn run<Rt: AsyncRuntime>(
     handler: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     only_reads: bool,

@@ -1,4 +1,5 @@
-//! Tests of HTTP server and client over real sockets: callers, TLS, HTTP/1.0 and invalid requests.
+//! Tests the HTTP server and client over real sockets, covering caller identification, TLS,
+//! HTTP/1.0 and invalid requests.
 #![allow(clippy::disallowed_methods, reason = "these tests use real sockets and real time")]
 
 use std::os::unix::fs::PermissionsExt;
@@ -168,7 +169,7 @@ async fn with_tls_client_and_server_identify_each_other_by_their_certificates() 
     let impostor = serve_as("printer.example.org").await;
     let refused = request().send(&impostor, Some(&anonymous), SECOND).await;
     assert!(matches!(refused, Err(HttpError::NotSent(_))), "{refused:?}");
-    // A client that stops during the TLS handshake does not delay others.
+    // A client that stalls during the TLS handshake must not delay other clients.
     let mut stalled = TcpStream::connect(&address).await.unwrap();
     stalled.write_all(&[0x16, 3, 1]).await.unwrap();
     assert!(caller_seen(None).await.contains("loopback: true"));

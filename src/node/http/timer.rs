@@ -10,7 +10,7 @@ use hyper::rt::Sleep;
 use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
 
-/// The timers of the runtime `Rt`.
+/// Implements hyper's timer interface on top of the runtime `Rt`.
 pub(super) struct HyperTimer<Rt>(pub(super) PhantomData<fn() -> Rt>);
 
 /// A running timer. Hyper requires it to be `Sync`; the mutex makes it so.
@@ -18,7 +18,8 @@ struct RunningSleep(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
 
 impl<Rt: AsyncRuntime> hyper::rt::Timer for HyperTimer<Rt> {
     fn sleep(&self, span: Duration) -> Pin<Box<dyn Sleep>> {
-        // Creates the timer at the first poll, when the task certainly runs inside the runtime.
+        // Defer creating the timer until the first poll, which is guaranteed to happen inside the
+        // runtime.
         let sleep = async move { Rt::sleep(span).await };
         Box::pin(RunningSleep(Mutex::new(Box::pin(sleep))))
     }

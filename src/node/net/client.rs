@@ -1,4 +1,4 @@
-//! The client side of the network between members: sends requests and returns the responses.
+//! The client side of the member-to-member transport.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,13 +22,13 @@ use super::{
     Envelope, HANDSHAKE_TIMEOUT, HandshakeReply, Identity, PeerWarnings, Request, Response,
 };
 
-/// How many requests may wait to be sent. Further ones fail at once: a peer that is this far behind
-/// is not working.
+/// Capacity of the send queue. Additional requests fail immediately, because a peer with this much
+/// backlog is effectively down.
 const QUEUED_CALLS_MAX: usize = 64;
 /// How long to wait for a new connection, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection is closed if responses are due and nothing arrives for this long. The peer may have
-/// lost power or its network.
+/// A connection is closed if responses are outstanding and nothing arrives for this long, since the
+/// peer may have lost power or connectivity.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,14 +36,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 type CallResult = Result<Response, NetworkError>;
 type InstantOf<S> = <<S as Sockets>::Rt as AsyncRuntime>::Instant;
 
-/// A request that waits for its response.
+/// A request that is awaiting its response.
 struct Call {
     id: u64,
     frame: Bytes,
     answer: oneshot::Sender<CallResult>,
 }
 
-/// A connection of one kind to one peer. It connects when there is something to send.
+/// A connection to one peer for one kind of traffic, established lazily by the first request.
 pub(super) struct PeerConnection {
     calls: mpsc::Sender<Call>,
     numbers: AtomicU64,
@@ -64,7 +64,7 @@ impl PeerConnection {
         Self { calls, numbers: AtomicU64::new(0) }
     }
 
-    /// Whether the task of this connection has ended, because the connection was unused.
+    /// Whether the connection's task has exited after being idle.
     pub(super) fn is_closed(&self) -> bool {
         self.calls.is_closed()
     }
@@ -119,7 +119,7 @@ impl<S: Sockets> ConnectionTask<S> {
         }
     }
 
-    /// Returns `error` to this call and to all that wait for the same connection. Nothing was sent.
+    /// Fails `call` and all queued calls with `error`. None of them has been sent.
     fn fail_waiting_calls(&mut self, call: Call, error: NetworkError) {
         let _ = call.answer.send(Err(error.clone()));
         while let Ok(call) = self.waiting.try_recv() {
@@ -133,7 +133,7 @@ impl<S: Sockets> ConnectionTask<S> {
 
     async fn connect(&self, tls: &Loaded) -> Result<FramedTls<S::Stream>, NetworkError> {
         let unreachable = |why: io::Error| {
-            tracing::debug!("cannot connect to {}: {why}", self.peer_name());
+            tracing::debug!("could not connect to {}: {why}", self.peer_name());
             match is_distrust(&why) {
                 true => NetworkError::Untrusted(self.peer.node),
                 false => NetworkError::Unreachable(self.peer.node),
@@ -172,8 +172,9 @@ impl<S: Sockets> ConnectionTask<S> {
         }
     }
 
-    /// Sends requests and returns responses, until the connection fails or is unused for too long.
-    /// After a change of the certificates, it ends between two requests, and returns the next one.
+    /// Exchanges requests and responses until the connection fails or reaches its idle timeout. If
+    /// the certificates have changed, the connection is closed between requests, and the next
+    /// request is returned so that the caller can send it on a new connection.
     async fn run_connection(
         &mut self,
         mut stream: FramedTls<S::Stream>,
@@ -201,7 +202,8 @@ impl<S: Sockets> ConnectionTask<S> {
                 biased;
                 frame = S::Rt::timeout_at(limit, stream.next()) => {
                     let Some(Ok(frame)) = frame.ok()? else {
-                        // A peer that keeps hanging up must not cause a loop of reconnections.
+                        // Ignore short-lived connections, so that a peer that keeps disconnecting
+                        // cannot cause a reconnect loop.
                         if opened.elapsed() > CONNECT_TIMEOUT {
                             self.lost.notify_one();
                         }
@@ -225,8 +227,8 @@ impl<S: Sockets> ConnectionTask<S> {
     }
 }
 
-/// Whether one side has rejected the other's certificate. A trusted certificate with another name
-/// does not count: it shows that the address belongs to another member now.
+/// Whether either side rejected the other's certificate as untrusted. A name mismatch is excluded,
+/// because it only means that the address now belongs to another member.
 fn is_distrust(error: &io::Error) -> bool {
     use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
     let error = error.get_ref().and_then(|inner| inner.downcast_ref());

@@ -1,4 +1,4 @@
-//! The format of messages: four bytes with the length (big-endian), then that many bytes of JSON.
+//! Message framing: a four-byte big-endian length, followed by that many bytes of JSON.
 
 use std::io;
 
@@ -8,9 +8,9 @@ use serde::de::DeserializeOwned;
 use tokio_rustls::TlsStream;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-/// The longest message. The longest that members send is the control state, which is much shorter.
+/// Maximum message size. The largest real message, the control state, is much smaller.
 pub(super) const FRAME_MAX: usize = 8 << 20;
-/// The longest message of a sender that is not known as a member.
+/// Maximum message size for a sender that is not known to be a member.
 pub(super) const UNTRUSTED_FRAME_MAX: usize = 16 << 10;
 
 /// A connection between two members, as a stream of messages.
@@ -27,21 +27,20 @@ pub(super) fn encode<T: Serialize>(message: &T) -> io::Result<Bytes> {
     let body = serde_json::to_vec(message).map_err(io::Error::other)?;
     if body.len() > FRAME_MAX {
         return Err(io::Error::other(format!(
-            "a message of {} bytes is too long: the limit is {FRAME_MAX}",
+            "message size of {} bytes exceeds the limit of {FRAME_MAX} bytes",
             body.len()
         )));
     }
     Ok(body.into())
 }
 
-/// Decodes a message.
 pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     serde_json::from_slice(frame).map_err(|error| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("cannot decode a message: {error}"))
+        io::Error::new(io::ErrorKind::InvalidData, format!("could not decode a message: {error}"))
     })
 }
 
-/// The messages in the bytes of a connection, for `tests/fuzz`.
+/// Decodes all the messages in a byte stream. This is an entry point for `tests/fuzz`.
 #[cfg(fuzzing)]
 pub fn messages_in<T: DeserializeOwned>(bytes: &[u8]) -> impl Iterator<Item = T> {
     use tokio_util::codec::Decoder;
@@ -88,7 +87,7 @@ mod tests {
         assert!(buffer.capacity() < FRAME_MAX);
     }
 
-    /// Random bytes must give a message or an error, never a panic.
+    /// Random input must produce a message or an error, never a panic.
     #[test]
     fn random_bytes_cause_no_panic() {
         use rand::{RngCore, SeedableRng};
@@ -98,7 +97,7 @@ mod tests {
             let mut bytes = vec![0; length];
             draw.fill_bytes(&mut bytes);
             if draw.next_u32().is_multiple_of(2) && length >= 4 {
-                // A plausible length, so that the body is decoded too.
+                // Use a valid length, so that the body decoder is exercised too.
                 bytes[..4].copy_from_slice(&(length as u32 - 4).to_be_bytes());
             }
             let mut buffer = BytesMut::from(&bytes[..]);

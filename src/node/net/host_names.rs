@@ -1,8 +1,8 @@
-//! Connects to hosts by their names, also while DNS is down.
+//! Connects to hosts by name, even during a DNS outage.
 //!
-//! Every new connection looks its name up, so a host that has a new address is found at once. If
-//! the lookup fails or is slow, the last answer counts. The answers are kept in memory, for the
-//! whole process: Raft and the logins to PostgreSQL use them alike.
+//! Every new connection performs a fresh lookup, so address changes are picked up immediately. If
+//! the lookup fails or is slow, the last successful result is used instead. The cache is in memory
+//! and process-wide, so Raft and PostgreSQL connections share it.
 #![allow(clippy::disallowed_methods, reason = "the simulator has sockets of its own")]
 
 use std::collections::BTreeMap;
@@ -15,8 +15,8 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long a connection waits for a lookup if there is an earlier answer. A DNS server that is
-/// down often does not answer at all, and a lookup then takes longer than a lease lasts.
+/// How long to wait for a lookup when a cached result is available. A failed DNS server often does
+/// not respond at all, and the resolver's timeout is longer than a lease.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 
 static DNS_CACHE: HostNames = HostNames::new(|address| Ok(address.to_socket_addrs()?.collect()));
@@ -26,14 +26,15 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
     DNS_CACHE.connect(address).await
 }
 
-/// The IP address at which the last connection to this `host:port` succeeded; `None` if there was
-/// none, or if `host` is not a name.
+/// Returns the IP address of the last successful connection to this `host:port`. Returns `None` if
+/// there has been no such connection, or if `host` is already an IP address.
 #[must_use]
 pub fn last_ip_address(address: &str) -> Option<IpAddr> {
     DNS_CACHE.names.lock().get(address)?.worked.map(|at| at.ip())
 }
 
-/// What is known about each `host:port`. There are only as many as members have had addresses.
+/// The DNS cache, keyed by `host:port`. It needs no eviction, because it holds only current and
+/// former member addresses.
 struct HostNames {
     look_up: fn(&str) -> io::Result<Vec<SocketAddr>>,
     names: Mutex<BTreeMap<String, HostName>>,
@@ -41,14 +42,14 @@ struct HostNames {
 
 #[derive(Default)]
 struct HostName {
-    /// The last answer of DNS.
+    /// The result of the last successful lookup.
     found: Vec<SocketAddr>,
-    /// Where the last connection succeeded.
+    /// The address of the last successful connection.
     worked: Option<SocketAddr>,
     /// Why the last lookup failed; `None` if it succeeded.
     failure: Option<String>,
-    /// The lookup in progress, whose end closes the channel. There is never a second one: each
-    /// keeps a thread for as long as DNS is silent.
+    /// A channel that closes when the in-flight lookup finishes. Only one lookup per name runs at a
+    /// time, because each blocks a thread for as long as DNS is unresponsive.
     lookup: Option<watch::Receiver<()>>,
 }
 
@@ -68,7 +69,8 @@ impl HostNames {
         Ok(stream)
     }
 
-    /// Returns the lookup in progress, and how long to wait for it.
+    /// Starts a lookup unless one is already in flight, and returns it along with how long to wait
+    /// for it.
     fn begin_lookup(&'static self, address: &str) -> io::Result<(watch::Receiver<()>, Duration)> {
         let mut names = self.names.lock();
         let name = names.entry(address.to_owned()).or_default();
@@ -78,7 +80,7 @@ impl HostNames {
         }
         let (running, lookup) = watch::channel(());
         let address = address.to_owned();
-        // Not a thread of the runtime, whose shutdown would wait for it.
+        // Use a plain thread, because runtime shutdown would wait for a blocking task.
         thread::Builder::new().name("dns".into()).spawn(move || {
             self.note_answer(&address, (self.look_up)(&address));
             drop(running);
@@ -89,7 +91,8 @@ impl HostNames {
     fn note_answer(&self, address: &str, answer: io::Result<Vec<SocketAddr>>) {
         let mut names = self.names.lock();
         if let Ok(found) = &answer {
-            // A container's name is gone while it is down, and another one may get its address.
+            // A stopped container's name no longer resolves, and its IP address may be given to
+            // another container. Remove such reassigned addresses from the stale entries.
             let others = names.iter_mut().filter(|(other, _)| *other != address);
             for (_, gone) in others.filter(|(_, name)| name.failure.is_some()) {
                 gone.found.retain(|at| !found.contains(at));
@@ -107,14 +110,15 @@ impl HostNames {
         // Writing to the log may block.
         drop(names);
         match (answer, was_failing, last) {
-            (Ok(_), true, _) => tracing::info!("DNS resolves {address} again"),
+            (Ok(_), true, _) => tracing::info!("DNS lookups for {address} are succeeding again"),
             (Err(why), false, Some(last)) => {
                 tracing::warn!(
-                    "DNS cannot resolve {address}: {why}; using its last address {last}"
+                    "DNS lookup for {address} failed: {why}; using the last known address \
+                     {last}"
                 );
             }
             (Err(why), false, None) => {
-                tracing::warn!("DNS cannot resolve {address}: {why}; retrying");
+                tracing::warn!("DNS lookup for {address} failed: {why}; retrying");
             }
             (Ok(_), false, _) | (Err(_), true, _) => {}
         }
@@ -125,8 +129,8 @@ impl HostNames {
         let mut names = self.names.lock();
         let name = names.entry(address.to_owned()).or_default();
         if name.found.is_empty() {
-            let why = name.failure.as_deref().unwrap_or("it has no address");
-            return Err(io::Error::other(format!("DNS cannot resolve the name: {why}")));
+            let why = name.failure.as_deref().unwrap_or("no addresses found");
+            return Err(io::Error::other(format!("DNS lookup failed: {why}")));
         }
         name.found.sort_by_key(|at| Some(*at) != name.worked);
         Ok(name.found.clone())
@@ -146,7 +150,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_last_answer_counts_while_dns_fails_or_hangs() {
-        /// The port on this host to which DNS resolves every name, or what it does instead.
+        /// The local port that the fake resolver returns for every name, or `FAILS` or `HANGS`.
         static DNS: AtomicU16 = AtomicU16::new(FAILS);
         static NAMES: HostNames = HostNames::new(|_| {
             loop {
@@ -173,7 +177,7 @@ mod tests {
         for dns in [old, FAILS, HANGS, HANGS] {
             assert_eq!(port_of("db1:1", dns).await.unwrap(), old);
         }
-        // An answer that comes late counts for the next connection.
+        // A late result is cached for the next connection.
         DNS.store(new, Ordering::SeqCst);
         end_of_lookup().await;
         assert_eq!(port_of("db1:1", FAILS).await.unwrap(), new);

@@ -40,36 +40,38 @@ pub use frame::messages_in;
 pub use tls::{Certificates, Pem, TlsError, client_config, client_config_for_any_member};
 pub(crate) use tls::{names_in, verify_chain};
 
-/// How many received requests may wait for the node. Further ones are dropped, and their callers
-/// get no response.
+/// Capacity of the incoming request queue. Additional requests are dropped, and their callers time
+/// out.
 const INBOX_MAX: usize = 1_024;
 /// How long a new connection may take for its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A warning about a peer is repeated after this time if the problem persists.
 const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(60);
-/// The limit on warnings in that time, because a stranger can cause many different ones.
+/// Maximum number of distinct warnings per [`REPEAT_WARNING_AFTER`], so that an untrusted client
+/// cannot flood the log.
 const WARNINGS_MAX: usize = 64;
 
-/// This member, as it introduces itself to others.
+/// The identity that this member presents in handshakes.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The member's number.
+    /// The member ID, which must match the member's certificate.
     pub node: NodeId,
-    /// The cluster's name.
+    /// The cluster name, which must be the same on both sides of a connection.
     pub cluster: String,
 }
 
 /// The first message in each direction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Handshake {
-    /// The sender's program. All releases talk to each other, and a later one may adapt to this.
+    /// The sender's release. All releases can connect to each other, and a future one may use this
+    /// field to adapt to older peers.
     release: Release,
     cluster: String,
-    /// The sender.
+    /// The sender's member ID.
     from: NodeId,
-    /// From a client: the store ID that it expects of the server, or zero if it does not know it.
-    /// From a server: its own store ID.
+    /// A client sends the store ID that it expects the server to have, or zero if unknown. A server
+    /// sends its own store ID.
     store_id: StoreId,
 }
 
@@ -84,7 +86,7 @@ impl Identity {
     }
 }
 
-/// The recent warnings. The same one is logged again only after a while.
+/// Rate-limits warnings by suppressing recent duplicates.
 #[derive(Debug)]
 pub(crate) struct PeerWarnings<I>(Mutex<BTreeMap<String, I>>);
 
@@ -112,13 +114,13 @@ impl<I: Instant> PeerWarnings<I> {
 enum HandshakeReply {
     /// The connection is accepted.
     Accepted(Handshake),
-    /// The server has another store ID than the client expected: this one.
+    /// The client expected a different store ID. Carries the server's actual ID.
     WrongStoreId(StoreId),
     /// The connection is refused, for this reason.
     Refused(String),
 }
 
-/// A request or a response, with the number that connects them.
+/// A request or response, together with the ID that correlates the two.
 #[derive(Debug, Serialize, Deserialize)]
 struct Envelope<T> {
     id: u64,
@@ -176,7 +178,7 @@ struct NetworkState<S: Sockets> {
     warnings: PeerWarnings<<S::Rt as AsyncRuntime>::Instant>,
 }
 
-/// The network of this member. Clones share everything.
+/// The TLS transport between members. Clones share the same listener and connections.
 #[derive(Clone)]
 pub struct OsNetwork<S: Sockets = Tcp>(Arc<NetworkState<S>>);
 
@@ -198,7 +200,7 @@ impl OsNetwork {
 }
 
 impl<S: Sockets> OsNetwork<S> {
-    /// The same, over any kind of connection and with an open listener.
+    /// Like [`OsNetwork::bind`], but uses the given transport and an existing listener.
     pub fn on(sockets: S, listener: S::Listener, identity: Identity, tls: Certificates) -> Self {
         let (inbox, arrivals) = mpsc::channel(INBOX_MAX);
         let network = Self(Arc::new(NetworkState {
@@ -225,7 +227,8 @@ impl<S: Sockets> OsNetwork<S> {
 
     fn connection(&self, peer: &Peer, kind: ConnectionKind) -> Arc<PeerConnection> {
         let mut connections = self.0.connections.lock();
-        // Number and store ID are part of the key, because the handshake checks them only once.
+        // The member ID and store ID are part of the key, because they are verified only during the
+        // handshake.
         let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), kind);
         connections.retain(|_, connection| !connection.is_closed());
         let NetworkState { sockets, identity, tls, .. } = &*self.0;

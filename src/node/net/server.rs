@@ -1,4 +1,5 @@
-//! The server side of the network between members: accepts connections and passes requests on.
+//! The server side of the member-to-member transport, which accepts connections and queues their
+//! requests for the node.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -25,26 +26,27 @@ use super::{
 
 /// The limit on open connections. A cluster of 15 members needs 60.
 pub(super) const CONNECTIONS_MAX: usize = 256;
-/// How many requests of one connection may be in progress. The next ones are read later.
+/// Maximum number of in-flight requests per connection. Reading pauses while this limit is reached.
 const PENDING_REQUESTS_MAX: usize = 64;
 /// A silent connection is closed after this time. Clients close unused connections earlier.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 type Inbox = mpsc::Sender<IncomingRequest>;
 
-/// The client of a connection.
+/// A client that has completed the handshake.
 struct AcceptedClient {
     node: NodeId,
-    /// Its IP address.
+    /// The client's IP address.
     source: String,
     certificate: Chain,
     tls: Certificates,
-    /// The CAs with which its certificate was last checked.
+    /// The trust roots against which the client's certificate was last verified.
     checked_with: Arc<Loaded>,
 }
 
 impl AcceptedClient {
-    /// An open connection must not outlive the trust in its CA.
+    /// Verifies the certificate again if the trust roots have changed, so that removing a CA also
+    /// cuts off existing connections.
     fn is_still_trusted(&mut self) -> bool {
         let before = std::mem::replace(&mut self.checked_with, self.tls.now());
         Arc::ptr_eq(&before, &self.checked_with) || self.checked_with.trusts(&self.certificate)
@@ -92,7 +94,8 @@ async fn handshake<S: Sockets>(
     let checked_with = network.tls.now();
     let own = network.identity.node;
     let (stream, certificate) = checked_with.accept(stream).await.inspect_err(|why| {
-        let problem = format!("{own} refused its connection: TLS handshake failed: {why}");
+        let problem =
+            format!("{own} refused the connection because the TLS handshake failed: {why}");
         network.warnings.warn(&source, &problem);
     })?;
     let mut stream = Framed::new(stream, frames());
@@ -102,7 +105,7 @@ async fn handshake<S: Sockets>(
     let reply = check_handshake(&handshake, &network, &names_in(&certificate));
     let accepted = matches!(reply, HandshakeReply::Accepted(_));
     if let HandshakeReply::Refused(why) = &reply {
-        network.warnings.warn(&source, &format!("{own} refused its connection: {why}"));
+        network.warnings.warn(&source, &format!("{own} refused the connection: {why}"));
     }
     stream.send(encode(&reply)?).await?;
     let node = handshake.from;
@@ -119,14 +122,17 @@ fn check_handshake<S: Sockets>(
     let identity = &network.identity;
     match network.store_id.get() {
         _ if handshake.cluster != identity.cluster => HandshakeReply::Refused(format!(
-            "{} belongs to the cluster {:.60}, and {} to {}",
+            "{} belongs to cluster {:.60}, but {} belongs to cluster {}",
             handshake.from,
             handshake.cluster.escape_debug().to_string(),
             identity.node,
             identity.cluster
         )),
         _ if !certified_names.contains(&member_name(handshake.from, &identity.cluster)) => {
-            HandshakeReply::Refused(format!("the certificate is not that of {}", handshake.from))
+            HandshakeReply::Refused(format!(
+                "the certificate does not belong to {}",
+                handshake.from
+            ))
         }
         None => HandshakeReply::Refused(format!("{} is still starting", identity.node)),
         Some(own) if ![StoreId::default(), *own].contains(&handshake.store_id) => {
@@ -169,7 +175,8 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
                 let answers = answers.clone();
                 let reply = ReplyTo::new(move |body: Response| {
                     if let Ok(frame) = encode(&Envelope { id, body }) {
-                        // There is always room: the limit on requests also limits the responses.
+                        // The channel cannot be full, because it has room for a response to every
+                        // in-flight request.
                         let _ = answers.try_send(frame);
                     }
                     drop(permit);

@@ -1,4 +1,4 @@
-//! Tests of the network between members, over real sockets.
+//! Tests the member-to-member transport over real sockets.
 #![allow(clippy::disallowed_methods, reason = "these tests use real sockets and real time")]
 
 use std::time::Duration;
@@ -149,12 +149,12 @@ async fn the_certificate_of_a_removed_member_cannot_keep_a_member_out() {
     assert!(hello(&one, &to_two).await.is_ok());
 }
 
-/// The handshake of n1.
+/// Returns a valid handshake from n1.
 fn handshake() -> Handshake {
     identity(1).handshake(StoreId::default())
 }
 
-/// What a running member n2 replies to this first message.
+/// Starts n2, sends it `first` as a handshake, and returns its reply.
 async fn reply_to(first: &impl Serialize) -> HandshakeReply {
     let (two, to_two) = member(2).await;
     serve(two, 2);
@@ -186,8 +186,8 @@ async fn clients_of_the_first_and_of_a_later_release_are_accepted() {
 #[tokio::test]
 async fn a_client_of_another_cluster_or_with_another_certificate_gets_the_reason() {
     let cases = [
-        (json!(Handshake { cluster: "other".into(), ..handshake() }), "to the cluster other"),
-        (json!(Handshake { from: NodeId(3), ..handshake() }), "not that of n3"),
+        (json!(Handshake { cluster: "other".into(), ..handshake() }), "to cluster other"),
+        (json!(Handshake { from: NodeId(3), ..handshake() }), "does not belong to n3"),
     ];
     for (first, expected) in cases {
         let HandshakeReply::Refused(why) = reply_to(&first).await else {

@@ -1,8 +1,8 @@
-//! TLS: certificates, and how they are checked.
+//! Loads and verifies TLS certificates.
 //!
-//! A certificate proves only a name, because a whole company may share the CA. A member's
-//! certificate contains the member's name, such as `n2.main.pg-replica`. What a name may do is in
-//! the control state.
+//! A certificate authenticates a name, such as `n2.main.pg-replica`, but grants no access on its
+//! own, because the CA may be shared across an entire company. The control state determines what
+//! each name is allowed to do.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use webpki::{EndEntityCert, KeyUsage};
 
-/// A certificate, followed by those of the CAs intermediates it and a root.
+/// A leaf certificate followed by any intermediate CA certificates.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
 /// Why certificates cannot be used.
@@ -31,9 +31,9 @@ pub enum TlsError {
     /// A file cannot be read or has the wrong content.
     #[error("{file}: {why}")]
     File {
-        /// The file.
+        /// The name of the offending file.
         file: String,
-        /// The problem.
+        /// A description of what is wrong with the file.
         why: String,
     },
     /// Each file is valid, but they do not belong together.
@@ -44,31 +44,31 @@ pub enum TlsError {
 /// Certificates or a key in PEM format.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pem {
-    /// Where they come from, for errors.
+    /// The source of the data, used in error messages.
     pub file: String,
-    /// The text.
+    /// The PEM-encoded contents.
     pub text: Vec<u8>,
 }
 
 impl Pem {
-    /// Reads a file.
+    /// Reads a file without parsing its contents.
     pub fn read(path: &Path) -> Result<Self, TlsError> {
         let pem = Self { file: path.display().to_string(), text: Vec::new() };
         match fs::read(path) {
             Ok(text) => Ok(Self { text, ..pem }),
-            Err(error) => Err(pem.error(format!("cannot be read: {error}"))),
+            Err(error) => Err(pem.error(format!("could not be read: {error}"))),
         }
     }
 
-    /// At least one certificate.
+    /// Parses the certificates, and fails if there are none.
     pub(crate) fn certificates(&self) -> Result<Chain, TlsError> {
         let read: Result<Chain, _> = CertificateDer::pem_slice_iter(&self.text).collect();
         let read = read.map_err(|error| self.error(format!("is not a PEM file: {error}")))?;
         if read.is_empty() { Err(self.error("contains no certificate".into())) } else { Ok(read) }
     }
 
-    /// One line for the public key of each CA. The certificate for a key may change: that of a
-    /// shared secret is signed again at every start.
+    /// Returns each CA's public key, one per line. Keys identify a CA more reliably than
+    /// certificates do, because a CA derived from a shared secret is re-signed at every startup.
     #[must_use]
     pub fn keys_of_authorities(&self) -> String {
         let line = |certificate: &CertificateDer<'_>| {
@@ -96,12 +96,12 @@ impl Pem {
     }
 }
 
-/// A certificate and its key, ready for use, with the CAs that are trusted. Clones share them, also
-/// after [`Certificates::replace`].
+/// A loaded certificate and key, together with the trusted CAs. All clones see the effect of
+/// [`Certificates::replace`].
 #[derive(Clone)]
 pub struct Certificates(Arc<Mutex<Arc<Loaded>>>);
 
-/// What [`Certificates`] contain at one moment.
+/// An immutable snapshot of [`Certificates`].
 pub(crate) struct Loaded {
     /// The CAs, the certificate, and its key.
     pem: [Pem; 3],
@@ -124,7 +124,7 @@ impl Certificates {
         Self::new([Pem::read(authority)?, Pem::read(certificate)?, Pem::read(key)?])
     }
 
-    /// Takes the CAs, a certificate, and its key.
+    /// Parses the CA certificates, the certificate and its key, given in that order.
     pub fn new(pem: [Pem; 3]) -> Result<Self, TlsError> {
         let chain = pem[1].certificates()?;
         let key = pem[2].key()?;
@@ -150,7 +150,7 @@ impl Certificates {
         Ok(Self(Arc::new(Mutex::new(Arc::new(loaded)))))
     }
 
-    /// From now on these are the same as `new`. Returns whether that is a change.
+    /// Replaces the contents with those of `new`, and returns whether anything changed.
     pub fn replace(&self, new: &Self) -> bool {
         let new = new.now();
         let mut present = self.0.lock();
@@ -167,8 +167,8 @@ impl Certificates {
         self.now().pem.clone()
     }
 
-    /// Checks what clients will check: a CA has signed the certificate, it is valid today, and it
-    /// has the name of this member, or a wildcard for all members.
+    /// Performs the checks that clients will make. The certificate must be signed by a trusted CA,
+    /// be currently valid, and contain either this member's name or the cluster's wildcard name.
     pub fn check_as_server(&self, node: NodeId, cluster: &str) -> Result<(), TlsError> {
         self.check_names(&[member_name(node, cluster), wildcard_name(cluster)])
     }
@@ -183,15 +183,15 @@ impl Certificates {
         Err(loaded.pem[1].error(format!("is not the certificate of this member ({names})")))
     }
 
-    /// The same without a wildcard, and what the other members will check when this one connects to
-    /// them.
+    /// Like [`Self::check_as_server`], but rejects wildcards, and also checks that other members
+    /// will accept this certificate for client authentication.
     pub fn check_as_member(&self, node: NodeId, cluster: &str) -> Result<(), TlsError> {
         self.check_names(&[member_name(node, cluster)])?;
         let loaded = self.now();
         let name = member_name(node, cluster);
         loaded.check(KeyUsage::client_auth())?;
         let parsed = EndEntityCert::try_from(&loaded.chain[0]).map_err(mismatch)?;
-        // In DER: the identifier of the common name, a type of string, a length, and the text.
+        // Match the DER encoding of the common name: its OID, a string tag, a length and the text.
         let is_own = |part: &[u8]| match part {
             [0x55, 4, 3, _, length, text @ ..] => {
                 usize::from(*length) == name.len() && text == name.as_bytes()
@@ -204,7 +204,7 @@ impl Certificates {
         Err(loaded.pem[1].error(format!("needs the common name {name}, which PostgreSQL checks")))
     }
 
-    /// When the certificate expires, or the CA that has signed it.
+    /// Returns the expiry time of the certificate or its issuing CA, whichever is earlier.
     #[must_use]
     pub fn expiry(&self) -> Option<ids::UnixTime> {
         let Loaded { chain, roots, .. } = &*self.now();
@@ -221,8 +221,8 @@ impl Certificates {
 }
 
 impl Loaded {
-    /// Performs the server's side of the TLS handshake, and returns the client's certificate, which
-    /// a CA has signed.
+    /// Performs the server side of the TLS handshake, and returns the client's verified certificate
+    /// chain.
     pub(super) async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, Chain)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -246,7 +246,7 @@ impl Loaded {
         self.connector.connect(name, stream).await.map(TlsStream::Client)
     }
 
-    /// Whether a client with this certificate would be accepted today.
+    /// Whether a client presenting this certificate would be accepted now.
     pub(super) fn trusts(&self, chain: &Chain) -> bool {
         verify_chain(chain, &self.roots, KeyUsage::client_auth()).is_ok()
     }
@@ -270,8 +270,8 @@ pub fn client_config(authority: &Pem, own: Option<(&Pem, &Pem)>) -> Result<Clien
     config.with_client_auth_cert(certificate.certificates()?, key.key()?).map_err(mismatch)
 }
 
-/// A TLS client that accepts any member as the server, for callers that do not know which member
-/// answers at an address. `own` is the client's certificate and key.
+/// A TLS client that accepts any member's certificate, for callers that do not know which member is
+/// at an address. `own` is the client's certificate and key.
 pub fn client_config_for_any_member(
     authority: &Pem,
     own: Option<(&Pem, &Pem)>,
@@ -286,8 +286,8 @@ pub fn client_config_for_any_member(
     config.with_client_auth_cert(certificate.certificates()?, key.key()?).map_err(mismatch)
 }
 
-/// Accepts a server certificate that a CA has signed, if it has the name of a member, or the
-/// wildcard for all members.
+/// Accepts any server certificate that is signed by a trusted CA and contains a member name or the
+/// members' wildcard name.
 #[derive(Debug)]
 struct AnyMemberVerifier {
     roots: Chain,
@@ -309,7 +309,7 @@ impl ServerCertVerifier for AnyMemberVerifier {
             Ok(()) if names_in(&chain).iter().any(|name| is_server_name(name)) => {
                 return Ok(ServerCertVerified::assertion());
             }
-            Ok(()) => "the server's certificate is not that of a member".into(),
+            Ok(()) => "the server did not present a member certificate".into(),
         };
         Err(rustls::Error::General(why))
     }
@@ -345,8 +345,7 @@ pub(crate) fn names_in(chain: &[CertificateDer<'_>]) -> Vec<String> {
     parsed.iter().flat_map(|it| it.valid_dns_names()).map(str::to_ascii_lowercase).collect()
 }
 
-/// Checks that one of the CA certificates `roots` has signed this certificate, and that it is valid
-/// today and for this usage.
+/// Verifies that the certificate chains to one of `roots`, is currently valid, and permits `usage`.
 pub(crate) fn verify_chain(
     chain: &[CertificateDer<'_>],
     roots: &[CertificateDer<'_>],
@@ -368,7 +367,8 @@ fn verify_at(
     leaf.verify_for_usage(algorithms, &anchors?, intermediates, time, usage, None, None).map(drop)
 }
 
-/// The library tells this only in the error about a certificate that has expired.
+/// Returns a certificate's expiry time. webpki exposes it only in the `CertExpired` error, so this
+/// provokes that error by verifying at a time in the far future.
 fn expiry_of(certificate: &CertificateDer<'_>) -> Option<ids::UnixTime> {
     let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
     let chain = std::slice::from_ref(certificate);
