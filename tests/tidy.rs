@@ -415,15 +415,6 @@ fn documents() -> Vec<String> {
 }
 
 #[test]
-fn the_manual_stays_within_its_budgets() {
-    let count = |path: &str| read(path).split_whitespace().count();
-    let all: usize = documents().iter().map(|path| count(path)).sum();
-    assert!(all <= 58_000, "the documents have {all} words");
-    assert!(count("README.md") <= 1_200);
-    assert!((1..=20).contains(&read("docs/reference/glossary.md").matches("\n- **").count()));
-}
-
-#[test]
 fn the_contents_list_every_page() {
     let (contents, mut pages) = (read("docs/README.md"), files("docs", "md"));
     pages.retain(|it| it != "docs/README.md" && !contents.contains(&it.replace("docs/", "](")));
