@@ -56,7 +56,7 @@ fn the_check_names_what_is_missing_on_a_host() {
 
         let sparse = cluster.path(3, "data/base/large");
         fs::File::create(&sparse).unwrap().set_len(4 << 40).unwrap();
-        cluster.assert_refused(&["--check", "--keep", "n3"], "MB free and has");
+        cluster.assert_refused(&["--check", "--keep", "n3"], "MB is free; enlarge the disk");
         fs::remove_file(sparse).unwrap();
 
         cluster.upgrade(CHECK);
@@ -78,12 +78,12 @@ fn the_check_names_objects_that_cannot_be_upgraded() {
             ),
             (
                 "select pg_replication_origin_create('own')",
-                "origin own would be lost",
+                "origin \"own\" would be lost",
                 "select pg_replication_origin_drop('own')",
             ),
             (
                 "select pg_create_physical_replication_slot('own')",
-                "slot own would be lost",
+                "slot \"own\" would be lost",
                 "select pg_drop_replication_slot('own')",
             ),
         ] {
@@ -115,7 +115,7 @@ fn the_check_names_settings_that_the_new_version_has_removed() {
     let original = fs::read_to_string(&file).unwrap();
     fs::write(&file, format!("{original}trace_recovery_messages = log\n")).unwrap();
     cluster
-        .assert_refused(CHECK, &format!("n2: PostgreSQL {} refuses {file}", cluster.new.major()));
+        .assert_refused(CHECK, &format!("n2: PostgreSQL {} rejects {file}", cluster.new.major()));
     fs::write(&file, original).unwrap();
 
     cluster.upgrade(CHECK);

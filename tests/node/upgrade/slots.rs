@@ -16,7 +16,7 @@ fn a_slot_that_is_created_after_the_check_stops_the_upgrade() {
     let next_directory = cluster.path(primary, "data.upgrade");
     within(LIMIT, "the slots have been checked", || Path::new(&next_directory).exists());
     cluster.psql(primary, "select pg_create_physical_replication_slot('late')");
-    assert_contains(&upgrade.wait().unwrap_err(), "slot late would be lost");
+    assert_contains(&upgrade.wait().unwrap_err(), "slot \"late\" would be lost");
     cluster.verify_not_upgraded();
 }
 
@@ -29,7 +29,7 @@ fn a_logical_slot_survives_if_it_was_drained_and_the_old_version_allows_it() {
     cluster.dba_sql(cluster.primary(), create);
     assert_copies_of_the_slot_advance(&cluster);
     if cluster.old.major() < 17 {
-        return cluster.assert_refused(&[], "slot reader would be lost");
+        return cluster.assert_refused(&[], "slot \"reader\" would be lost");
     }
     let consume_inserts = || {
         let changes = "select count(*) from pg_logical_slot_get_changes('reader', null, null) \

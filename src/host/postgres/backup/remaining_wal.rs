@@ -1,11 +1,12 @@
-//! The WAL that a primary had not archived when it stopped.
+//! Archives the WAL that a primary left unarchived when it stopped.
 //!
-//! PostgreSQL archives its last WAL only during a clean shutdown. A primary whose standbys stop
-//! first is fenced instead, and has no successor that would archive that WAL. So the node does it.
+//! PostgreSQL archives its final WAL only during a clean shutdown. If the standbys are stopped
+//! first, the primary is fenced instead, and there is no successor to archive that WAL, so the node
+//! archives it.
 //!
-//! The last segment is incomplete. If the same server starts again, it completes the segment, and
-//! pgBackRest would refuse a second version of it. So the node stores it as `NAME.tail`, and a
-//! restore uses that file only if `NAME` itself is missing.
+//! The last segment is incomplete. If the same server starts again, it will complete the segment,
+//! and pgBackRest would reject this second version. The node therefore stores the incomplete
+//! segment as `NAME.tail`, which a restore uses only if `NAME` itself is missing.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -26,11 +27,11 @@ use super::catalog::TAIL_SUFFIX;
 use super::repository::Repository;
 use super::tasks::{BackupTasks, may_block};
 
-/// A repository that hangs must not keep the node from shutting down.
+/// An unresponsive repository must not prevent the node from shutting down.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(20);
 
-/// Whether no other member has been elected since this one, so that its WAL is the newest, and no
-/// rewind is changing it.
+/// Whether this member was the most recent primary, in which case its WAL is the newest and cannot
+/// be in the middle of a rewind.
 fn is_last_primary(seen: &Snapshot) -> bool {
     let control = &seen.control;
     control.elected.last_primary == Some(seen.node)
@@ -43,7 +44,7 @@ pub(super) fn has_stopped_without_successor(seen: &Snapshot) -> bool {
 }
 
 impl BackupTasks {
-    /// Archives the remaining WAL and the last changes of the settings, if this member was the
+    /// Archives the remaining WAL and saves the latest settings, if this member was the last
     /// primary. PostgreSQL must be stopped.
     pub(crate) async fn archive_before_exit(&self, board: &StatusBoard) {
         let seen = board.snapshot();
@@ -58,8 +59,9 @@ impl BackupTasks {
         let archived = timeout(SHUTDOWN_LIMIT, may_block(archive)).await;
         if let Err(why) = archived.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::error!(
-                "could not write to the backup repository before the shutdown: {why:#}. A restore \
-                 may lack the last commits, so keep this member's data directory"
+                "could not write to the backup repository before shutting down: {why:#}. The \
+                 latest commits may be missing from the archive, so keep this member's data \
+                 directory"
             );
         }
     }
@@ -83,12 +85,12 @@ impl BackupTasks {
             }
             repository.put(name, &bytes, &[]).await?;
         }
-        tracing::info!("archived the last WAL of the stopped primary: {} files", files.len());
+        tracing::info!("archived the remaining WAL of the stopped primary ({} files)", files.len());
         Ok(())
     }
 }
 
-/// The names under which the files have to be archived, oldest first.
+/// The archive names of the files that still need archiving, oldest first.
 fn unarchived_files(data: &Path) -> io::Result<Vec<String>> {
     let status = status_directory(data);
     let mut names = Vec::new();
@@ -119,7 +121,7 @@ fn unarchived_files(data: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Reads a segment in `pg_wal` until it has found a record with a time.
+/// Reads a segment in `pg_wal` up to the first record that has a timestamp.
 pub(super) fn read_until_first_commit(segment: &Path) -> io::Result<RecordReader> {
     let mut reader = RecordReader::default();
     reader.begin_segment(&segment.file_name().unwrap_or_default().to_string_lossy());

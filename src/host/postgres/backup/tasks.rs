@@ -1,5 +1,5 @@
-//! The background tasks for backups. They run on every member with data, for as long as the node
-//! does, and their work depends on the member's role.
+//! The background tasks for backups. They run for the lifetime of the node on every member except
+//! witnesses, and what they do depends on the member's role.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -28,18 +28,19 @@ use super::repository::{Repository, config_text};
 use super::saved_cluster::CurrentCluster;
 use super::schedule::Scheduler;
 
-/// How often the tasks look at the node's state.
+/// How often the tasks poll the node's state.
 pub(super) const TICK: Duration = Duration::from_secs(1);
-/// How often a member reads the repository while nothing changes.
+/// How often a member checks the repository when nothing has changed.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// The pause after the first failure. It doubles with each further one.
+/// The initial retry backoff, which doubles after each failure.
 const RETRY_MIN: Duration = Duration::from_secs(3);
-/// So many failures in a row are not reported: a new primary may not be ready yet.
+/// The number of consecutive failures that go unreported, since a new primary may not be ready yet.
 pub(super) const FAILURES_EXPECTED: u32 = 2;
-/// How often a primary tries to mark its previous stanza, whose repository may be gone.
+/// Maximum number of attempts to mark the previous stanza as superseded. Its repository may be
+/// gone.
 const SUPERSEDE_ATTEMPTS: u32 = 12;
 
-/// What a member has to do for the backups. The work starts over whenever this changes.
+/// A member's current responsibility for backups. The task restarts whenever this changes.
 #[derive(Clone, PartialEq, Eq)]
 enum Duty {
     None,
@@ -82,7 +83,8 @@ impl BackupTasks {
         self.state.lock()
     }
 
-    /// Makes and verifies backups on the primary, and checks that a standby could take that over.
+    /// Takes and verifies backups on the primary. On a standby, checks that the repository is
+    /// accessible, so that backups can continue after a failover.
     pub(crate) async fn make_backups(self, board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
         let mut accepted_requests = (0, 0);
         loop {
@@ -108,7 +110,7 @@ impl BackupTasks {
     fn reset_backup_state(&self, duty: &Duty) {
         let mut state = self.backup_state();
         let before = state.take().unwrap_or_default();
-        let interrupted = "the backup was interrupted: the primary or the repository has changed";
+        let interrupted = "the backup was interrupted by a change of primary or repository";
         // A primary reports the last backup only after its own check of the repository.
         let is_primary = matches!(duty, Duty::MakeBackups { .. });
         *state = (*duty != Duty::None).then(|| BackupState {
@@ -119,14 +121,16 @@ impl BackupTasks {
         });
     }
 
-    /// Keeps the configuration of `archive_command` up to date until `condition` holds. A key may
-    /// be replaced during a long backup.
+    /// Keeps the pgBackRest configuration for `archive_command` up to date until `condition` holds.
+    /// This runs concurrently with backups, because credentials may be rotated during a long
+    /// backup.
     async fn write_config_until(&self, board: &StatusBoard, condition: impl Fn(&Snapshot) -> bool) {
         loop {
             OsClock.tick(TICK).await;
             let tasks = self.clone();
             let control = board.snapshot().control.clone();
-            // Without the file, archiving fails, and `status` shows that.
+            // Errors can be ignored here, because they cause archiving failures that `status`
+            // reports.
             drop(briefly_blocking(move || tasks.write_config(&control)).await);
             if condition(&board.snapshot()) {
                 return;
@@ -153,7 +157,10 @@ impl BackupTasks {
         while let Err(why) = self.archive_remaining_wal(board).await {
             failures += 1;
             let why = describe(&why);
-            self.set_backup_problem(Some(diagnostic!("could not archive its last WAL: {}", why)));
+            self.set_backup_problem(Some(diagnostic!(
+                "could not archive the remaining WAL: {}",
+                why
+            )));
             sleep(retry_pause(failures).min(CHECK_INTERVAL)).await;
         }
         self.set_backup_problem(None);
@@ -194,8 +201,8 @@ impl BackupTasks {
         let saved = repository.saved_cluster().await?;
         if saved.is_none_or(|saved| saved.epoch < control.elected.epoch) {
             bail!(
-                "this member does not find the primary's files in the repository; a path has to be \
-                 the same shared disk on all hosts"
+                "this member cannot see the primary's files in the repository; a repository path \
+                 must refer to the same shared storage on all hosts"
             );
         }
         Ok(())
@@ -206,13 +213,14 @@ impl BackupTasks {
         let mut state = self.backup_state();
         let state = state.get_or_insert_default();
         if let Some(problem) = problem.as_ref().filter(|new| state.problem.as_ref() != Some(new)) {
-            tracing::warn!("backups fail: {}", problem.reveal());
+            tracing::warn!("backups are failing: {}", problem.reveal());
         }
         state.problem = problem;
     }
 
-    /// Copies each change of the settings, the access rules or the tablespaces to the repository
-    /// within a second or two. The scheduler repeats that in each check, and reports errors.
+    /// Saves changes to the settings, access rules and tablespaces to the repository within a
+    /// second or two. Errors are left to the scheduler, which saves the same data during every
+    /// check.
     pub(crate) async fn save_changes(self, board: Arc<StatusBoard>) {
         let mut saved = None;
         let mut previous: Option<Arc<ControlState>> = None;
@@ -265,7 +273,8 @@ impl BackupTasks {
     }
 }
 
-/// The role alone is not enough: a host that was frozen has not yet learned of its successor.
+/// Checking the role is not enough, because a primary that was frozen may have been replaced
+/// without noticing.
 pub(super) fn holds_lease(seen: &Snapshot) -> bool {
     seen.role == Role::Primary && seen.lease.is_some_and(|lease| OsClock.now() < lease.until)
 }
@@ -280,12 +289,14 @@ pub(super) fn retry_pause(failures: u32) -> Duration {
     RETRY_MIN * (1 << failures.saturating_sub(1).min(16))
 }
 
-/// An error for `status`. Each of its causes may quote the repository's address or credentials.
+/// Converts an error for `status`. It is private, because it may quote the repository's address or
+/// credentials.
 pub(super) fn describe(error: &anyhow::Error) -> Diagnostic {
     Diagnostic::private(format!("{error:#}"))
 }
 
-/// pgBackRest's files are on the state disk. If that hangs, the node still has to renew its lease.
+/// Runs a future that may block on file I/O. pgBackRest's files are on the state disk, and the node
+/// must keep renewing its lease even if that disk hangs.
 pub(super) async fn may_block<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     std::future::poll_fn(|context| tokio::task::block_in_place(|| work.as_mut().poll(context)))

@@ -1,5 +1,5 @@
-//! The check before a major upgrade. Each member runs it beside its own server, while clients
-//! write. It leaves an empty database of the new version, which `pg_upgrade` fills on the primary.
+//! The pre-upgrade check, which each member runs while its server remains online. The check leaves
+//! behind an empty database of the new version, which `pg_upgrade` later populates on the primary.
 
 use std::{fs, io};
 
@@ -37,16 +37,16 @@ const FACTS: &str = "select (select rolname from pg_authid where oid = 10) as su
      current_setting('archive_command') as command, \
      coalesce(current_setting('archive_library', true), '') <> '' as has_library";
 
-/// The fields of `pg_control` that were fixed by `initdb` or `pg_checksums`.
+/// The `pg_control` fields that are determined by `initdb` or `pg_checksums`.
 const PAGE_FORMAT: &str = "select * from json_each_text(to_json(pg_control_init())) order by key";
 
-/// From this version on, `pg_upgrade` carries logical slots and subscriptions over.
+/// The oldest source version from which `pg_upgrade` migrates logical slots and subscriptions.
 const KEEPS_LOGICAL_REPLICATION: u32 = 17;
-/// Room for the new database's WAL, and for the dumps of `pg_upgrade`.
+/// Disk space for the new database's WAL and for `pg_upgrade`'s schema dumps.
 const SPARE_BYTES: u64 = 256 << 20;
 
 impl Upgrader {
-    /// `copies`: this member will take a base backup.
+    /// `copies` means that this member will take a base backup instead of relinking its files.
     pub(super) async fn check_upgrade(
         &self,
         postgres: &OsPostgres,
@@ -57,7 +57,7 @@ impl Upgrader {
         let present = &old.installation;
         require(
             to > present.major(),
-            diagnostic!("it runs {} already; name a newer version", present),
+            diagnostic!("this member already runs {}; specify a newer version", present),
         )?;
         let new = self.on_files(move |old| second_of_version(old, to)).await?;
         let extension = new.installation.require_extension();
@@ -72,7 +72,10 @@ impl Upgrader {
         self.on_files(move |old| check_disks(old, copies)).await?;
         let superuser = facts.text("superuser").unwrap_or_default();
         let is_plain = !superuser.contains(['"', '\n', '\r']) && !superuser.starts_with('/');
-        require(is_plain, "pg_hba.conf cannot name the first superuser; rename that role")?;
+        require(
+            is_plain,
+            "the name of the bootstrap superuser cannot be used in pg_hba.conf; rename that role",
+        )?;
         pg_upgrade::prepare_directory(old, superuser).map_err(transient)?;
         create_database(&new, superuser, &facts).await?;
         self.check_configuration(&new).await?;
@@ -97,8 +100,8 @@ impl Upgrader {
         let show = |row: &Row, column| Diagnostic::public(row.text(column).unwrap_or_default());
         for (own, of_upstream) in own.iter().zip(&of_upstream) {
             let why = diagnostic!(
-                "{} is {} here but {} on the primary; give all members the same setting with \
-                 pg_checksums, or run `pg_replica reinit {}`",
+                "{} is {} on this member but {} on the primary; use pg_checksums to give all \
+                 members the same setting, or run `pg_replica reinit {}`",
                 show(own, "key"),
                 show(own, "value"),
                 show(of_upstream, "value"),
@@ -109,11 +112,11 @@ impl Upgrader {
         Ok(())
     }
 
-    /// Gives the new version this member's configuration, and has it read that.
+    /// Checks that the new version accepts this member's configuration.
     async fn check_configuration(&self, new: &PostgresInstance) -> Result<(), PostgresError> {
         let refused = |why: Diagnostic| {
             PostgresError::Permanent(diagnostic!(
-                "{} refuses {}; correct that first",
+                "{} rejects {}; fix this before upgrading",
                 new.installation,
                 why
             ))
@@ -126,20 +129,20 @@ impl Upgrader {
             carry_over_files(&old.data, &own.data)?;
             let text = settings::text(&own, &ServerSettings::default(), of_cluster)?;
             replace_file(&own.data.join(settings::FILE), text.as_bytes())?;
-            // Only the old version has found them good.
+            // Remove the last good copies, because only the old version has validated them.
             UserFile::ALL.iter().try_for_each(|file| remove_file(&file.copy(&own)))
         })
         .await?;
         let broken = user_files::check(new).await.map_err(transient)?;
         let Some(broken) = broken.first() else { return Ok(()) };
-        tracing::warn!("{} refuses {}: {}", new.installation, broken.place, broken.why);
+        tracing::warn!("{} rejects {}: {}", new.installation, broken.place, broken.why);
         let [second, data] = [&new.data, &self.instance().data].map(|it| it.to_string_lossy());
         let place = Diagnostic::public(broken.place.replace(&*second, &data));
         Err(refused(diagnostic!("{}: {}", place, broken.why.replace(&*second, &data))))
     }
 }
 
-/// The old archive has to be complete, and the new version needs another one.
+/// Checks that the old archive will be complete, and that the new version has a separate archive.
 async fn check_next_archive(
     postgres: &OsPostgres,
     plan: &UpgradePlan,
@@ -147,8 +150,9 @@ async fn check_next_archive(
 ) -> Result<(), PostgresError> {
     let details = postgres.observation().await?.details;
     let archive = details.archive.unwrap_or_default();
-    require(archive.failed_file.is_none(), "archiving fails; see `pg_replica status`")?;
-    // After the shutdown, only the configuration tells whether the server was archiving.
+    require(archive.failed_file.is_none(), "archiving is failing; see `pg_replica status`")?;
+    // After the shutdown, we rely on the configuration files to tell whether the server was
+    // archiving, so they must match the running server.
     let is_changing = details.pending_restart.iter().any(|name| name == "archive_mode");
     require(!is_changing, "archive_mode has changed; run `pg_replica restart --pending` first")?;
     if postgres.instance().backup_config().exists() {
@@ -165,7 +169,7 @@ async fn check_next_archive(
     let can_change = !facts.is_true("has_library") && !postgres.instance().locks_programs;
     require(can_change, diagnostic!("{}; switch archiving off until after the upgrade", mixes))?;
     let is_other = plan.archive_command.as_ref().is_some_and(|new| new != command);
-    require(is_other, diagnostic!("{}; name another one with --archive-command", mixes))
+    require(is_other, diagnostic!("{}; specify a new archive with --archive-command", mixes))
 }
 
 async fn check_replication(
@@ -175,7 +179,10 @@ async fn check_replication(
 ) -> Result<(), PostgresError> {
     let old = &postgres.instance().installation;
     let keeps_logical = old.major() >= KEEPS_LOGICAL_REPLICATION;
-    let why = diagnostic!("subscriptions of {} would silently skip rows; drop them first", old);
+    let why = diagnostic!(
+        "subscriptions upgraded from {} would silently skip rows; drop them first",
+        old
+    );
     require(keeps_logical || !facts.is_true("has_subscriptions"), why)?;
     if let Some(origin) = facts.text("origin") {
         require(plan.lose_slots, would_be_lost("origin", origin))?;
@@ -203,12 +210,15 @@ async fn create_database(
     run(command).await.map(drop)
 }
 
-/// An older pgBackRest would refuse all new WAL, which would then fill the disk.
+/// An older pgBackRest would reject all WAL from the new version, which would then fill the disk.
 async fn check_pgbackrest(to: u32) -> Result<(), PostgresError> {
     let found = installed_version().await?;
     let minor = if to == 18 { 55 } else { 59 };
-    let why =
-        diagnostic!("PostgreSQL {} needs pgBackRest 2.{} or newer; update it first", to, minor);
+    let why = diagnostic!(
+        "PostgreSQL {} needs pgBackRest 2.{} or newer; update pgBackRest first",
+        to,
+        minor
+    );
     require(found >= vec![2, minor], why)
 }
 
@@ -221,14 +231,16 @@ fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
         || exchange(probe()?.path(), probe()?.path()).is_err()
     {
         return refuse(format!(
-            "cannot exchange {data} with another directory; it must be a plain, local directory"
+            "cannot swap {data} with another directory; it must be a plain, local directory"
         ));
     }
     if is_mount_point(&wal) && !wal.is_symlink() || wal.is_symlink() && old.wal_parent.is_none() {
-        return refuse("the new WAL would be on the data's disk; set postgres.wal_dir".into());
+        return refuse(
+            "the upgrade would move the WAL to the data disk; set postgres.wal_dir".into(),
+        );
     }
     let catalogs = bundle::walk(&old.data)?.into_iter().filter(|it| is_catalog(&it.0));
-    // In the new directory, in the bundle, and in the WAL.
+    // The catalogs are stored three times: in the new directory, in the bundle and in the WAL.
     let mut needed = 3 * catalogs.map(|it| it.1.len()).sum::<u64>() + SPARE_BYTES;
     if copies {
         needed += retained::size_of(&old.data.join("base"))?;
@@ -239,7 +251,8 @@ fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
         let (directory, needed, free) = (directory.display(), needed >> 20, free >> 20);
         if free < needed {
             return refuse(format!(
-                "the disk of {directory} needs {needed} MB free and has {free} MB; enlarge it"
+                "the upgrade needs {needed} MB in {directory}, but only {free} MB is free; \
+                 enlarge the disk"
             ));
         }
     }

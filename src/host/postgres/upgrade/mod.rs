@@ -1,8 +1,9 @@
 //! This host's part in a major upgrade. The protocol is in `control::upgrade`.
 //!
-//! The new data directory is made in `DATA.upgrade`. When it is complete, the two directories
-//! change places in one system call. So their files `PG_VERSION` tell how far the host has come.
-//! The directory that loses is renamed to `DATA.discarded`, and deleted in the background.
+//! The new data directory is built in `DATA.upgrade`, called the *second* directory. Once it is
+//! complete, the two directories are swapped atomically, so comparing their `PG_VERSION` files
+//! shows how far the upgrade has progressed. Whichever directory is no longer needed is renamed to
+//! `DATA.discarded` and deleted in the background.
 
 mod bundle;
 mod check;
@@ -48,10 +49,12 @@ use super::wal::timeline_epochs::TimelineEpochs;
 use bundle::Packed;
 use relation_files::RelationFiles;
 
-/// This file is in the old directory from the start of `pg_upgrade`, with its system identifier.
+/// A marker that is written to the old directory before `pg_upgrade` starts. It contains the old
+/// system identifier.
 const CONVERTING: &str = "pg_replica.converting";
 
-/// Files whose names begin like this are about one run of a server, and are not carried over.
+/// Prefixes of files that hold transient server state, and are not carried over to the new
+/// directory.
 const OF_ONE_RUN: [&str; 8] = [
     "postmaster.",
     "standby.signal",
@@ -65,11 +68,12 @@ const OF_ONE_RUN: [&str; 8] = [
 
 #[derive(Default)]
 struct UpgradeMemory {
-    /// The last check, until its directory is used or deleted.
+    /// The most recent check, kept until the directory that it created is used or deleted.
     check: Mutex<Option<RunningCheck>>,
-    /// Held while a thread works on the second directory. It goes on if its operation is cancelled.
+    /// Held by the thread that is working on the second directory, because the thread keeps running
+    /// even if its operation is cancelled.
     working: Mutex<()>,
-    /// The same for the discarded directory.
+    /// Held by the thread that is deleting the discarded directory.
     sweeping: Mutex<()>,
 }
 
@@ -79,7 +83,8 @@ struct RunningCheck {
     result: Option<Result<(), Diagnostic>>,
 }
 
-/// The servers of `pg_upgrade` take no clients, and must not look like a primary.
+/// The observation to report while `pg_upgrade` is running. Its servers do not accept clients, and
+/// must not be mistaken for a primary.
 pub(super) fn while_converting(instance: &PostgresInstance) -> Option<Observation> {
     let text = fs::read_to_string(instance.data.join(CONVERTING)).ok()?;
     let seen = Observation::of_damaged_directory(SystemId(text.parse().ok()?), "".into());
@@ -90,7 +95,7 @@ fn second(instance: &PostgresInstance) -> PathBuf {
     sibling(&instance.data, "upgrade")
 }
 
-/// The second directory with the programs of this version.
+/// An instance for the second directory that uses the binaries of version `major`.
 fn second_of_version(old: &PostgresInstance, major: u32) -> io::Result<PostgresInstance> {
     let installation = old.installation.of_version(major).map_err(io::Error::other)?;
     Ok(PostgresInstance { data: second(old), installation, ..old.clone() })
@@ -179,7 +184,7 @@ impl Upgrader {
         let old = self.instance();
         let new =
             self.on_files(|old| second_of_version(old, major_version_of(&second(old))?)).await?;
-        let why = "the shutdown did not end in time; if archiving is slow, raise --max-pause";
+        let why = "the shutdown did not finish in time; if archiving is slow, raise --max-pause";
         require(!old.data.join("postmaster.pid").exists(), why)?;
         self.require_archived(Side::Primary).await?;
         let files_before = self.on_files(RelationFiles::record).await?;
@@ -204,7 +209,7 @@ impl Upgrader {
                  its files; disable the extension that writes to it",
                 relation.display()
             );
-            // Clients cannot wait for a base backup.
+            // If commits need a standby, fail now rather than make clients wait for a base backup.
             require(!needs_standbys, why.clone())?;
             tracing::warn!("{why}");
         }
@@ -224,8 +229,8 @@ impl Upgrader {
             _ => true,
         };
         let why = diagnostic!(
-            "WAL file {} has not been archived, and the upgrade would delete it; PostgreSQL's log \
-             says why archiving fails",
+            "WAL file {} has not been archived, and the upgrade would delete it; see the \
+             PostgreSQL log for why archiving is failing",
             Diagnostic::public(file)
         );
         require(!archives, why)
@@ -243,7 +248,8 @@ impl Upgrader {
     async fn put_new_in_use(&self) -> Result<(), PostgresError> {
         let finish = |old: &PostgresInstance| {
             let new = second(old);
-            // Without the programs, the node could not even observe the directory.
+            // Check for the new binaries first, because the node cannot observe the directory
+            // without them.
             second_of_version(old, major_version_of(&new)?)?;
             carry_over_files(&old.data, &new)?;
             fs::write(new.join("standby.signal"), "")?;
@@ -257,7 +263,7 @@ impl Upgrader {
 
     async fn keep_old(&self) -> Result<(), PostgresError> {
         if self.second_directory().map_err(transient)? == Some(SecondDirectory::Old) {
-            // The new directory has counted on the same tablespaces.
+            // The new directory has advanced the generation counters of the shared tablespaces.
             self.on_files(|new| volumes::forget(&second(new)).and(sync_directory(&second(new))))
                 .await?;
             self.exchange()?;
@@ -266,7 +272,8 @@ impl Upgrader {
         self.discard_second().await
     }
 
-    /// It does not run in another thread, because it must not happen after a cancellation.
+    /// Swaps the two directories. This runs synchronously, because a background thread could
+    /// perform the swap after the operation has been cancelled.
     fn exchange(&self) -> Result<(), PostgresError> {
         let (instance, data) = (self.instance(), &self.instance().data);
         run_blocking(|| {
@@ -301,7 +308,8 @@ impl Upgrader {
 }
 
 impl UpgradeMemory {
-    /// Makes the second directory unusable for good. That is quick, because an election waits.
+    /// Makes the second directory permanently unusable. Deleting it is left for later, because an
+    /// election may be waiting.
     fn discard(&self, instance: &PostgresInstance) -> io::Result<()> {
         let (second, discarded) = (second(instance), sibling(&instance.data, "discarded"));
         kill_upgrade_tools(&pg_upgrade::directory(instance));
@@ -315,7 +323,7 @@ impl UpgradeMemory {
         remove_file(&discarded.join(CONTROL_FILE))
     }
 
-    /// Deletes the discarded directory, and a bundle that nobody needs any more.
+    /// Deletes the discarded directory, and the bundle if it has expired.
     fn sweep(&self, instance: &PostgresInstance) -> io::Result<()> {
         let (_turn, discarded) = (self.sweeping.lock(), sibling(&instance.data, "discarded"));
         if let (Ok(lost), Ok(used)) =
@@ -339,13 +347,13 @@ fn require(holds: bool, otherwise: impl Into<Diagnostic>) -> Result<(), Postgres
 
 fn would_be_lost(kind: &'static str, name: &str) -> Diagnostic {
     diagnostic!(
-        "the replication {} {} would be lost; add --lose-slots",
+        "replication {} \"{}\" would be lost; add --lose-slots to upgrade anyway",
         Diagnostic::from(kind),
         name.escape_debug().to_string()
     )
 }
 
-/// A user's slot that the new directory lacks. It may have been created after the check.
+/// Finds a user's slot that is missing from the new directory, such as one created after the check.
 fn lost_slot(old: &PostgresInstance) -> io::Result<Option<String>> {
     let slots = entries(&old.data.join("pg_replslot"))?;
     let is_kept = |name: &str| second(old).join("pg_replslot").join(name).exists();
@@ -353,7 +361,7 @@ fn lost_slot(old: &PostgresInstance) -> io::Result<Option<String>> {
     Ok(names.find(|name| !name.starts_with("pg_replica_") && !is_kept(name)).map(Into::into))
 }
 
-/// Ends `pg_upgrade` and its server on the old directory, and restores its `pg_control`.
+/// Kills `pg_upgrade` and its server on the old directory, and restores the old `pg_control`.
 fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
     let (marker, control) = (old.data.join(CONVERTING), old.data.join(CONTROL_FILE));
     if !marker.try_exists()? {
@@ -365,10 +373,10 @@ fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
         let renamed = sibling(&control, "old");
         match relation_files::written_by_new_version(old, &renamed)? {
             None => fs::rename(renamed, &control)?,
-            // Without `pg_control`, the directory counts as damaged, and a standby is elected.
+            // Without `pg_control`, the directory is treated as damaged, and a standby is elected.
             Some(relation) => tracing::error!(
-                "the new version has written to {}, so the old version cannot use this data \
-                 directory again; this member will take a base backup",
+                "the new version has written to {}, so the old version can no longer use this \
+                 data directory; this member will take a base backup",
                 old.data.join(relation).display()
             ),
         }
@@ -396,9 +404,10 @@ fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
 }
 
-/// Gives the new directory this host's configuration, and whatever else its user keeps there.
+/// Carries the configuration files and any other user files over to the new directory.
 fn carry_over_files(old: &Path, new: &Path) -> io::Result<()> {
-    // If one of these is missing in the old directory, `initdb`'s version must not take its place.
+    // If a file is missing from the old directory, the default from `initdb` must not take its
+    // place.
     UserFile::ALL.iter().try_for_each(|file| remove_file(&new.join(file.name())))?;
     let is_of_user = |path: &PathBuf| {
         let name = name_of(path);
@@ -415,13 +424,13 @@ fn link_into(directory: &Path, from: &Path) -> io::Result<()> {
         make_directory(&to)
             .and_then(|()| entries(from)?.iter().try_for_each(|it| link_into(&to, it)))
     } else {
-        // Only its owner may link a file.
+        // Fall back to copying, because hard-linking another user's file may not be permitted.
         remove_file(&to)?;
         fs::hard_link(from, &to).or_else(|_| fs::copy(from, &to).map(drop))
     };
     match linked {
         Err(why) if why.kind() != io::ErrorKind::NotFound => {
-            Err(io::Error::other(format!("cannot copy {}: {why}", from.display())))
+            Err(io::Error::other(format!("could not copy {}: {why}", from.display())))
         }
         Ok(()) | Err(_) => Ok(()),
     }
