@@ -53,7 +53,8 @@ impl Upgrader {
         plan: &UpgradePlan,
         copies: bool,
     ) -> Result<(), PostgresError> {
-        let (old, to) = (self.instance(), plan.to);
+        let old = self.instance();
+        let to = plan.to;
         let present = &old.installation;
         require(
             to > present.major(),
@@ -95,19 +96,19 @@ impl Upgrader {
     /// standbys, clients would otherwise wait for an upgrade that cannot finish.
     async fn check_page_format(&self) -> Result<(), PostgresError> {
         let Some(upstream) = self.server.connect_to_upstream().await? else { return Ok(()) };
-        let of_upstream = upstream.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
+        let remote = upstream.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
         let own = self.server.session().await?.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
         let show = |row: &Row, column| Diagnostic::public(row.text(column).unwrap_or_default());
-        for (own, of_upstream) in own.iter().zip(&of_upstream) {
+        for (own, remote) in own.iter().zip(&remote) {
             let why = diagnostic!(
                 "{} is {} on this member but {} on the primary; use pg_checksums to give all \
                  members the same setting, or run `pg_replica reinit {}`",
                 show(own, "key"),
                 show(own, "value"),
-                show(of_upstream, "value"),
+                show(remote, "value"),
                 self.instance().node
             );
-            require(own.text("value") == of_upstream.text("value"), why)?;
+            require(own.text("value") == remote.text("value"), why)?;
         }
         Ok(())
     }
@@ -121,13 +122,13 @@ impl Upgrader {
                 why
             ))
         };
-        let of_cluster = parameters::load(new).map_err(transient)?;
-        let checked = parameters::check(new, &of_cluster).await;
+        let cluster_parameters = parameters::load(new).map_err(transient)?;
+        let checked = parameters::check(new, &cluster_parameters).await;
         checked.map_err(|why| refused(diagnostic!("the cluster's parameters: {}", why)))?;
         let own = new.clone();
         self.on_files(move |old| {
             carry_over_files(&old.data, &own.data)?;
-            let text = settings::text(&own, &ServerSettings::default(), of_cluster)?;
+            let text = settings::text(&own, &ServerSettings::default(), cluster_parameters)?;
             replace_file(&own.data.join(settings::FILE), text.as_bytes())?;
             // Remove the last good copies, because only the old version has validated them.
             UserFile::ALL.iter().try_for_each(|file| remove_file(&file.copy(&own)))
@@ -136,7 +137,8 @@ impl Upgrader {
         let broken = user_files::check(new).await.map_err(transient)?;
         let Some(broken) = broken.first() else { return Ok(()) };
         tracing::warn!("{} rejects {}: {}", new.installation, broken.place, broken.why);
-        let [second, data] = [&new.data, &self.instance().data].map(|it| it.to_string_lossy());
+        let second = new.data.to_string_lossy();
+        let data = self.instance().data.to_string_lossy();
         let place = Diagnostic::public(broken.place.replace(&*second, &data));
         Err(refused(diagnostic!("{}: {}", place, broken.why.replace(&*second, &data))))
     }
@@ -167,7 +169,7 @@ async fn check_next_archive(
     require(!command.is_empty() || facts.is_true("has_library"), why)?;
     let mixes = Diagnostic::from("old and new WAL must not share an archive");
     let can_change = !facts.is_true("has_library") && !postgres.instance().locks_programs;
-    require(can_change, diagnostic!("{}; switch archiving off until after the upgrade", mixes))?;
+    require(can_change, diagnostic!("{}; disable archiving until after the upgrade", mixes))?;
     let is_other = plan.archive_command.as_ref().is_some_and(|new| new != command);
     require(is_other, diagnostic!("{}; specify a new archive with --archive-command", mixes))
 }
@@ -223,21 +225,21 @@ async fn check_pgbackrest(to: u32) -> Result<(), PostgresError> {
 }
 
 fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
-    let refuse = |why: String| Err(io::Error::other(why));
-    let (data, wal) = (old.data.display(), old.data.join("pg_wal"));
+    let data = old.data.display();
+    let wal = old.data.join("pg_wal");
     let probe = || tempfile::tempdir_in(super::second(old));
     if old.data.is_symlink()
         || is_mount_point(&old.data)
         || exchange(probe()?.path(), probe()?.path()).is_err()
     {
-        return refuse(format!(
+        return Err(io::Error::other(format!(
             "cannot swap {data} with another directory; it must be a plain, local directory"
-        ));
+        )));
     }
     if is_mount_point(&wal) && !wal.is_symlink() || wal.is_symlink() && old.wal_parent.is_none() {
-        return refuse(
-            "the upgrade would move the WAL to the data disk; set postgres.wal_dir".into(),
-        );
+        return Err(io::Error::other(
+            "the upgrade would move the WAL to the data disk; set postgres.wal_dir",
+        ));
     }
     let catalogs = bundle::walk(&old.data)?.into_iter().filter(|it| is_catalog(&it.0));
     // The catalogs are stored three times: in the new directory, in the bundle and in the WAL.
@@ -248,12 +250,14 @@ fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
     for (directory, needed, free) in
         [(&old.data, needed, old.free_bytes()), (&wal, SPARE_BYTES, old.free_wal_bytes())]
     {
-        let (directory, needed, free) = (directory.display(), needed >> 20, free >> 20);
+        let directory = directory.display();
+        let needed = needed >> 20;
+        let free = free >> 20;
         if free < needed {
-            return refuse(format!(
+            return Err(io::Error::other(format!(
                 "the upgrade needs {needed} MB in {directory}, but only {free} MB is free; \
                  enlarge the disk"
-            ));
+            )));
         }
     }
     Ok(())

@@ -55,7 +55,7 @@ const CONVERTING: &str = "pg_replica.converting";
 
 /// Prefixes of files that hold transient server state, and are not carried over to the new
 /// directory.
-const OF_ONE_RUN: [&str; 8] = [
+const TRANSIENT_PREFIXES: [&str; 8] = [
     "postmaster.",
     "standby.signal",
     "backup_label",
@@ -126,7 +126,8 @@ impl Upgrader {
         if let Some(check) = &*self.memory.check.lock() {
             return Ok(Some(SecondDirectory::Empty(check.request, check.result.clone())));
         }
-        let (second, data) = (second(self.instance()), &self.instance().data);
+        let second = second(self.instance());
+        let data = &self.instance().data;
         if !second.try_exists()? {
             return Ok(None);
         }
@@ -213,7 +214,7 @@ impl Upgrader {
             require(!needs_standbys, why.clone())?;
             tracing::warn!("{why}");
         }
-        self.put_new_in_use().await
+        self.activate_new_directory().await
     }
 
     /// The old directory is deleted with its WAL. A clean shutdown does not prove that the WAL has
@@ -242,10 +243,10 @@ impl Upgrader {
         bundle::fetch(self.instance(), source, system_id, &second(self.instance())).await?;
         let unpacked = self.on_files(|old| Ok(bundle::unpack(old, &second(old)))).await?;
         unpacked.map_err(super::files::unreadable)?;
-        self.put_new_in_use().await
+        self.activate_new_directory().await
     }
 
-    async fn put_new_in_use(&self) -> Result<(), PostgresError> {
+    async fn activate_new_directory(&self) -> Result<(), PostgresError> {
         let finish = |old: &PostgresInstance| {
             let new = second(old);
             // Check for the new binaries first, because the node cannot observe the directory
@@ -275,7 +276,8 @@ impl Upgrader {
     /// Swaps the two directories. This runs synchronously, because a background thread could
     /// perform the swap after the operation has been cancelled.
     fn exchange(&self) -> Result<(), PostgresError> {
-        let (instance, data) = (self.instance(), &self.instance().data);
+        let instance = self.instance();
+        let data = &self.instance().data;
         run_blocking(|| {
             exchange(data, &second(instance)).map_err(transient)?;
             check_version(instance)?;
@@ -311,7 +313,8 @@ impl UpgradeMemory {
     /// Makes the second directory permanently unusable. Deleting it is left for later, because an
     /// election may be waiting.
     fn discard(&self, instance: &PostgresInstance) -> io::Result<()> {
-        let (second, discarded) = (second(instance), sibling(&instance.data, "discarded"));
+        let second = second(instance);
+        let discarded = sibling(&instance.data, "discarded");
         kill_upgrade_tools(&pg_upgrade::directory(instance));
         if !second.try_exists()? {
             return Ok(());
@@ -325,7 +328,8 @@ impl UpgradeMemory {
 
     /// Deletes the discarded directory, and the bundle if it has expired.
     fn sweep(&self, instance: &PostgresInstance) -> io::Result<()> {
-        let (_turn, discarded) = (self.sweeping.lock(), sibling(&instance.data, "discarded"));
+        let _turn = self.sweeping.lock();
+        let discarded = sibling(&instance.data, "discarded");
         if let (Ok(lost), Ok(used)) =
             (major_version_of(&discarded), major_version_of(&instance.data))
             && lost != used
@@ -363,7 +367,8 @@ fn lost_slot(old: &PostgresInstance) -> io::Result<Option<String>> {
 
 /// Kills `pg_upgrade` and its server on the old directory, and restores the old `pg_control`.
 fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
-    let (marker, control) = (old.data.join(CONVERTING), old.data.join(CONTROL_FILE));
+    let marker = old.data.join(CONVERTING);
+    let control = old.data.join(CONTROL_FILE);
     if !marker.try_exists()? {
         return Ok(());
     }
@@ -409,11 +414,12 @@ fn carry_over_files(old: &Path, new: &Path) -> io::Result<()> {
     // If a file is missing from the old directory, the default from `initdb` must not take its
     // place.
     UserFile::ALL.iter().try_for_each(|file| remove_file(&new.join(file.name())))?;
-    let is_of_user = |path: &PathBuf| {
+    let is_user_file = |path: &PathBuf| {
         let name = name_of(path);
-        !bundle::CONTENT.contains(&name) && !OF_ONE_RUN.iter().any(|it| name.starts_with(it))
+        !bundle::CONTENT.contains(&name)
+            && !TRANSIENT_PREFIXES.iter().any(|it| name.starts_with(it))
     };
-    entries(old)?.into_iter().filter(is_of_user).try_for_each(|path| link_into(new, &path))
+    entries(old)?.into_iter().filter(is_user_file).try_for_each(|path| link_into(new, &path))
 }
 
 fn link_into(directory: &Path, from: &Path) -> io::Result<()> {

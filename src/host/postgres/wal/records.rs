@@ -64,11 +64,11 @@ impl fmt::Display for Timestamp {
 }
 
 impl FromStr for Timestamp {
-    type Err = String;
+    type Err = <UnixTime as FromStr>::Err;
 
     /// Accepts the same formats as [`UnixTime`].
-    fn from_str(text: &str) -> Result<Self, String> {
-        let coarse = Self::from(text.parse::<UnixTime>().map_err(|why| why.to_string())?);
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let coarse = Self::from(text.parse::<UnixTime>()?);
         let compact = text.trim().replacen(' ', "T", 1).replace(' ', "");
         let exact = OffsetDateTime::parse(&compact, &Iso8601::PARSING).ok();
         // The fraction is parsed as a floating-point number, so it may be a nanosecond short.
@@ -370,7 +370,7 @@ mod tests {
     fn a_time_keeps_its_microseconds() {
         for micros in (0..1_000_000).step_by(997) {
             let time = Timestamp(1_798_000_059_000_000 + micros);
-            assert_eq!(time.to_string().parse(), Ok(time));
+            assert_eq!(time.to_string().parse().ok(), Some(time));
         }
     }
 }
