@@ -306,7 +306,7 @@ task_router() {
 task_floating_ip() { follow tasks/floating-ip.md 'On hosts'; }
 
 task_access() {
-    follow tasks/access.md 'Grant and revoke rights'
+    follow tasks/access.md 'Grant and revoke access'
     expect "anonymous access" "$(curl --silent --output /dev/null --write-out '%{http_code}' "http://$db1:8008/metrics")" 401
 }
 
