@@ -7,24 +7,24 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use itertools::Itertools;
-use serde_json::{Value, json};
+use serde::Deserialize;
 use toml::de::{DeTable, DeValue};
 
 use super::error::{ConfigError, ConfigSource, quoted};
-use super::format::{ConfigFile, REQUIRED, SettingsConfig};
-use super::keys::{self, Key};
-use super::value::ValueKind;
+use super::format::ConfigFile;
+use super::keys;
+use super::raw::{RawValue, ValueError};
 
 /// Values from environment variables and from `--set`, with the full names of their keys. They
 /// override those of the file.
 #[derive(Clone, Debug, Default)]
-pub struct Overrides(Vec<(String, ConfigSource, Value)>);
+pub struct Overrides(Vec<(String, ConfigSource, RawValue)>);
 
 /// Everything that was set.
 #[derive(Clone, Debug)]
 pub(super) struct Entries {
     file: String,
-    table: Value,
+    table: RawValue,
     /// Where each key and section was set, by its full name.
     sources: BTreeMap<String, ConfigSource>,
 }
@@ -46,31 +46,27 @@ impl Overrides {
             }
             let source = ConfigSource::Variable(name.to_owned());
             let error = |what: String| ConfigError::at(source.clone(), what);
-            let (key, name) = keys::of_variable(rest).map_err(error)?;
+            let name = keys::of_variable(rest).map_err(|why| error(why.to_string()))?;
             let not_text = || error("the value is not valid UTF-8; correct it".into());
-            overrides.add(key, &name, &source, value.to_str().ok_or_else(not_text)?)?;
+            overrides.add(&name, &source, value.to_str().ok_or_else(not_text)?)?;
         }
         for flag in flags {
             let Some((name, value)) = flag.split_once('=') else {
                 let what = format!("{} has no value; write `--set KEY=VALUE`", quoted(flag));
                 return Err(ConfigError::at(ConfigSource::CommandLine, what));
             };
-            let (name, source) = (name.trim(), ConfigSource::Flag(name.trim().to_owned()));
-            let key = keys::find(&name.split('.').collect_vec());
-            let key = key.map_err(|what| ConfigError::at(source.clone(), what))?;
-            overrides.add(key, name, &source, value)?;
+            let name = name.trim();
+            let source = ConfigSource::Flag(name.to_owned());
+            keys::find(&name.split('.').collect_vec())
+                .map_err(|why| ConfigError::at(source.clone(), why.to_string()))?;
+            overrides.add(name, &source, value)?;
         }
         Ok(overrides)
     }
 
-    fn add(
-        &mut self,
-        key: &Key,
-        name: &str,
-        source: &ConfigSource,
-        text: &str,
-    ) -> Result<(), ConfigError> {
-        let value = ValueKind::of(key).parse(text).map_err(|why| invalid(name, source, &why))?;
+    fn add(&mut self, name: &str, source: &ConfigSource, text: &str) -> Result<(), ConfigError> {
+        let value = RawValue::Untyped(text.to_owned());
+        validate(name, source, &value)?;
         self.0.push((name.to_ascii_lowercase(), source.clone(), value));
         Ok(())
     }
@@ -91,8 +87,7 @@ impl Entries {
             let what = format!("this is not valid TOML ({message}); correct the line");
             ConfigError::at(line_at(file, text, error.span().unwrap_or_default().start), what)
         })?;
-        // `Timing` cannot be decoded without all of its durations.
-        let table = json!({ "settings": SettingsConfig::default() });
+        let table = RawValue::empty_table();
         let mut entries = Self { file: file.to_owned(), table, sources: BTreeMap::new() };
         // In the order of the file, so that the first error in the file is reported.
         for (offset, path, value) in items(&[], parsed.get_ref()).iter().sorted_by_key(|it| it.0) {
@@ -111,17 +106,22 @@ impl Entries {
         value: &DeValue<'_>,
         source: ConfigSource,
     ) -> Result<(), ConfigError> {
-        let (name, error) = (path.join("."), |what| ConfigError::at(source.clone(), what));
+        let name = path.join(".");
+        let error = |what: String| ConfigError::at(source.clone(), what);
         if value.is_table() {
-            keys::check_section(path).map_err(error)?;
+            keys::check_section(path).map_err(|why| error(why.to_string()))?;
             // A deeper table is only the first part of a parameter's name.
             if path.len() <= 2 {
-                self.set(&name, source, json!({}));
+                self.set(&name, source, RawValue::empty_table());
             }
             return Ok(());
         }
-        let kind = ValueKind::of(keys::find(path).map_err(error)?);
-        let value = kind.accept(value).map_err(|why| invalid(&name, &source, &why))?;
+        let key = keys::find(path).map_err(|why| error(why.to_string()))?;
+        let mut value = RawValue::from_toml(value);
+        if key.is_parameter() {
+            value = value.into_parameter();
+        }
+        validate(&name, &source, &value)?;
         // PostgreSQL ignores the case in the names of parameters.
         let name = name.to_ascii_lowercase();
         if self.has(&name) {
@@ -131,24 +131,18 @@ impl Entries {
         Ok(())
     }
 
-    /// A section keeps the keys that it has already.
-    fn set(&mut self, name: &str, source: ConfigSource, value: Value) {
-        // Further dots belong to the name of a parameter.
-        let place = name.splitn(3, '.').fold(&mut self.table, |table, part| &mut table[part]);
-        if !place.is_object() {
-            *place = value;
-        }
+    fn set(&mut self, name: &str, source: ConfigSource, value: RawValue) {
+        self.table.insert(name, value);
         self.sources.insert(name.to_owned(), source);
     }
 
     /// The values that were set, and the defaults of the other keys.
     pub(super) fn decode(&self) -> Result<ConfigFile, ConfigError> {
-        let members = self.table["members"].as_object().into_iter().flat_map(|it| it.keys());
-        let peers = members.map(|number| format!("members.{number}.peers"));
-        for name in REQUIRED.map(str::to_owned).into_iter().chain(peers) {
-            self.require(&name)?;
-        }
-        serde_path_to_error::deserialize(&self.table).map_err(|error| {
+        serde_path_to_error::deserialize(self.table.clone()).map_err(|error| {
+            if let ValueError::MissingKey(key) = error.inner() {
+                let section = error.path().iter().map(ToString::to_string);
+                return self.missing(&section.chain([(*key).to_owned()]).join("."));
+            }
             let name = error.path().to_string();
             invalid(&name, &self.source(&name), &error.inner().to_string())
         })
@@ -166,16 +160,17 @@ impl Entries {
 
     /// Fails with the line to add, unless the key was set.
     pub(super) fn require(&self, name: &str) -> Result<(), ConfigError> {
-        if self.has(name) {
-            return Ok(());
-        }
+        if self.has(name) { Ok(()) } else { Err(self.missing(name)) }
+    }
+
+    fn missing(&self, name: &str) -> ConfigError {
         let place = match name.rsplit_once('.') {
             None => "above the first section".to_owned(),
             Some((section, _)) => format!("below `[{section}]`"),
         };
         let example = example(name).unwrap_or_default();
         let what = format!("`{name}` is missing; add it {place}, for example `{example}`");
-        Err(ConfigError::at(self.source(name), what))
+        ConfigError::at(self.source(name), what)
     }
 
     /// The place where a key was set, or else its section, or else the file.
@@ -188,6 +183,22 @@ impl Entries {
     }
 }
 
+/// Validates one value by deserializing a configuration that contains nothing else.
+///
+/// Checking only the merged table would hide an invalid line for as long as it is overridden, and
+/// would report errors in alphabetical order rather than in file order.
+fn validate(name: &str, source: &ConfigSource, value: &RawValue) -> Result<(), ConfigError> {
+    let mut table = RawValue::empty_table();
+    table.insert(name, value.clone());
+    let why = match ConfigFile::deserialize(table) {
+        // serde reports missing keys only after accepting all the keys that are present.
+        Ok(_) | Err(ValueError::MissingKey(_)) => return Ok(()),
+        Err(error @ ValueError::Expected(_)) => format!("{error}, found {}", value.describe()),
+        Err(ValueError::Invalid(why)) => why,
+    };
+    Err(invalid(name, source, &why))
+}
+
 /// The keys and sections below `path`, each with its offset in the file. The recursion is limited,
 /// because the TOML parser refuses deeply nested tables.
 fn items<'a>(
@@ -196,7 +207,8 @@ fn items<'a>(
 ) -> Vec<(usize, Vec<&'a str>, &'a DeValue<'a>)> {
     let mut found = Vec::new();
     for (key, value) in table {
-        let (path, value) = ([path, &[&**key.get_ref()]].concat(), value.get_ref());
+        let path = [path, &[&**key.get_ref()]].concat();
+        let value = value.get_ref();
         found.push((key.span().start, path.clone(), value));
         found.extend(value.as_table().into_iter().flat_map(|inner| items(&path, inner)));
     }
@@ -227,6 +239,6 @@ fn invalid(name: &str, source: &ConfigSource, why: &str) -> ConfigError {
 /// A line that sets this key; `None` if it would not show more than an error does.
 fn example(name: &str) -> Option<String> {
     let key = keys::find(&name.split('.').collect_vec()).ok()?;
-    let is_useful = !matches!(ValueKind::of(key), ValueKind::Lines | ValueKind::Parameter);
+    let is_useful = !key.is_parameter() && key.example != "[]";
     is_useful.then(|| format!("{} = {}", key.name, key.example))
 }

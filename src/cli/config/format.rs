@@ -1,7 +1,7 @@
-//! The format of the configuration file: a struct for each section, a field for each key, and their
-//! defaults.
+//! The schema of the configuration file, with one struct per section and one field per key.
 //!
-//! A new key is a field here and a paragraph in `keys.toml`.
+//! A field's type and serde attributes determine which values the key accepts and whether it is
+//! required. To add a key, add a field here and document it in `keys.toml`.
 #![allow(missing_docs, reason = "`keys.toml` describes each section and key")]
 
 use std::collections::BTreeMap;
@@ -10,50 +10,62 @@ use std::path::PathBuf;
 use pg_replica_node::runtime::{RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS};
 use pg_replica_protocol::control::{Member, MemberKind, Mode, Settings, Timing};
 use pg_replica_protocol::ids::{NodeId, SystemId};
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
-use super::Address;
-use super::error::quoted;
-
-/// The keys that every file has to set. Each member also needs `peers`.
-pub(super) const REQUIRED: [&str; 3] = ["cluster", "member", "state_dir"];
+use super::{Address, value};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct ConfigFile {
+    #[serde(deserialize_with = "value::cluster_name")]
     pub cluster: String,
+    #[serde(deserialize_with = "value::member_number")]
     pub member: NodeId,
+    #[serde(deserialize_with = "value::path")]
     pub state_dir: PathBuf,
+    #[serde(default, deserialize_with = "value::line")]
     pub zone: Option<String>,
+    #[serde(default)]
     pub join: bool,
-    #[serde(with = "system_id")]
+    #[serde(default, deserialize_with = "value::system_id", serialize_with = "write_system_id")]
     pub adopt: Option<SystemId>,
+    #[serde(default)]
     pub wait_for_first_standby: bool,
+    #[serde(default, deserialize_with = "value::millis")]
     pub stop_wait_ms: Option<u64>,
+    #[serde(default)]
     pub members: BTreeMap<NodeId, MemberConfig>,
+    #[serde(default)]
     pub peers: PeersConfig,
+    #[serde(default)]
     pub api: ApiConfig,
+    #[serde(default)]
     pub tls: TlsConfig,
+    #[serde(default)]
     pub postgres: PostgresConfig,
+    #[serde(default)]
     pub settings: SettingsConfig,
+    #[serde(default)]
     pub raft: RaftConfig,
+    #[serde(default)]
     pub hooks: HooksConfig,
+    #[serde(default)]
     pub guard: GuardConfig,
+    #[serde(default)]
     pub log: LogConfig,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberConfig {
+    #[serde(default, deserialize_with = "value::line")]
     pub name: Option<String>,
     #[serde(default = "default_kind")]
     pub kind: MemberKind,
-    #[serde(with = "address")]
+    #[serde(deserialize_with = "value::address", serialize_with = "write_address")]
     pub peers: Address,
-    #[serde(default, with = "address")]
+    #[serde(default, deserialize_with = "value::address", serialize_with = "write_address")]
     pub postgres: Option<Address>,
-    #[serde(default = "default_priority")]
+    #[serde(default = "default_priority", deserialize_with = "value::priority")]
     pub priority: u32,
     #[serde(default)]
     pub no_failover: bool,
@@ -64,25 +76,31 @@ pub struct MemberConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PeersConfig {
-    #[serde(with = "address")]
+    #[serde(deserialize_with = "value::address", serialize_with = "write_address")]
     pub listen: Option<Address>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ApiConfig {
-    #[serde(with = "address")]
+    #[serde(deserialize_with = "value::address", serialize_with = "write_address")]
     pub listen: Option<Address>,
+    #[serde(deserialize_with = "value::path")]
     pub token_file: Option<PathBuf>,
+    #[serde(deserialize_with = "value::lines")]
     pub hosts: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TlsConfig {
+    #[serde(deserialize_with = "value::path")]
     pub ca: Option<PathBuf>,
+    #[serde(deserialize_with = "value::path")]
     pub cert: Option<PathBuf>,
+    #[serde(deserialize_with = "value::path")]
     pub key: Option<PathBuf>,
+    #[serde(deserialize_with = "value::path")]
     pub secret_file: Option<PathBuf>,
     pub allow_cleartext: bool,
 }
@@ -90,50 +108,102 @@ pub struct TlsConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PostgresConfig {
+    #[serde(deserialize_with = "value::path")]
     pub data_dir: Option<PathBuf>,
+    #[serde(deserialize_with = "value::path")]
     pub wal_dir: Option<PathBuf>,
+    #[serde(deserialize_with = "value::line")]
     pub listen: Option<String>,
+    #[serde(deserialize_with = "value::path")]
     pub socket_dir: Option<PathBuf>,
+    #[serde(deserialize_with = "value::path")]
     pub bin_dir: Option<PathBuf>,
+    #[serde(deserialize_with = "value::line")]
     pub user: String,
+    #[serde(deserialize_with = "value::line")]
     pub superuser: String,
+    #[serde(deserialize_with = "value::lines")]
     pub initdb_options: Vec<String>,
+    #[serde(deserialize_with = "value::lines")]
     pub hba: Vec<String>,
+    #[serde(deserialize_with = "value::path")]
     pub tls_cert: Option<PathBuf>,
+    #[serde(deserialize_with = "value::path")]
     pub tls_key: Option<PathBuf>,
+    #[serde(deserialize_with = "value::path")]
     pub tls_ca: Option<PathBuf>,
     pub restrict_commands: bool,
+    #[serde(deserialize_with = "value::days")]
     pub keep_retained_days: Option<u64>,
+    #[serde(deserialize_with = "value::parameters")]
     pub parameters: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SettingsConfig {
     pub mode: Mode,
+    #[serde(deserialize_with = "value::bytes")]
     pub max_lag_bytes: u64,
     pub wait_for_all: bool,
+    #[serde(deserialize_with = "value::lines")]
     pub hba: Vec<String>,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "TimingConfig::deserialize")]
     pub timing: Timing,
+}
+
+/// Mirrors [`Timing`] to add defaults and ranges. The compiler checks that the fields match.
+#[derive(Deserialize)]
+#[serde(remote = "Timing", default = "Timing::default")]
+struct TimingConfig {
+    #[serde(deserialize_with = "value::millis")]
+    lease_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
+    heartbeat_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
+    suspect_ms: u64,
+    #[serde(deserialize_with = "value::ppm")]
+    clock_rate_ppm: u64,
+    #[serde(deserialize_with = "value::millis")]
+    fence_margin_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
+    guard_margin_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
+    restart_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
+    promote_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
+    stop_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
+    unresponsive_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
+    election_wait_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RaftConfig {
+    #[serde(deserialize_with = "value::millis")]
     pub heartbeat_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
     pub election_min_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
     pub election_max_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HooksConfig {
+    #[serde(deserialize_with = "value::lines")]
     pub on_role_change: Vec<String>,
+    #[serde(deserialize_with = "value::millis")]
     pub time_limit_ms: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct GuardConfig {
+    #[serde(deserialize_with = "value::path")]
     pub watchdog: Option<PathBuf>,
 }
 
@@ -221,7 +291,7 @@ fn default_priority() -> u32 {
 impl MemberConfig {
     /// A data member on this host, with the ports of its node and of its PostgreSQL.
     pub fn on_host(host: &str, peers_port: u16, postgres_port: u16) -> anyhow::Result<Self> {
-        let peers = address::parse(&host_and_port(host, peers_port))?;
+        let peers = value::parse_address(&host_and_port(host, peers_port))?;
         let kind = default_kind();
         let priority = default_priority();
         let postgres = Some(peers.at_port(postgres_port));
@@ -250,49 +320,14 @@ pub(super) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// An `Address` or an `Option<Address>`, as text.
-mod address {
-    use super::*;
-
-    pub(super) fn parse(text: &str) -> anyhow::Result<Address> {
-        text.parse().map_err(|why| anyhow::anyhow!("{} {why}", quoted(text)))
-    }
-
-    pub(super) fn serialize<S: Serializer>(
-        address: &(impl Clone + Into<Option<Address>>),
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        address.clone().into().map(|address| address.to_string()).serialize(to)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>, T: From<Address>>(
-        from: D,
-    ) -> Result<T, D::Error> {
-        parse(&String::deserialize(from)?).map(T::from).map_err(D::Error::custom)
-    }
+/// Serializes an `Address` or an `Option<Address>` as a string.
+fn write_address<S: Serializer>(
+    address: &(impl Clone + Into<Option<Address>>),
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    address.clone().into().map(|address| address.to_string()).serialize(to)
 }
 
-/// A system identifier is text, because it can be larger than an integer in TOML.
-mod system_id {
-    use super::*;
-
-    pub(super) fn serialize<S: Serializer>(
-        id: &Option<SystemId>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        id.map(|id| id.0.to_string()).serialize(to)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<Option<SystemId>, D::Error> {
-        let text = String::deserialize(from)?;
-        match text.parse::<u64>() {
-            Ok(number @ 1..) => Ok(Some(SystemId(number))),
-            Ok(0) | Err(_) => Err(D::Error::custom(format!(
-                "{} is not a system identifier; `pg_replica adopt` prints that of the database",
-                quoted(&text)
-            ))),
-        }
-    }
+fn write_system_id<S: Serializer>(id: &Option<SystemId>, to: S) -> Result<S::Ok, S::Error> {
+    id.map(|id| id.0.to_string()).serialize(to)
 }

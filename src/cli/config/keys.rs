@@ -7,6 +7,7 @@
 
 use std::sync::LazyLock;
 
+use anyhow::{Context, Result, anyhow, ensure};
 use itertools::Itertools;
 use strsim::levenshtein;
 
@@ -68,28 +69,31 @@ pub(super) fn all() -> impl Iterator<Item = &'static Key> {
 }
 
 /// The key at this path.
-pub(super) fn find(path: &[&str]) -> Result<&'static Key, String> {
+pub(super) fn find(path: &[&str]) -> Result<&'static Key> {
     let key = first_at(path)?;
     if path.len() >= key.path.len() {
         return Ok(key);
     }
-    let (name, example) = (path.join("."), key.path.join(".").replace(".N.", ".1."));
-    Err(format!("`{name}` is a section, not a key; set one of its keys, such as `{example}`"))
+    let name = path.join(".");
+    let example = key.path.join(".").replace(".N.", ".1.");
+    Err(anyhow!("`{name}` is a section, not a key; set one of its keys, such as `{example}`"))
 }
 
 /// Refuses a path below which there are no keys.
-pub(super) fn check_section(path: &[&str]) -> Result<(), String> {
+pub(super) fn check_section(path: &[&str]) -> Result<()> {
     let key = first_at(path)?;
     if path.len() < key.path.len() || key.is_parameter() {
         return Ok(());
     }
-    let (name, last, example) = (path.join("."), key.name, key.example);
-    Err(format!("`{name}` is a key, not a section; write for example `{last} = {example}`"))
+    let name = path.join(".");
+    let Key { name: last, example, .. } = key;
+    Err(anyhow!("`{name}` is a key, not a section; write for example `{last} = {example}`"))
 }
 
 /// The key that an environment variable sets, and its full name. `rest` is what follows the prefix.
 /// Two underscores stand for a dot in the name of a parameter.
-pub(super) fn of_variable(rest: &str) -> Result<(&'static Key, String), String> {
+pub(super) fn of_variable(rest: &str) -> Result<String> {
+    ensure!(rest == rest.to_ascii_uppercase(), unknown_variable(rest));
     let lower = rest.to_ascii_lowercase();
     let name = if let Some(parameter) = lower.strip_prefix("postgres_parameters_") {
         Some(format!("postgres.parameters.{}", parameter.replace("__", ".")))
@@ -98,13 +102,12 @@ pub(super) fn of_variable(rest: &str) -> Result<(&'static Key, String), String> 
     } else {
         all().find(|key| key.path.join("_") == lower).map(|key| key.path.join("."))
     };
-    let name = name.filter(|_| rest == rest.to_ascii_uppercase());
-    let found = name.and_then(|name| Some((find(&name.split('.').collect_vec()).ok()?, name)));
-    found.ok_or_else(|| unknown_variable(rest))
+    let found = name.filter(|name| find(&name.split('.').collect_vec()).is_ok());
+    found.with_context(|| unknown_variable(rest))
 }
 
 /// The key at this path, or the first one below it.
-fn first_at(path: &[&str]) -> Result<&'static Key, String> {
+fn first_at(path: &[&str]) -> Result<&'static Key> {
     let pattern = match path {
         ["members", number, rest @ ..] => {
             check_member_number(number)?;
@@ -116,22 +119,22 @@ fn first_at(path: &[&str]) -> Result<&'static Key, String> {
         }
         _ => path.to_vec(),
     };
-    all().find(|key| key.path.starts_with(&pattern)).ok_or_else(|| unknown_key(path, &pattern))
+    all().find(|key| key.path.starts_with(&pattern)).with_context(|| unknown_key(path, &pattern))
 }
 
 /// A number with leading zeros is refused, because `[members.1]` and `[members.01]` would be the
 /// same member.
-fn check_member_number(text: &str) -> Result<(), String> {
+fn check_member_number(text: &str) -> Result<()> {
     match text.parse::<u32>() {
         Ok(number @ 1..=999_999) if number.to_string() == text => Ok(()),
-        Ok(_) | Err(_) => Err(format!(
+        Ok(_) | Err(_) => Err(anyhow!(
             "{} is not a member number; use an integer from 1 to 999999, as in `[members.1]`",
             quoted(text)
         )),
     }
 }
 
-fn check_parameter_name(name: &str) -> Result<(), String> {
+fn check_parameter_name(name: &str) -> Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.$".contains(&byte);
     let is_valid = name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
         && name.len() <= 128
@@ -141,7 +144,7 @@ fn check_parameter_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     let shown = quoted(&format!("postgres.parameters.{name}"));
-    Err(format!("{shown} is not a valid name of a PostgreSQL parameter; correct it"))
+    Err(anyhow!("{shown} is not a valid name of a PostgreSQL parameter; correct it"))
 }
 
 fn unknown_key(path: &[&str], pattern: &[&str]) -> String {
@@ -177,13 +180,11 @@ fn nearest(path: &[&str]) -> Option<String> {
 }
 
 fn unknown_variable(rest: &str) -> String {
-    let known = all().filter(|_| rest.len() <= SUGGESTION_MAX);
-    let known = known.map(|key| key.path.join("_").to_ascii_uppercase());
-    match known.map(|known| (levenshtein(&known, rest), known)).min() {
-        Some((0..=2, known)) => {
-            format!("there is no key with this name; did you mean {PREFIX}{known}?")
+    if rest.len() <= SUGGESTION_MAX {
+        let known = all().map(|key| key.path.join("_").to_ascii_uppercase());
+        if let Some((0..=2, known)) = known.map(|known| (levenshtein(&known, rest), known)).min() {
+            return format!("unknown configuration key; did you mean {PREFIX}{known}?");
         }
-        _ => "there is no key with this name; unset it, or see docs/reference/configuration.md"
-            .into(),
     }
+    "unknown configuration key; unset the variable, or see docs/reference/configuration.md".into()
 }

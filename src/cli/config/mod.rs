@@ -1,12 +1,13 @@
-//! The configuration of a node: one TOML file, which environment variables and options override.
+//! A node's configuration: one TOML file, overridden by environment variables and options.
 //!
-//! [`ConfigFile`] in `format` has a field for each key, and `keys.toml` describes each key.
-//! [`read`] shows the steps: `entries` merges all values into one table and decodes it, and `check`
-//! compares the values with each other. [`load`] reads the file from the disk, and the certificates
-//! and secrets that it names. `convert` gives each part of the node its values.
+//! [`ConfigFile`] defines the type and default of every key, and `keys.toml` documents the keys.
+//! [`read`] works in two steps: `entries` merges all sources and deserializes the result, and
+//! `check` validates the relationships between keys. [`load`] additionally reads the file from
+//! disk, along with the certificates and secrets that it refers to. `convert` derives the
+//! configuration of each of the node's components.
 //!
-//! The first problem ends the reading, with one sentence that says where the value was set, what is
-//! wrong and what to do.
+//! Loading stops at the first error, which is reported as a single line stating where the value was
+//! set, what is wrong with it, and how to fix it.
 
 mod args;
 mod check;
@@ -17,6 +18,7 @@ mod error;
 mod files;
 mod format;
 mod keys;
+mod raw;
 mod template;
 #[cfg(test)]
 mod tests;

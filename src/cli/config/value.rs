@@ -1,190 +1,154 @@
-//! Checks one value against the kind of its key, and says what is wrong with it.
+//! Field deserializers for keys that accept fewer values than their Rust type can represent.
+//!
+//! The structs in `format` select these functions with `deserialize_with`. Functions that are
+//! generic over `T: From<_>` work for both plain and `Option` fields.
 
-use itertools::Itertools;
-use pg_replica_protocol::control::Mode;
-use serde_json::Value;
-use toml::de::DeValue;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use anyhow::{Result, anyhow, ensure};
+use pg_replica_protocol::ids::{NodeId, SystemId};
+use serde::de::{Error, Unexpected};
+use serde::{Deserialize, Deserializer};
 
 use super::Address;
 use super::error::quoted;
-use super::keys::Key;
 
-/// The longest name of a cluster, which is a label in certificates and a part of file names.
+/// The cluster name is limited in length because it appears in certificates and file names.
 const CLUSTER_NAME_MAX: usize = 40;
 
-/// What values a key takes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ValueKind {
-    /// A name that can be part of file names and certificates.
-    ClusterName,
-    /// One line of text.
-    Text,
-    /// An absolute path.
-    Path,
-    /// `host:port`.
-    Address,
-    /// One of these words.
-    Choice(&'static [&'static str]),
-    /// An integer from the first to the second bound.
-    Integer(i64, i64),
-    /// `true` or `false`.
-    Flag,
-    /// A list of lines of text.
-    Lines,
-    /// The value of a PostgreSQL parameter: text, a number, `true` or `false`.
-    Parameter,
+pub(super) fn cluster_name<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    let name: String = line(from)?;
+    check_cluster_name(&name).map_err(Error::custom)?;
+    Ok(name)
 }
 
-impl ValueKind {
-    /// A key takes values like its example, unless it has limits of its own.
-    pub(super) fn of(key: &Key) -> Self {
-        match (key.name, key.example) {
-            _ if key.is_parameter() => Self::Parameter,
-            ("cluster", _) => Self::ClusterName,
-            ("listen", _) if key.path[0] == "postgres" => Self::Text,
-            ("listen" | "peers" | "postgres", _) => Self::Address,
-            ("kind", _) => Self::Choice(&["data", "witness"]),
-            ("mode", _) => Self::Choice(&Mode::NAMES),
-            ("format", _) => Self::Choice(&["text", "json"]),
-            ("level", _) => Self::Choice(&["error", "warn", "info", "debug", "trace"]),
-            ("member", _) => Self::Integer(1, 999_999),
-            ("priority", _) => Self::Integer(0, 1_000_000),
-            ("keep_retained_days", _) => Self::Integer(1, 36_500),
-            ("clock_rate_ppm", _) => Self::Integer(0, 200_000),
-            (name, _) if name.ends_with("_ms") => Self::Integer(1, 3_600_000),
-            (_, "true" | "false") => Self::Flag,
-            (_, example) if example.starts_with("\"/") => Self::Path,
-            (_, example) if example.starts_with('"') => Self::Text,
-            (_, example) if example.starts_with('[') => Self::Lines,
-            _ => Self::Integer(0, i64::MAX),
-        }
-    }
+/// Accepts a single, non-blank line of text.
+pub(super) fn line<'de, D: Deserializer<'de>, T: From<String>>(from: D) -> Result<T, D::Error> {
+    let text = String::deserialize(from)?;
+    check_line(&text).map_err(Error::custom)?;
+    Ok(text.into())
+}
 
-    /// Checks a value in a file.
-    pub(super) fn accept(self, value: &DeValue<'_>) -> Result<Value, String> {
-        match (self, value) {
-            (Self::Integer(..) | Self::Flag | Self::Lines, DeValue::String(_)) => {
-                Err(self.mismatch(description(value)))
-            }
-            (_, DeValue::String(text)) => self.parse(text),
-            (Self::Integer(..) | Self::Parameter, DeValue::Integer(number)) => {
-                let decimal = i64::from_str_radix(number.as_str(), number.radix());
-                self.parse(&decimal.map_or_else(|_| number.to_string(), |it| it.to_string()))
-            }
-            (Self::Integer(..) | Self::Parameter, DeValue::Float(number)) => {
-                self.parse(number.as_str())
-            }
-            (Self::Flag, DeValue::Boolean(flag)) => Ok((*flag).into()),
-            (Self::Parameter, DeValue::Boolean(flag)) => {
-                Ok(if *flag { "on" } else { "off" }.into())
-            }
-            (Self::Lines, DeValue::Array(list)) => {
-                let line = |entry: &DeValue<'_>| match entry.as_str() {
-                    Some(text) => Self::Text.parse(text),
-                    None => Err(self.mismatch(&format!("a list with {}", description(entry)))),
-                };
-                list.iter().map(|entry| line(entry.get_ref())).collect()
-            }
-            (_, other) => Err(self.mismatch(description(other))),
-        }
+pub(super) fn lines<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    let Ok(lines) = Vec::<String>::deserialize(from) else {
+        return Err(expected("an array of strings, such as `[\"a\", \"b\"]`"));
+    };
+    for line in &lines {
+        check_line(line).map_err(Error::custom)?;
     }
+    Ok(lines)
+}
 
-    /// Checks a value in an environment variable or option, where text has no quotation marks.
-    pub(super) fn parse(self, text: &str) -> Result<Value, String> {
-        let mismatch = || self.mismatch(&quoted(text));
-        match self {
-            Self::Integer(least, most) => {
-                let number =
-                    text.parse::<i64>().ok().filter(|number| (least..=most).contains(number));
-                return number.map(Value::from).ok_or_else(mismatch);
-            }
-            Self::Flag => return text.parse().map(Value::Bool).map_err(|_| mismatch()),
-            Self::Lines => {
-                let list = DeValue::parse(text).ok().filter(|list| list.get_ref().is_array());
-                return self.accept(list.ok_or_else(mismatch)?.get_ref());
-            }
-            Self::Parameter if text.is_empty() => {}
-            _ if text.trim().is_empty() => {
-                return Err("the value is empty; set a value, or leave the key out".into());
-            }
-            Self::ClusterName => check_cluster_name(text).map_err(|why| why.to_string())?,
-            Self::Path => check_path(text)?,
-            Self::Address => check_address(text)?,
-            Self::Choice(words) if words.contains(&text) => {}
-            Self::Choice(_) => return Err(mismatch()),
-            Self::Text | Self::Parameter => check_line(text)?,
-        }
-        Ok(text.into())
+/// Unlike other keys, a PostgreSQL parameter may be set to the empty string.
+pub(super) fn parameters<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<BTreeMap<String, String>, D::Error> {
+    let Ok(parameters) = BTreeMap::<String, String>::deserialize(from) else {
+        return Err(expected("a string, number or boolean"));
+    };
+    for value in parameters.values().filter(|value| !value.is_empty()) {
+        check_line(value).map_err(Error::custom)?;
     }
+    Ok(parameters)
+}
 
-    fn mismatch(self, found: &str) -> String {
-        let expected = match self {
-            Self::ClusterName | Self::Text => "text",
-            Self::Path => "an absolute path",
-            Self::Address => "`host:port`",
-            Self::Choice(words) => &format!("`{}`", words.iter().join("` or `")),
-            Self::Integer(least, i64::MAX) => &format!("an integer from {least}"),
-            Self::Integer(least, most) => &format!("an integer from {least} to {most}"),
-            Self::Flag => "true or false",
-            Self::Lines => "a list of texts, such as `[\"a\", \"b\"]`",
-            Self::Parameter => "text, a number, true or false",
-        };
-        format!("expected {expected}, found {found}")
+pub(super) fn path<'de, D: Deserializer<'de>, T: From<PathBuf>>(from: D) -> Result<T, D::Error> {
+    let text: String = line(from)?;
+    check_path(&text).map_err(Error::custom)?;
+    Ok(PathBuf::from(text).into())
+}
+
+pub(super) fn address<'de, D: Deserializer<'de>, T: From<Address>>(from: D) -> Result<T, D::Error> {
+    let text: String = line(from)?;
+    let address = parse_address(&text).map(T::from);
+    address.map_err(|why| Error::custom(format!("{why}; use the form `host:port`")))
+}
+
+/// System identifiers are written as strings, because they can exceed TOML's integer range.
+pub(super) fn system_id<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SystemId>, D::Error> {
+    let text: String = line(from)?;
+    match text.parse::<u64>() {
+        Ok(number @ 1..) => Ok(Some(SystemId(number))),
+        Ok(0) | Err(_) => Err(Error::custom(format!(
+            "{} is not a system identifier; use the value printed by `pg_replica adopt`",
+            quoted(&text)
+        ))),
     }
 }
 
-/// Whether this can be the name of a cluster. If not, the error says what a valid name is.
-pub fn check_cluster_name(name: &str) -> anyhow::Result<()> {
+pub(super) fn member_number<'de, D: Deserializer<'de>>(from: D) -> Result<NodeId, D::Error> {
+    integer(from, 1..=999_999).map(|number| NodeId(number.into()))
+}
+
+pub(super) fn priority<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
+    integer(from, 0..=1_000_000)
+}
+
+pub(super) fn millis<'de, D: Deserializer<'de>, T: From<u64>>(from: D) -> Result<T, D::Error> {
+    integer(from, 1..=3_600_000).map(|millis| u64::from(millis).into())
+}
+
+pub(super) fn days<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    integer(from, 1..=36_500).map(|days| Some(days.into()))
+}
+
+pub(super) fn ppm<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    integer(from, 0..=200_000).map(u64::from)
+}
+
+pub(super) fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    u64::deserialize(from).map_err(|_| expected("a non-negative integer"))
+}
+
+fn integer<'de, D: Deserializer<'de>>(
+    from: D,
+    range: RangeInclusive<u32>,
+) -> Result<u32, D::Error> {
+    let number = u32::deserialize(from).ok().filter(|number| range.contains(number));
+    number.ok_or_else(|| expected(&format!("an integer from {} to {}", range.start(), range.end())))
+}
+
+/// Builds a type error in the user's terms, where serde would name a Rust type such as `u64`.
+fn expected<E: Error>(what: &str) -> E {
+    E::invalid_type(Unexpected::Other("value"), &what)
+}
+
+pub(super) fn parse_address(text: &str) -> Result<Address> {
+    text.parse().map_err(|why| anyhow!("{} {why}", quoted(text)))
+}
+
+/// Checks that a cluster name can be used in certificates and file names.
+pub fn check_cluster_name(name: &str) -> Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let is_valid = (1..=CLUSTER_NAME_MAX).contains(&name.len())
         && name.bytes().all(is_allowed)
         && !name.starts_with('-')
         && !name.ends_with('-');
-    if is_valid {
-        return Ok(());
-    }
-    Err(anyhow::anyhow!(
-        "{} is not a valid cluster name; use up to {CLUSTER_NAME_MAX} characters a-z, 0-9 and \
-         hyphens, with no hyphen at the start or end",
+    ensure!(
+        is_valid,
+        "{} is not a valid cluster name; use up to {CLUSTER_NAME_MAX} characters (a-z, 0-9 and \
+         hyphens), with no leading or trailing hyphen",
         quoted(name)
-    ))
-}
-
-/// Relative paths are refused, because their meaning depends on the directory in which a command
-/// runs.
-fn check_path(text: &str) -> Result<(), String> {
-    if !text.starts_with('/') {
-        return Err(format!("{} is not an absolute path; start it with `/`", quoted(text)));
-    }
-    if text.split('/').any(|part| part == "..") {
-        return Err(format!("{} contains `..`; write the path without it", quoted(text)));
-    }
-    check_line(text)
-}
-
-fn check_address(text: &str) -> Result<(), String> {
-    let address = text.parse::<Address>();
-    address.map(drop).map_err(|why| format!("{} {why}; write `host:port`", quoted(text)))
-}
-
-fn check_line(text: &str) -> Result<(), String> {
-    if text.chars().any(char::is_control) {
-        return Err(format!(
-            "{} contains a line break or another control character; write one line of plain text",
-            quoted(text)
-        ));
-    }
+    );
     Ok(())
 }
 
-fn description(value: &DeValue<'_>) -> &'static str {
-    match value {
-        DeValue::String(_) => "text",
-        DeValue::Integer(_) => "an integer",
-        DeValue::Float(_) => "a number",
-        DeValue::Boolean(_) => "true or false",
-        DeValue::Datetime(_) => "a date",
-        DeValue::Array(_) => "a list",
-        DeValue::Table(_) => "a table",
-    }
+/// Rejects relative paths, because their meaning would depend on the working directory.
+fn check_path(text: &str) -> Result<()> {
+    let shown = quoted(text);
+    ensure!(text.starts_with('/'), "{shown} is not an absolute path; it must start with `/`");
+    ensure!(text.split('/').all(|part| part != ".."), "path {shown} must not contain `..`");
+    Ok(())
+}
+
+fn check_line(text: &str) -> Result<()> {
+    ensure!(!text.trim().is_empty(), "the value is empty; set a value or omit the key");
+    ensure!(
+        !text.chars().any(char::is_control),
+        "{} must not contain line breaks or other control characters",
+        quoted(text)
+    );
+    Ok(())
 }

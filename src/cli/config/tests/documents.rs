@@ -7,10 +7,10 @@ use pg_replica_node::api::fixtures::assert_reference;
 use serde_json::{Value, json};
 
 use super::super::entries::Entries;
-use super::super::format::REQUIRED;
 use super::super::keys::{Key, SECTIONS};
-use super::super::value::ValueKind;
 use super::*;
+
+const REQUIRED: [&str; 4] = ["cluster", "member", "state_dir", "members.N.peers"];
 
 /// The fields of the struct, with the values of a file that sets as few keys as possible.
 fn fields() -> Value {
@@ -27,7 +27,7 @@ fn paths_in(section: &str, fields: &Value) -> BTreeSet<String> {
 }
 
 fn is_required(key: &Key) -> bool {
-    key.path == ["members", "N", "peers"] || REQUIRED.contains(&&*key.path.join("."))
+    REQUIRED.contains(&&*key.path.join("."))
 }
 
 /// The default of a key in the struct, if it has one.
@@ -74,9 +74,34 @@ fn the_reference_lists_every_key() {
 fn every_key_has_a_description_and_a_valid_example() {
     for key in keys::all() {
         assert!(key.about.ends_with('.') && key.about.len() > 17, "{:?}", key.path);
-        let example = toml::de::DeValue::parse(key.example).expect("an example is TOML");
-        let accepted = ValueKind::of(key).accept(example.get_ref());
+        let line = format!("{} = {}", name_of(key), key.example);
+        let accepted = Entries::read("node.toml", &line, &Overrides::default());
         assert!(accepted.is_ok(), "{:?}: {accepted:?}", key.path);
+    }
+}
+
+#[test]
+fn exactly_the_keys_documented_as_required_are_required() {
+    for omitted in keys::all() {
+        let others = keys::all().filter(|key| key.path != omitted.path);
+        let text = others.map(|key| format!("{} = {}", name_of(key), key.example)).join("\n");
+        let decoded = Entries::read("node.toml", &text, &Overrides::default()).unwrap().decode();
+        assert_eq!(decoded.is_err(), is_required(omitted), "{:?}", omitted.path);
+    }
+}
+
+/// Catches a new field whose `deserialize_with` attribute was forgotten.
+#[test]
+fn every_key_rejects_an_invalid_value_of_its_own_type() {
+    for key in keys::all() {
+        let invalid = match key.example.as_bytes() {
+            [b'"', b'/', ..] => "relative/path",
+            [b'[', ..] => "['']",
+            _ if key.name.ends_with("_ms") => "0",
+            _ => "two\nlines",
+        };
+        let flag = format!("{}={invalid}", name_of(key));
+        assert!(overrides(&[], &[&flag]).is_err(), "{flag}");
     }
 }
 
@@ -84,7 +109,11 @@ fn every_key_has_a_description_and_a_valid_example() {
 fn every_word_of_a_choice_is_described_and_can_be_decoded() {
     let mut choices = 0;
     for key in keys::all() {
-        let ValueKind::Choice(words) = ValueKind::of(key) else { continue };
+        // The error for an enum lists its variants.
+        let error = overrides(&[], &[&format!("{}=?", name_of(key))]).err();
+        let message = error.map(|error| error.what).unwrap_or_default();
+        let Some((_, list)) = message.split_once("expected `") else { continue };
+        let words = list.strip_suffix("`, found `?`").unwrap().split("` or `");
         choices += 1;
         for word in words {
             let set = overrides(&[], &[&format!("{}={word}", name_of(key))]).unwrap();
@@ -97,7 +126,7 @@ fn every_word_of_a_choice_is_described_and_can_be_decoded() {
 
 #[test]
 fn every_key_has_its_own_environment_variable() {
-    let name_for = |variable: &str| keys::of_variable(&variable[keys::PREFIX.len()..]).unwrap().1;
+    let name_for = |variable: &str| keys::of_variable(&variable[keys::PREFIX.len()..]).unwrap();
     for name in keys::all().map(name_of) {
         assert_eq!(name_for(&variable_of(&name)), name);
     }

@@ -204,7 +204,8 @@ fn a_variable_overrides_the_file_and_an_option_overrides_the_variable() {
 #[test]
 fn a_wrong_value_is_refused_also_if_it_is_overridden() {
     for (key, right) in [("settings.mode", "async"), ("members.1.peers", "127.0.0.1:7401")] {
-        let (wrong, right) = ("x".repeat(1_000), format!("{key}={right}"));
+        let wrong = "x".repeat(1_000);
+        let right = format!("{key}={right}");
         let error = read_with(&[(&variable_of(key), &wrong)], &[&right]).unwrap_err();
         assert!(error.what.contains(key) && error.what.len() < 200, "{error}");
     }
@@ -236,6 +237,22 @@ fn every_kind_of_key_can_be_overridden() {
     assert_eq!(postgres.parameters["auto_explain.log_timing"], "off");
     assert_eq!((config.settings.mode, config.settings.timing.lease_ms), (Mode::QuorumSync, 4000));
     assert_eq!(config.log.level, LogLevel::Debug);
+}
+
+#[test]
+fn the_field_type_decides_how_an_override_is_read() {
+    let flags = ["member=02", "zone=02", "postgres.user=true", "postgres.parameters.a.b=007"];
+    let config = read_with(&[], &flags).unwrap();
+    assert_eq!(config.member, NodeId(2));
+    assert_eq!(config.zone.as_deref(), Some("02"));
+    assert_eq!(config.postgres.user, "true");
+    assert_eq!(config.postgres.parameters["a.b"], "007");
+}
+
+#[test]
+fn a_type_error_does_not_quote_a_string_from_the_file() {
+    let error = read_text("hooks.on_role_change = 'curl -u me:hunter2'").unwrap_err();
+    assert!(error.what.ends_with("found a string") && !error.what.contains("hunter2"), "{error}");
 }
 
 #[test]
