@@ -1,8 +1,8 @@
-//! Replaces a member by a node with a new number. The new member gets the name and the tags.
+//! Replaces a member with a new one, which has a new number but inherits the name and tags.
 //!
-//! It takes several requests. Each follows from the status alone, so a caller that was interrupted
-//! can go on. `pg_replica members replace` uses this, and so does a container that has lost its
-//! volume.
+//! A replacement takes several requests. Each is derived from the cluster status alone, so an
+//! interrupted caller can resume. This module is used by `pg_replica members replace` and by
+//! containers that have lost their volume.
 
 use pg_replica_node::api::requests::{AddMember, ApiRequest, ChangeMember, RemoveMember};
 use pg_replica_node::api::{MemberStatus, PostgresState, Status};
@@ -10,24 +10,24 @@ use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::MemberChange;
 use pg_replica_protocol::ids::NodeId;
 
-/// A member that has reported within this time is alive.
+/// A member is considered alive if it has reported within this time.
 const ALIVE_WITHIN_MS: u64 = 10_000;
 
-/// Which member is replaced by which node.
+/// Identifies the member being replaced and its successor.
 pub(crate) struct Replacement {
     pub(crate) old: NodeId,
     pub(crate) new: NodeId,
-    /// The address of the new node.
+    /// The new member's peer address.
     pub(crate) address: Address,
-    /// The address of its PostgreSQL; `None` for a witness.
+    /// The new member's PostgreSQL address, or `None` for a witness.
     pub(crate) postgres: Option<Address>,
 }
 
-/// What a replacement needs next.
+/// The caller's next step in a replacement.
 #[derive(Debug, PartialEq)]
 pub(crate) enum ReplacementStep {
     Send(ApiRequest),
-    /// The new member has to catch up first, because the old one is still of use.
+    /// The old member is still running, so it is kept until the new member has caught up.
     Wait,
     Done,
 }
@@ -56,7 +56,9 @@ impl Replacement {
         ReplacementStep::Send(RemoveMember(self.old.to_string()).into())
     }
 
-    /// No two members have the same name or address, so the old one gives them up first.
+    /// Names and addresses must be unique, so the old member has to release them before the new one
+    /// is added. For example, member 3, named `db3`, is renamed to `db3.old-3`. If its successor
+    /// will reuse the address `db3:7400`, member 3 is also moved to `n3.db3.invalid:7400`.
     fn make_room_or_add(&self, old: &MemberStatus) -> ApiRequest {
         let address = self.address.to_string();
         let postgres = self.postgres.as_ref().map(ToString::to_string);
@@ -92,12 +94,12 @@ fn change(member: &MemberStatus, change: MemberChange) -> ApiRequest {
     ChangeMember { member: member.number.to_string(), change, force: true }.into()
 }
 
-/// Whether its node runs.
+/// Whether the member has reported recently.
 pub(crate) fn is_alive(member: &MemberStatus) -> bool {
     member.report_age_ms.is_some_and(|age| age <= ALIVE_WITHIN_MS)
 }
 
-/// The name that a member gets when its replacement begins.
+/// The temporary name of a member that is being replaced.
 pub(crate) fn name_after(name: &str, number: NodeId) -> String {
     format!("{name}.old-{}", number.0)
 }
@@ -107,7 +109,7 @@ pub(crate) fn name_before(member: &MemberStatus) -> &str {
     member.member.strip_suffix(&name_after("", member.number)).unwrap_or(&member.member)
 }
 
-/// The host of a member, also after it has given up its addresses.
+/// A member's original host, even if its addresses have been replaced with placeholders.
 pub(crate) fn host_before(member: &MemberStatus) -> String {
     let host = member.address.parse().map(|at: Address| at.host().to_owned()).unwrap_or_default();
     let lost = host.strip_prefix(&format!("{}.", member.number));
@@ -115,7 +117,8 @@ pub(crate) fn host_before(member: &MemberStatus) -> String {
     lost.map_or_else(|| host.clone(), |host| host.replace("_-", ":"))
 }
 
-/// No name in the domain `invalid` ever has an address. A name cannot have the colons of IPv6.
+/// Encodes a host as a name in the reserved `.invalid` domain, which never resolves. The colons in
+/// an IPv6 address are escaped because they are not allowed in host names.
 fn placeholder_host(member: &MemberStatus, host: &str) -> String {
     format!("{}.{}.invalid", member.number, host.replace(':', "_-"))
 }
@@ -134,7 +137,7 @@ mod tests {
         MemberStatus { member, number, address, postgres, priority: 7, ..MemberStatus::default() }
     }
 
-    /// The next request for a new member 4 on `host`, without its empty fields.
+    /// Summarizes the next step in replacing member 3 with member 4 on `host`.
     fn step(host: &str, members: &[MemberStatus]) -> String {
         let [address, postgres] =
             [7400, 5432].map(|port| format!("{host}:{port}").parse().unwrap());

@@ -51,7 +51,7 @@ fn a_node_that_cannot_start_says_why() {
     let other_program = std::net::TcpListener::bind(taken).expect("a free port");
     let (code, text) = run(cluster.node("run", 1, &[]));
     assert_eq!(code, Some(1), "{text}");
-    assert_contains(&text, &format!("cannot listen on {taken} for the other members"));
+    assert_contains(&text, &format!("could not listen on {taken} for peer connections"));
     drop(other_program);
     let (code, text) = run(cluster.node("run", 1, &["postgres.bin_dir=/nowhere"]));
     assert_ne!(code, Some(0), "{text}");

@@ -1,10 +1,10 @@
-//! Turns a PostgreSQL service into a member of a cluster. In plugin mode, the extension runs this
-//! as `pg_replica take-over` in place of the server (`extension/hand_over.c`). A container uses it,
-//! too.
+//! Turns a PostgreSQL service into a cluster member. In plugin mode, the extension executes this as
+//! `pg_replica take-over` in place of the server (`extension/hand_over.c`). The container
+//! entrypoint uses the same code.
 //!
-//! At the first start, the settings `pg_replica.*` of `postgresql.conf` become a configuration file
-//! beside the data directory. After that, only this file counts: the copy of another member's
-//! database also brings the other member's `postgresql.conf`.
+//! On first start, the `pg_replica.*` settings in `postgresql.conf` are converted to a
+//! configuration file next to the data directory. Only that file is read from then on, because a
+//! base backup overwrites `postgresql.conf` with another member's copy.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -33,62 +33,62 @@ use crate::screen::restore_plan::plan_text;
 use crate::service;
 use crate::service::restored::{self, BackupChoice};
 
-/// The name of a cluster that is configured in `postgresql.conf`.
+/// The fixed cluster name used in plugin mode and in containers.
 pub(super) const CLUSTER: &str = "main";
-/// How often the other members are asked for the database that the cluster begins with.
+/// How often the other members are polled for the cluster's system identifier.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The arguments of `pg_replica take-over`: the settings `pg_replica.*` of `postgresql.conf`, and
-/// what the server knows about itself.
+/// The arguments of `pg_replica take-over`: the `pg_replica.*` settings from `postgresql.conf`,
+/// plus the server's own paths and addresses.
 #[derive(Args)]
 pub(crate) struct BecomeMemberArgs {
     /// Data directory of the server.
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: PathBuf,
-    /// Directory of its programs.
+    /// Directory containing the PostgreSQL binaries.
     #[arg(long, value_name = "DIR")]
     pub(super) bin_dir: PathBuf,
-    /// Directory of postgresql.conf.
+    /// Directory containing postgresql.conf.
     #[arg(long, value_name = "DIR")]
     pub(super) config_dir: PathBuf,
-    /// Addresses at which it listens.
+    /// PostgreSQL listen addresses.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
     pub(super) listen: Vec<String>,
-    /// Port of the server, the same on all members.
+    /// PostgreSQL port, which must be the same on all members.
     #[arg(long)]
     pub(super) port: u16,
     /// Number of this member.
     #[arg(long, value_name = "N")]
     pub(super) member: u64,
-    /// Hosts of the first members, in the order of their numbers.
+    /// Hosts of the initial members, ordered by member number.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(super) peers: Vec<String>,
-    /// File with the secret that all members share.
+    /// File containing the cluster's shared secret.
     #[arg(long, value_name = "FILE")]
     pub(super) secret_file: String,
-    /// Port for the connections between the nodes, the same on all members.
+    /// Port for connections between members, which must be the same on all of them.
     #[arg(long, value_name = "PORT")]
     pub(super) raft_port: u16,
-    /// How long a primary that is cut off may accept writes.
+    /// How long an isolated primary may keep accepting writes.
     #[arg(long, value_name = "MS")]
     pub(super) lease_ms: u64,
     /// Whether commits wait for standbys: async or quorum-sync.
     #[arg(long)]
     pub(super) mode: String,
-    /// The cluster begins with the database of this member.
+    /// Bootstrap the cluster from this member's database.
     #[arg(long)]
     pub(super) bootstrap: bool,
     #[arg(skip)]
     pub(super) in_container: Option<InContainer>,
 }
 
-/// What a member in a container has in addition.
+/// Additional options for a member running in a container.
 pub(super) struct InContainer {
-    /// The keys that only a container sets.
+    /// Container-specific configuration keys.
     pub(super) config: Box<ConfigFile>,
-    /// The member joins a running cluster with this number.
+    /// The member number to use when joining a running cluster.
     pub(super) joins_as: Option<u64>,
-    /// The cluster begins with this backup.
+    /// The backup to bootstrap the cluster from.
     pub(super) restores: Option<Box<BackupChoice>>,
 }
 
@@ -107,8 +107,8 @@ impl BecomeMemberArgs {
         service::run_until_stopped(config.load()?, false)
     }
 
-    /// Everything that a member needs for its first start. The configuration file comes last, so
-    /// an interrupted attempt is repeated.
+    /// Prepares the member for its first start. The configuration file is put in place last, so an
+    /// interrupted attempt is retried on the next start.
     fn create_member(&self, state: &Path, file: &Path) -> Result<(), CliError> {
         let in_settings =
             |why: anyhow::Error| CliError::usage(format!("{}: {why:#}", self.source()));
@@ -126,7 +126,7 @@ impl BecomeMemberArgs {
         }
         fs::create_dir_all(state).map_err(|why| {
             CliError::failed(format!(
-                "cannot create {}: {why}. The user of PostgreSQL must be able to write into the \
+                "could not create {}: {why}; the user running PostgreSQL needs write access to the \
                  parent of the data directory",
                 state.display()
             ))
@@ -148,7 +148,7 @@ impl BecomeMemberArgs {
         fs::rename(&unfinished, file).map_err(write_error(file))?;
         let source = self.source();
         let file = file.display();
-        tracing::info!("this member is configured in {file}; {source} no longer count");
+        tracing::info!("this member is now configured in {file} instead of by {source}");
         Ok(())
     }
 
@@ -159,9 +159,9 @@ impl BecomeMemberArgs {
     /// Where the settings come from.
     fn source(&self) -> &'static str {
         if self.in_container.is_some() {
-            "the environment variables CLUSTER_*"
+            "the CLUSTER_* environment variables"
         } else {
-            "the settings pg_replica.* in postgresql.conf"
+            "the pg_replica.* settings in postgresql.conf"
         }
     }
 
@@ -171,7 +171,7 @@ impl BecomeMemberArgs {
             .map_or("", String::as_str)
     }
 
-    /// The text of the configuration file.
+    /// Renders the configuration file.
     fn configuration(&self, state: &Path, adopt: Option<SystemId>) -> anyhow::Result<String> {
         let mut config = match &self.in_container {
             Some(container) => ConfigFile::clone(&container.config),
@@ -201,22 +201,23 @@ impl BecomeMemberArgs {
         let listen = if listen.contains("*") { "*".into() } else { listen.iter().join(", ") };
         config.postgres.listen = Some(listen);
         config.postgres.data_dir = Some(self.data_dir.clone());
-        // The next image may have another version.
+        // Containers do not pin `bin_dir`, because a later image may ship a different version.
         config.postgres.bin_dir = self.in_container.is_none().then(|| self.bin_dir.clone());
         config.settings.mode = self.mode.parse().map_err(|why| anyhow!("{mode}: {why}"))?;
         config.settings.timing.lease_ms = self.lease_ms;
         Ok(format!(
-            "# Created from {}, which no longer count.\n\
-             # `pg_replica init` writes a file with all keys and their descriptions.\n{}",
+            "# Generated from {}, which this file supersedes.\n# `pg_replica init` writes a file \
+             with all keys and their descriptions.\n{}",
             self.source(),
             config.to_toml()?
         ))
     }
 
-    /// The database that the cluster begins with: this member's own, or that of another one.
+    /// Determines the system identifier of the cluster's initial database, which is either local or
+    /// on another member.
     async fn find_database(&self, file: &Path) -> Result<SystemId, CliError> {
         let loaded = load(Some(file), &Overrides::default())?;
-        let mut instance = loaded.postgres_instance()?.expect("every member has a PostgreSQL here");
+        let mut instance = loaded.postgres_instance()?.expect("this member is not a witness");
         if let Some(choice) = self.in_container.as_ref().and_then(|it| it.restores.as_ref())
             && !restored::is_complete(&loaded.config, &instance)
         {
@@ -229,7 +230,10 @@ impl BecomeMemberArgs {
         }
         if self.bootstrap {
             let adopted = adopt(&instance, Some(&self.config_dir), false).await?;
-            tracing::info!("the cluster begins with the database in {}", self.data_dir.display());
+            tracing::info!(
+                "bootstrapping the cluster from the database in {}",
+                self.data_dir.display()
+            );
             return Ok(adopted.system_id);
         }
         leave_until_copied(&instance).await?;
@@ -238,14 +242,16 @@ impl BecomeMemberArgs {
             self.peers.iter().map(String::as_str).filter(|host| *host != self.own_host()).collect();
         let advice = match self.in_container {
             Some(_) => "",
-            None => ". One member must have pg_replica.bootstrap = on",
+            None => "; one member must have pg_replica.bootstrap = on",
         };
         let asked = others.join(" and ");
-        tracing::info!("waiting for a database to copy: asking {asked} on port {API_PORT}{advice}");
+        tracing::info!(
+            "waiting for a database to copy, polling {asked} on port {API_PORT}{advice}"
+        );
         loop {
             for host in &others {
                 if let Some(system_id) = database_of(host, &connector).await {
-                    tracing::info!("this member will copy the database of {host}");
+                    tracing::info!("this member will copy the database from {host}");
                     return Ok(system_id);
                 }
             }
@@ -254,7 +260,7 @@ impl BecomeMemberArgs {
     }
 }
 
-/// A TLS client with these certificates, for any member.
+/// Builds a TLS client that presents these certificates and accepts any member as the server.
 pub(super) fn connector(certificates: &Certificates) -> Result<TlsConnector, CliError> {
     let [authority, certificate, key] = certificates.pem();
     let client = client_config_for_any_member(&authority, Some((&certificate, &key)));
@@ -273,7 +279,7 @@ async fn database_of(host: &str, tls: &TlsConnector) -> Option<SystemId> {
 }
 
 fn write_error(file: &Path) -> impl FnOnce(io::Error) -> CliError {
-    move |why| CliError::failed(format!("cannot write {}: {why}", file.display()))
+    move |why| CliError::failed(format!("could not write {}: {why}", file.display()))
 }
 
 #[cfg(test)]
@@ -281,7 +287,7 @@ mod tests {
     use super::super::cluster::container_keys;
     use super::*;
 
-    /// The file of the second member, and what it means.
+    /// Generates the configuration file for member 2 and parses it back.
     fn written(in_container: Option<InContainer>, adopt: Option<SystemId>) -> ConfigFile {
         let member = BecomeMemberArgs {
             data_dir: "/v/main".into(),

@@ -1,5 +1,5 @@
-//! A member of a cluster with automatic failover. All members have the same variables: they find
-//! their own number by their host name.
+//! Runs the container as a cluster member with automatic failover. All members can share the same
+//! environment, because each derives its member number from its host name.
 
 use std::ffi::OsString;
 use std::fs;
@@ -73,14 +73,14 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
 }
 
 pub(super) fn secret(environment: &Environment) -> Result<SharedSecret, CliError> {
-    let meaning = "random letters and digits, the same for all members, for example from \
+    let meaning = "set it to the same random string on all members, for example the output of \
                    `openssl rand -hex 32`";
     let secret = environment.required("CLUSTER_SECRET", meaning)?;
     SharedSecret::new(&secret).map_err(|why| CliError::usage(format!("CLUSTER_SECRET: {why}")))
 }
 
-/// The members' HTTP interfaces and a certificate, for commands in a container that has the
-/// variables of a cluster and is no member of it, such as a Job of the Helm chart.
+/// Derives the API URLs and an admin certificate from the environment. This is for containers that
+/// have the cluster's variables but are not members, such as the Helm chart's Jobs.
 pub(crate) fn access_by_secret() -> Option<(Vec<String>, [Pem; 3])> {
     let environment = Environment::of_process();
     let members = environment.text("CLUSTER_MEMBERS").ok()??;
@@ -110,8 +110,8 @@ fn lease_ms(environment: &Environment) -> Result<u64, CliError> {
     Ok(lease_ms)
 }
 
-/// The members, and the number of this one. If the list is in a file, it can change: then a
-/// container that is not listed waits. Kubernetes would only restart it, more and more slowly.
+/// Returns the member hosts and this member's number. A list that comes from a file can change, so
+/// an unlisted container waits to be added. Exiting would only put the pod in `CrashLoopBackOff`.
 fn wait_until_listed(environment: &Environment) -> Result<(Vec<String>, u64), CliError> {
     let mut has_logged = false;
     loop {
@@ -122,8 +122,8 @@ fn wait_until_listed(environment: &Environment) -> Result<(Vec<String>, u64), Cl
             Err(why) if environment.text("CLUSTER_MEMBERS_FILE")?.is_none() => return Err(why),
             Err(_) if has_logged => {}
             Err(_) => log(
-                "waiting: CLUSTER_MEMBERS_FILE does not list this container's host name; add it \
-                 there, or with Helm, run `helm upgrade` with a higher value of `members`",
+                "waiting: CLUSTER_MEMBERS_FILE does not list this container's host name; add it to \
+                 the file or, if you use Helm, run `helm upgrade` with a higher `members` value",
             ),
         }
         has_logged = true;
@@ -131,26 +131,26 @@ fn wait_until_listed(environment: &Environment) -> Result<(Vec<String>, u64), Cl
     }
 }
 
-/// The number of this member: its place in the list of members.
+/// Returns this member's number, which is its one-based position in the host list.
 fn own_number(members: &[String], environment: &Environment) -> Result<u64, CliError> {
     if let Some(number) = environment.text("CLUSTER_MEMBER")? {
         let known =
             number.parse().ok().filter(|number| (1..=members.len() as u64).contains(number));
         return known.ok_or_else(|| {
             CliError::usage(format!(
-                "CLUSTER_MEMBER={number} is not the number of a member: CLUSTER_MEMBERS has {} \
+                "CLUSTER_MEMBER={number} is not a valid member number; CLUSTER_MEMBERS has {} \
                  hosts",
                 members.len()
             ))
         });
     }
     let name = fs::read_to_string("/proc/sys/kernel/hostname")
-        .map_err(failed("cannot read the host name"))?;
+        .map_err(failed("could not read the host name"))?;
     let name = name.trim_end().to_owned();
     number_of(&name, members).ok_or_else(|| {
         CliError::usage(format!(
-            "CLUSTER_MEMBERS={} does not contain this container's host name, {name}: set the host \
-             name, or CLUSTER_MEMBER to the number of this member",
+            "CLUSTER_MEMBERS={} does not contain this container's host name \"{name}\"; correct \
+             the host name, or set CLUSTER_MEMBER to this member's number",
             members.join(",")
         ))
     })
@@ -162,14 +162,16 @@ fn number_of(name: &str, members: &[String]) -> Option<u64> {
     members.iter().zip(1..).find(|(host, _)| is_own(host)).map(|(_, number)| number)
 }
 
-/// The node makes copies beside the data directory and moves them into its place.
+/// The data directory must not be a mount point, because base backups are written next to it and
+/// then renamed into place.
 fn check_parent(data: &Path) -> Result<(), CliError> {
     if !is_mount_point(data) {
         return Ok(());
     }
     Err(CliError::usage(format!(
-        "a volume is mounted at PGDATA={}, and a member of a cluster needs space beside its data \
-         directory: mount the volume at {}, or set PGDATA to a directory below its mount point",
+        "a volume is mounted directly at PGDATA={}, but a cluster member needs space next to its \
+         data directory; mount the volume at {}, or set PGDATA to a subdirectory of the mount \
+         point",
         data.display(),
         data.parent().unwrap_or(data).display()
     )))
@@ -185,17 +187,17 @@ fn prepare_first_primary(
     }
     if matches!(volume, Volume::Replica(_)) {
         return Err(CliError::usage(
-            "the first host in CLUSTER_MEMBERS must have the present primary, but this one has a \
-             replica: name the host of the primary first",
+            "this host is first in CLUSTER_MEMBERS, but it is a replica; list the current primary \
+             first",
         ));
     }
-    log("the cluster begins with the database of this container");
-    // The last container may have been killed.
+    log("bootstrapping the cluster from this container's existing database");
+    // Ensure a clean shutdown, in case the previous container was killed.
     TemporaryServer::start(server, &[])?.stop()
 }
 
-/// The keys that only a container sets. Its options `-c name=value` become the first parameters of
-/// the cluster.
+/// Builds the container-specific part of the configuration. Any `-c name=value` options become the
+/// cluster's initial PostgreSQL parameters.
 pub(super) fn container_keys(
     options: &[OsString],
     wal: Option<&Path>,
@@ -213,7 +215,8 @@ pub(super) fn container_keys(
         };
         let Some((name, value)) = setting.as_deref().and_then(|text| text.split_once('=')) else {
             return Err(CliError::usage(format!(
-                "a member of a cluster accepts only options such as `-c work_mem=8MB`, not {word}"
+                "unsupported argument \"{word}\"; a cluster member accepts only options such as \
+                 `-c work_mem=8MB`"
             )));
         };
         config.postgres.parameters.insert(name.into(), value.into());

@@ -1,9 +1,9 @@
-//! The first start of a container creates its database, with the variables and the directory
-//! `/docker-entrypoint-initdb.d` of the official `postgres` image.
+//! Initializes the database on a container's first start. The environment variables and
+//! `/docker-entrypoint-initdb.d` follow the conventions of the official `postgres` image.
 //!
-//! All of it happens in the directory `new` of the data directory, while clients do not reach the
-//! server. Then everything moves up, `PG_VERSION` last. If it is interrupted, the next start
-//! begins again, or completes the move.
+//! The database is built in a staging directory, `$PGDATA/new`, on a server that clients cannot
+//! reach. Its files are then moved up into `$PGDATA`, with `PG_VERSION` last. After an
+//! interruption, the next start either initializes from scratch or completes the move.
 
 use std::fs;
 use std::io::{self, Write};
@@ -24,13 +24,13 @@ use crate::config::{POSTGRES_PORT, resolved};
 use super::environment::Environment;
 use super::{CliError, DATA, LocalServer, SOCKET_DIRECTORY, failed, log};
 
-/// This file in the directory `new` says that everything there is complete.
+/// Marks the staging directory as fully initialized.
 const COMPLETE: &str = "complete";
 
-/// The files that set up a new database.
+/// Directory containing the user's initialization scripts.
 const INIT_DIRECTORY: &str = "/docker-entrypoint-initdb.d";
 
-/// What the variables of the official image say about a new database.
+/// Options for a new database, from the same variables as in the official image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DatabaseOptions {
     user: String,
@@ -47,13 +47,13 @@ impl DatabaseOptions {
         let auth_method = environment.text_or("POSTGRES_HOST_AUTH_METHOD", "scram-sha-256")?;
         if password.is_none() && auth_method != "trust" {
             return Err(CliError::usage(format!(
-                "POSTGRES_PASSWORD is missing: it becomes the password of the superuser {user}"
+                "POSTGRES_PASSWORD is missing; set it to the desired password for superuser {user}"
             )));
         }
         let options = environment.text_or("POSTGRES_INITDB_ARGS", "")?;
         if options.split_whitespace().any(|it| it.starts_with("--waldir") || it.starts_with("-X")) {
             let why =
-                "POSTGRES_INITDB_ARGS must not move the WAL: set POSTGRES_INITDB_WALDIR instead";
+                "POSTGRES_INITDB_ARGS must not move the WAL; set POSTGRES_INITDB_WALDIR instead";
             return Err(CliError::usage(why));
         }
         Ok(Self {
@@ -66,9 +66,8 @@ impl DatabaseOptions {
     }
 }
 
-/// Creates the directories that the server needs, and gives them to its account. The directory
-/// above the data directory changes its owner only if it is the volume, or new: it may be
-/// `/var/lib`.
+/// Creates the server's directories and makes `account` their owner. The parent of the data
+/// directory is included only if it is new or a mount point, since it could be `/var/lib`.
 pub(super) fn chown_directories(
     account: &Account,
     data: &Path,
@@ -83,8 +82,9 @@ pub(super) fn chown_directories(
     directories.into_iter().try_for_each(|directory| chown_directory(account, directory))
 }
 
-/// The account may have replaced any part of the path by a link to a directory of root. So this
-/// follows only links of root, and changes nothing behind another link.
+/// Changes a directory's owner without following untrusted symlinks. The account could have
+/// replaced a path component with a symlink to `/etc`, for example, to trick root into giving that
+/// directory away. We therefore follow only root-owned symlinks, and stop at any other.
 fn chown_directory(account: &Account, directory: &Path) -> io::Result<()> {
     let mut reached = openat(CWD, ".", OFlags::PATH, Mode::empty())?;
     for part in directory {
@@ -104,48 +104,49 @@ fn chown_directory(account: &Account, directory: &Path) -> io::Result<()> {
     }
     let user = Uid::from_raw(account.user);
     let group = Gid::from_raw(account.group);
-    // With ".", this fails for a file, which could be a hard link to a file of root.
+    // Using "." makes the call fail on a regular file, which could be a hard link to a root-owned
+    // file.
     Ok(chownat(&reached, ".", Some(user), Some(group), AtFlags::empty())?)
 }
 
-/// Fails if the database would be lost together with the container, or if there is one of the
-/// official `postgres` image that PGDATA does not name.
+/// Fails if the database would be lost along with the container, or if PGDATA does not point to an
+/// existing database created by the official `postgres` image.
 pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
     let other = Path::new("/var/lib/postgresql/data");
     let data = server.data.display();
     let is_on_volume = |directory: &Path| mount_points_of(&resolved(directory)).next().is_some();
     let shown = other.display();
     let parent = server.data.parent().unwrap_or(other).display();
-    // A member whose volume for the WAL was replaced takes a base backup.
+    // A member whose WAL volume was replaced can recover by taking a base backup.
     let can_heal = |wal: &Path| is_member(&server.data) && wal.parent().is_some_and(is_on_volume);
     let why = if !server.data.starts_with(other) && other.join("PG_VERSION").exists() {
         format!(
-            "there is a database in {shown}, but PGDATA is {data}: set PGDATA={shown} to use it"
+            "there is a database in {shown}, but PGDATA is {data}; set PGDATA={shown} to use it"
         )
     } else if let Some(wal) = missing_wal_directory(&server.data).filter(|wal| !can_heal(wal)) {
-        format!("the WAL of the database belongs in {}: mount its volume there", wal.display())
+        format!("WAL directory {} is missing; mount the WAL volume there", wal.display())
     } else if !is_missing(server) {
         return Ok(());
     } else if let Some(found) = overlooked_database(&server.data) {
         let found = found.display();
         format!(
-            "there is a database in {found}, but PGDATA is {data}: set PGDATA={found} to use it, \
+            "there is a database in {found}, but PGDATA is {data}; set PGDATA={found} to use it, \
              or set PGDATA to another directory for a new database"
         )
     } else if !server.data.starts_with(other) && is_mount_point(other) {
         format!(
-            "a volume is mounted at {shown}, but the database would be in {data}: mount the volume \
+            "a volume is mounted at {shown}, but the database would be in {data}; mount the volume \
              at {parent} instead"
         )
     } else if !is_on_volume(&server.data) {
         format!(
-            "no volume is mounted at {parent}, so the database would be lost with the container: \
+            "no volume is mounted at {parent}, so the database would be lost with the container; \
              add `--volume NAME:{parent}`, or `--tmpfs {parent}:uid=999` for a test"
         )
     } else if let Some(wal) = server.wal_parent.as_ref().filter(|wal| !is_on_volume(wal)) {
         format!(
             "no volume is mounted at POSTGRES_INITDB_WALDIR={}, so the WAL would be lost with the \
-             container: mount one there, or unset the variable",
+             container; mount one there, or unset the variable",
             wal.display()
         )
     } else {
@@ -154,19 +155,19 @@ pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
     Err(CliError::usage(why))
 }
 
-/// Whether the volume has the files of a cluster's member.
+/// Whether the volume contains a cluster member's state directory.
 fn is_member(data: &Path) -> bool {
     sibling(data, "pg_replica").exists()
 }
 
-/// Where `pg_wal` links to, if nothing is there.
+/// Returns the target of the `pg_wal` symlink if the link is dangling.
 fn missing_wal_directory(data: &Path) -> Option<PathBuf> {
     let link = data.join("pg_wal");
     if link.exists() { None } else { fs::read_link(&link).ok() }
 }
 
-/// A database elsewhere on the volume, if nobody has chosen PGDATA. A member of a cluster creates
-/// no second database: it copies the cluster's.
+/// Looks for a database elsewhere on the volume, if PGDATA has its default value. Cluster members
+/// skip this check, because they take a base backup rather than create a second database.
 fn overlooked_database(data: &Path) -> Option<PathBuf> {
     let is_first_start = data == Path::new(DATA) && !is_member(data);
     if !is_first_start {
@@ -182,8 +183,8 @@ fn overlooked_database(data: &Path) -> Option<PathBuf> {
     all.find(|directory| directory.join("global/pg_control").exists())
 }
 
-/// PostgreSQL refuses a data directory that others can enter. Kubernetes gives the group of a
-/// volume access to everything in it.
+/// PostgreSQL rejects a data directory that is group-writable or accessible to other users, but
+/// Kubernetes grants the volume's group access to everything on the volume.
 pub(super) fn restrict_permissions(data: &Path) -> io::Result<()> {
     const GROUP_WRITES_OR_OTHERS: u32 = 0o027;
     match fs::metadata(data) {
@@ -194,8 +195,8 @@ pub(super) fn restrict_permissions(data: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes the lock files of a server that was killed. Its process ID may belong to another process
-/// of the new container, and then PostgreSQL would not start.
+/// Removes the lock files left by a killed server. Its PID may have been reused in the new
+/// container, which would prevent PostgreSQL from starting.
 pub(super) fn remove_stale_locks(data: &Path) -> io::Result<()> {
     let socket_lock = Path::new(SOCKET_DIRECTORY).join(format!(".s.PGSQL.{POSTGRES_PORT}.lock"));
     remove_file(&data.join("postmaster.pid")).and_then(|()| remove_file(&socket_lock))
@@ -214,19 +215,19 @@ pub(super) fn belongs_to_cluster(server: &LocalServer) -> bool {
     server.data.join("pg_replica.conf").exists()
 }
 
-/// A member of a cluster must not be started without its cluster, which may have another primary.
+/// A cluster member must not be started standalone, because the cluster may have another primary.
 pub(super) fn refuse_member_of_cluster(server: &LocalServer) -> Result<(), CliError> {
     if !belongs_to_cluster(server) {
         return Ok(());
     }
     Err(CliError::usage(format!(
-        "the database in {} belongs to a cluster, but CLUSTER_MEMBERS is missing: set it again. To \
-         use the database without its cluster, see docs/install/uninstall.md",
+        "the database in {} belongs to a cluster, but CLUSTER_MEMBERS is missing; set the variable \
+         again, or see docs/install/uninstall.md to run the database standalone",
         server.data.display()
     )))
 }
 
-/// Creates the database and runs the files of [`INIT_DIRECTORY`].
+/// Creates the database and runs the scripts in [`INIT_DIRECTORY`].
 pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
     let new = empty_new_directory(server)?;
     if let Some(parent) = &server.wal_parent {
@@ -245,14 +246,14 @@ pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<
     move_into_place(server)
 }
 
-/// An empty directory for a new database, in the data directory.
+/// Creates an empty staging directory inside the data directory.
 pub(super) fn empty_new_directory(server: &LocalServer) -> Result<PathBuf, CliError> {
     let create_error = |why: io::Error| {
-        CliError::failed(format!("cannot create a database in {}: {why}", server.data.display()))
+        CliError::failed(format!("could not create a database in {}: {why}", server.data.display()))
     };
     let new = server.data.join("new");
     fs::create_dir_all(&server.data).map_err(create_error)?;
-    // An interrupted attempt has left these behind.
+    // Remove anything left behind by an interrupted attempt.
     let wal = fs::read_link(new.join("pg_wal")).ok();
     let wal = wal.filter(|wal| wal.parent() == server.wal_parent.as_deref());
     for directory in wal.iter().chain([&new]).filter(|directory| directory.exists()) {
@@ -260,10 +261,11 @@ pub(super) fn empty_new_directory(server: &LocalServer) -> Result<PathBuf, CliEr
     }
     for entry in fs::read_dir(&server.data).map_err(create_error)? {
         let name = entry.map_err(create_error)?.file_name();
-        // `lost+found` is in every new file system.
+        // A freshly formatted file system may already contain `lost+found`.
         if name != "lost+found" {
             return Err(CliError::usage(format!(
-                "{} has no PostgreSQL database, but contains {}: choose an empty directory",
+                "{} is neither empty nor a PostgreSQL data directory (found \"{}\"); choose an \
+                 empty directory",
                 server.data.display(),
                 name.display()
             )));
@@ -273,14 +275,14 @@ pub(super) fn empty_new_directory(server: &LocalServer) -> Result<PathBuf, CliEr
     Ok(new)
 }
 
-/// Makes the database in the directory `new` the one of the data directory.
+/// Marks the staged database as complete and moves it into the data directory.
 pub(super) fn move_into_place(server: &LocalServer) -> Result<(), CliError> {
     let marker = server.data.join("new").join(COMPLETE);
-    replace_file(&marker, b"").map_err(failed(&format!("cannot write {}", marker.display())))?;
+    replace_file(&marker, b"").map_err(failed(&format!("could not write {}", marker.display())))?;
     finish_interrupted_move(server)
 }
 
-/// Moves what [`move_into_place`] has not moved yet.
+/// Moves any remaining files out of a completed staging directory.
 pub(super) fn finish_interrupted_move(server: &LocalServer) -> Result<(), CliError> {
     let new = server.data.join("new");
     if !new.join(COMPLETE).exists() {
@@ -298,7 +300,8 @@ pub(super) fn finish_interrupted_move(server: &LocalServer) -> Result<(), CliErr
         fs::remove_dir_all(&new)?;
         restrict_permissions(&server.data)
     };
-    moved().map_err(failed(&format!("cannot complete the database in {}", server.data.display())))
+    moved()
+        .map_err(failed(&format!("could not move the new database into {}", server.data.display())))
 }
 
 fn initdb(server: &LocalServer, new: &Path, options: &DatabaseOptions) -> Result<(), CliError> {
@@ -316,21 +319,21 @@ fn initdb(server: &LocalServer, new: &Path, options: &DatabaseOptions) -> Result
     append_line(new, "postgresql.conf", "listen_addresses = '*'")
 }
 
-/// Adds a line to a file of the data directory.
 pub(super) fn append_line(data: &Path, file: &str, line: &str) -> Result<(), CliError> {
     let opened = fs::OpenOptions::new().append(true).open(data.join(file));
     let written = opened.and_then(|mut opened| writeln!(opened, "{line}"));
-    written.map_err(failed(&format!("cannot write {file}")))
+    written.map_err(failed(&format!("could not write {file}")))
 }
 
-/// Runs a program to its end.
+/// Runs a command to completion. `what` identifies the command in error messages.
 pub(super) fn run(what: &str, command: &mut Command) -> Result<(), CliError> {
     run_with_input(what, command, None)
 }
 
-/// The same, with this text on its standard input: other users can read arguments.
+/// Like [`run`], but writes `input` to standard input. Secrets are passed this way because
+/// command-line arguments are visible to other users.
 fn run_with_input(what: &str, command: &mut Command, input: Option<&str>) -> Result<(), CliError> {
-    let run_error = failed(&format!("cannot run {what}"));
+    let run_error = failed(&format!("could not run {what}"));
     if input.is_some() {
         command.stdin(Stdio::piped());
     }
@@ -342,11 +345,11 @@ fn run_with_input(what: &str, command: &mut Command, input: Option<&str>) -> Res
     if status.success() {
         return Ok(());
     }
-    Err(CliError::failed(format!("{what} failed ({status}); its messages are above")))
+    Err(CliError::failed(format!("{what} failed ({status}); see its output above")))
 }
 
-/// A server whose socket is in the data directory, so that neither clients nor health checks find
-/// it. If it is dropped, it ends.
+/// A server that listens only on a socket in its data directory, out of reach of clients and health
+/// checks. Dropping this value stops the server.
 pub(super) struct TemporaryServer<'a>(Option<&'a LocalServer>);
 
 impl<'a> TemporaryServer<'a> {
@@ -359,7 +362,7 @@ impl<'a> TemporaryServer<'a> {
         let mut command = server.command("pg_ctl");
         command.args(["start", "--wait", "--silent", "--options", &options]).arg("-D");
         command.arg(&server.data).stdout(Stdio::null());
-        run("the start of PostgreSQL", &mut command)?;
+        run("pg_ctl start", &mut command)?;
         Ok(Self(Some(server)))
     }
 
@@ -377,10 +380,10 @@ impl Drop for TemporaryServer<'_> {
 fn stop(server: &LocalServer) -> Result<(), CliError> {
     let mut command = server.command("pg_ctl");
     command.args(["stop", "--wait", "--silent", "--mode", "fast", "-D"]).arg(&server.data);
-    run("the stop of PostgreSQL", command.stdout(Stdio::null()))
+    run("pg_ctl stop", command.stdout(Stdio::null()))
 }
 
-/// `psql` as the superuser of this database, for a [`TemporaryServer`].
+/// A `psql` command that connects to a [`TemporaryServer`] as the superuser.
 pub(super) struct Psql(Command);
 
 pub(super) fn psql(server: &LocalServer, options: &DatabaseOptions, database: &str) -> Psql {
@@ -391,7 +394,7 @@ pub(super) fn psql(server: &LocalServer, options: &DatabaseOptions, database: &s
 }
 
 impl Psql {
-    /// Runs a statement. `psql` quotes the variables.
+    /// Runs a statement, passing values as `psql` variables so that they are quoted safely.
     pub(super) fn sql(mut self, sql: &str, variables: &[(&str, &str)]) -> Result<(), CliError> {
         let mut script = String::new();
         for (name, value) in variables {
@@ -404,7 +407,7 @@ impl Psql {
     }
 }
 
-/// Runs the files in the order of their names, each in a process of its own.
+/// Runs the initialization scripts in file name order, each in a separate process.
 fn run_init_files(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
     let Ok(entries) = fs::read_dir(INIT_DIRECTORY) else { return Ok(()) };
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
@@ -425,7 +428,7 @@ fn run_init_files(server: &LocalServer, options: &DatabaseOptions) -> Result<(),
             }
             Some(_) => pipe_from_gzip(&file, &psql(server, options, &options.database).0),
             None => {
-                log(&format!("ignoring {name}: it is neither *.sql, *.sql.gz nor *.sh"));
+                log(&format!("ignoring {name}, which is not a .sql, .sql.gz or .sh file"));
                 continue;
             }
         };
@@ -440,7 +443,7 @@ fn run_init_files(server: &LocalServer, options: &DatabaseOptions) -> Result<(),
     Ok(())
 }
 
-/// The command with the pipe_from_gzip file as its standard input.
+/// Builds a pipeline that decompresses `file` into the standard input of `reader`.
 fn pipe_from_gzip(file: &Path, reader: &Command) -> Command {
     let mut command = Command::new("bash");
     command.args(["-c", "set -o pipefail; gzip -dc \"$0\" | \"$@\""]).arg(file);
@@ -453,7 +456,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_gives_away_no_directory_behind_a_link_of_the_account() {
+    fn chown_does_not_follow_symlinks_owned_by_the_account() {
         if !rustix::process::geteuid().is_root() {
             return;
         }
@@ -480,7 +483,7 @@ mod tests {
             DatabaseOptions::read(&Environment::with(variables)).map_err(|error| error.message)
         };
         let refused = read(&[("POSTGRES_USER", "app")]).unwrap_err();
-        assert!(refused.contains("password of the superuser app"), "{refused}");
+        assert!(refused.contains("password for superuser app"), "{refused}");
         let options = read(&[
             ("POSTGRES_USER", "app"),
             ("POSTGRES_PASSWORD", "p"),

@@ -1,5 +1,5 @@
-//! The environment variables of the container. Each can also name a file: with
-//! `POSTGRES_PASSWORD_FILE`, the password is not in the environment.
+//! Reads the container's environment variables. Values can also come from files: for example,
+//! `POSTGRES_PASSWORD_FILE` keeps the password out of the environment.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,19 +19,20 @@ impl Environment {
         Self(std::env::vars_os().filter_map(text).collect())
     }
 
-    /// The value of a variable, or of the file that `NAME_FILE` names. An empty one counts as not
-    /// set, as Compose files produce it.
+    /// Returns the value of `NAME`, or the contents of the file given by `NAME_FILE`. Empty
+    /// variables are treated as unset, because Compose expands undefined variables to empty
+    /// strings.
     pub(super) fn text(&self, name: &str) -> Result<Option<String>, CliError> {
         let given = |name: &str| self.0.get(name).filter(|value| !value.is_empty());
         let with_file = format!("{name}_FILE");
         match (given(name), given(&with_file)) {
             (Some(_), Some(_)) => {
-                Err(CliError::usage(format!("{name} and {with_file} are both set: remove one")))
+                Err(CliError::usage(format!("{name} and {with_file} are both set; remove one")))
             }
             (value, None) => Ok(value.cloned()),
             (None, Some(file)) => {
                 let text = fs::read_to_string(file).map_err(|why| {
-                    CliError::usage(format!("cannot read {with_file}={file}: {why}"))
+                    CliError::usage(format!("could not read {with_file}={file}: {why}"))
                 })?;
                 let text = text.trim_end_matches(['\r', '\n']);
                 if text.is_empty() {
@@ -42,7 +43,7 @@ impl Environment {
         }
     }
 
-    /// The secrets that are in files.
+    /// Reads the secrets supplied through `_FILE` variables.
     pub(super) fn secrets_in_files(&self) -> Result<Vec<(&'static str, String)>, CliError> {
         let in_files = SECRET_VARIABLES
             .into_iter()
@@ -55,9 +56,9 @@ impl Environment {
         Ok(self.text(name)?.unwrap_or_else(|| default.to_owned()))
     }
 
-    /// A variable without which nothing can start.
-    pub(super) fn required(&self, name: &str, meaning: &str) -> Result<String, CliError> {
-        self.text(name)?.ok_or_else(|| CliError::usage(format!("{name} is missing: {meaning}")))
+    /// Reads a mandatory variable. If it is unset, the error includes `hint`.
+    pub(super) fn required(&self, name: &str, hint: &str) -> Result<String, CliError> {
+        self.text(name)?.ok_or_else(|| CliError::usage(format!("{name} is missing; {hint}")))
     }
 
     pub(super) fn is_true(&self, name: &str) -> bool {
@@ -90,6 +91,6 @@ mod tests {
         fs::write(&file, "\n").unwrap();
         assert!(text(&[("X_FILE", &path)]).unwrap_err().contains("empty file"));
         fs::remove_file(&file).unwrap();
-        assert!(text(&[("X_FILE", &path)]).unwrap_err().contains("cannot read"));
+        assert!(text(&[("X_FILE", &path)]).unwrap_err().contains("could not read"));
     }
 }

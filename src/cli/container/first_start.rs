@@ -1,9 +1,12 @@
-//! What a container without a configuration is: the start of a new cluster, or a new member of
-//! a running one, for example in the place of a member that has lost its volume.
+//! Decides whether an unconfigured container bootstraps a new cluster or joins a running one.
 //!
-//! An empty volume does not tell which, so the container asks the others. Silence is no answer: the
-//! silent one may have the only copy of the data. While a container waits, it tells the others what
-//! its own volume holds. Both sides prove that they have the cluster's secret.
+//! An empty volume is ambiguous, because it may be new or may replace a lost volume, so the
+//! container probes the other hosts. An unreachable host is never assumed to be empty. Suppose that
+//! db1 and db2 lose their volumes while db3 is down: if db1 bootstrapped an empty cluster, it would
+//! supersede the only remaining copy of the data, which is on db3.
+//!
+//! While waiting, the container responds to probes with the state of its own volume. Both sides
+//! authenticate with certificates derived from the cluster secret.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -42,12 +45,12 @@ const IF_CLUSTER_IS_GONE: &str = "see docs/on-call/majority-lost.md";
 /// How a container becomes a member.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FirstStart {
-    /// A new cluster begins with the database of this container, which it may have to create.
+    /// Bootstrap a new cluster from this container's database, creating it if necessary.
     FirstPrimary,
-    /// It is a member of a new cluster, and copies the database of the first one.
+    /// Become an initial member of a new cluster, and take a base backup from the first primary.
     Standby,
-    /// It joins the running cluster with this number, in the place of any member that it was. It
-    /// trusts these members, whose hosts are in `CLUSTER_MEMBERS`.
+    /// Join the running cluster under this number, replacing any previous member on this host. The
+    /// map holds the members to trust, all of which are listed in `CLUSTER_MEMBERS`.
     Joins(u64, BTreeMap<NodeId, MemberConfig>),
 }
 
@@ -56,15 +59,15 @@ pub(super) enum FirstStart {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Volume {
     Empty,
-    /// The database of a single server, or of a primary with `HA_MODE=native`.
+    /// The database of a standalone server, or of a primary with `HA_MODE=native`.
     Primary(u64),
     /// The database of a replica with `HA_MODE=native`.
     Replica(u64),
-    /// The database of a member of a cluster.
+    /// A cluster member's database.
     OfCluster,
 }
 
-/// What another container responses to `GET /status`.
+/// Another container's response to `GET /status`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum ProbeResponse {
@@ -72,10 +75,10 @@ enum ProbeResponse {
     Waiting { volume: Volume },
 }
 
-/// `CLUSTER_MEMBERS`, and which of them this container is.
+/// The hosts listed in `CLUSTER_MEMBERS`.
 pub(super) struct Hosts {
     pub(super) all: Vec<String>,
-    /// Its position in the list, from 1 on.
+    /// This container's one-based position in the list.
     pub(super) position: u64,
 }
 
@@ -91,8 +94,8 @@ impl Volume {
         let file = server.data.join("global/pg_control");
         let mut first = [0; 8];
         let read = File::open(&file).and_then(|mut file| file.read_exact(&mut first));
-        read.map_err(failed(&format!("cannot read {}", file.display())))?;
-        // An interrupted first start may have made a standby of the first primary.
+        read.map_err(failed(&format!("could not read {}", file.display())))?;
+        // An interrupted first start may have left the first primary configured as a standby.
         let is_replica = database::is_standby(server) && !database::belongs_to_cluster(server);
         let system_id = u64::from_ne_bytes(first);
         Ok(if is_replica { Self::Replica(system_id) } else { Self::Primary(system_id) })
@@ -109,20 +112,20 @@ impl Hosts {
         self.all.iter().map(String::as_str).filter(|host| *host != self.own())
     }
 
-    /// The status as the Raft leader has it; `None` if no leader responses.
+    /// Fetches the status from the Raft leader. Returns `None` if no leader responds.
     pub(super) async fn status_of_leader(&self, tls: &TlsConnector) -> Option<Status> {
         status_of_leader(&probe(self.all.iter().map(String::as_str), tls).await).cloned()
     }
 
-    /// The first of this host's numbers that the cluster has not used. Of three hosts, the second
-    /// one has 2, 5, 8 and so on. So containers that probe at the same time get different numbers.
+    /// Picks the next unused member number from this host's own sequence. With three hosts, the
+    /// second one uses 2, 5, 8 and so on, so containers that join concurrently never collide.
     fn next_number(&self, status: &Status) -> u64 {
         let step = self.all.len() as u64;
         self.position + status.next_number.saturating_sub(self.position).next_multiple_of(step)
     }
 }
 
-/// Asks the other containers until their responses are enough. That has no time limit.
+/// Probes the other containers, without a timeout, until their responses allow a decision.
 pub(super) fn discover(
     hosts: &Hosts,
     own: Volume,
@@ -132,12 +135,12 @@ pub(super) fn discover(
     let tls = connector(&admin_certificates(secret)?)?;
     start_runtime(Builder::new_current_thread())?.block_on(async {
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, API_PORT)).await;
-        let listener = listener.map_err(failed(&format!("cannot listen on port {API_PORT}")))?;
+        let listener = listener.map_err(failed(&format!("could not listen on port {API_PORT}")))?;
         let response = serde_json::to_string(&ProbeResponse::Waiting { volume: own });
         let response =
-            (StatusCode::SERVICE_UNAVAILABLE, response.expect("it has no map with keys"));
+            (StatusCode::SERVICE_UNAVAILABLE, response.expect("the enum is serializable"));
         let router = Router::new().fallback(async move || response);
-        // It ends with the runtime, before the node needs the port.
+        // The server is dropped with the runtime, which frees the port for the node.
         drop(tokio::spawn(http::serve::<Tcp>(listener, router, Some(as_server))));
         let mut last_logged = String::new();
         loop {
@@ -154,7 +157,7 @@ pub(super) fn discover(
     })
 }
 
-/// The certificate with which a container that is no member yet talks to the cluster.
+/// Issues the admin certificate that a container uses before it has become a member.
 pub(super) fn admin_certificates(secret: &SharedSecret) -> Result<Certificates, CliError> {
     issue(secret, &admin_name(CLUSTER))
 }
@@ -163,7 +166,7 @@ fn issue(secret: &SharedSecret, name: &str) -> Result<Certificates, CliError> {
     secret.issue(CLUSTER, name, &[]).map_err(|why| CliError::failed(why.to_string()))
 }
 
-/// The responses of these hosts; `None` for a silent one.
+/// Probes the hosts concurrently. The result is `None` for each host that does not respond.
 async fn probe(
     hosts: impl Iterator<Item = &str>,
     tls: &TlsConnector,
@@ -177,7 +180,7 @@ async fn probe(
     join_all(hosts.map(probe)).await
 }
 
-/// An error says what the container waits for.
+/// If no decision is possible yet, the error explains what the container is waiting for.
 fn decide(
     hosts: &Hosts,
     own: Volume,
@@ -187,24 +190,26 @@ fn decide(
         return join(hosts, status);
     }
     let others = || hosts.others().zip(responses);
-    let is_member = |response: &Option<ProbeResponse>| matches!(response, Some(ProbeResponse::Node(it)) if it.epoch > 0);
+    let is_member =
+        |it: &Option<_>| matches!(it, Some(ProbeResponse::Node(node)) if node.epoch > 0);
     if let Some((host, _)) = others().find(|(_, response)| is_member(response)) {
         bail!(
-            "{host} is a member of a cluster whose Raft leader does not answer; start the other \
-             members with their volumes, or {IF_CLUSTER_IS_GONE}"
+            "{host} belongs to a cluster whose Raft leader is not responding; start the other \
+             members with their existing volumes, or {IF_CLUSTER_IS_GONE}"
         );
     }
     if own == Volume::OfCluster {
         bail!(
-            "this volume has the database of a cluster, but no member of it answers; start them, \
-             or {IF_CLUSTER_IS_GONE}"
+            "this volume contains a cluster's database, but no other member is responding; start \
+             the other members, or {IF_CLUSTER_IS_GONE}"
         );
     }
     if hosts.position > 1 {
         return match responses.first() {
             Some(Some(ProbeResponse::Node(first))) if is_first(first) => Ok(FirstStart::Standby),
             _ => bail!(
-                "{} has not begun the cluster yet, or has another CLUSTER_SECRET; see its log",
+                "{} has not bootstrapped the cluster yet, or has a different CLUSTER_SECRET; check \
+                 its log",
                 hosts.all[0]
             ),
         };
@@ -212,8 +217,9 @@ fn decide(
     for (host, response) in others() {
         let Some(response) = response else {
             bail!(
-                "{host} does not answer on port {API_PORT}, and may have the data; a new cluster \
-                 begins only when all of CLUSTER_MEMBERS run with the same CLUSTER_SECRET"
+                "{host} is not responding on port {API_PORT} and may hold existing data; a new \
+                 cluster is created only when every host in CLUSTER_MEMBERS is running with the \
+                 same CLUSTER_SECRET"
             );
         };
         match (response, own) {
@@ -222,14 +228,15 @@ fn decide(
                 if *of == id => {}
             (ProbeResponse::Waiting { volume: Volume::Primary(_) | Volume::Replica(_) }, _) => {
                 bail!(
-                    "{host} has a database that a new cluster would replace; name the host with \
-                     the present primary first in CLUSTER_MEMBERS, or empty the volume of {host}"
+                    "{host} has a database that a new cluster would replace; list the current \
+                     primary first in CLUSTER_MEMBERS, or empty the volume on {host}"
                 );
             }
             (ProbeResponse::Waiting { volume: Volume::OfCluster } | ProbeResponse::Node(_), _) => {
                 bail!(
-                    "{host} belongs to an earlier cluster, and may have the only copy of its data; \
-                     empty the volume of {host} if you do not need it, or {IF_CLUSTER_IS_GONE}"
+                    "{host} belongs to an earlier cluster and may have the only copy of its data; \
+                     empty the volume on {host} if you do not need that data, or \
+                     {IF_CLUSTER_IS_GONE}"
                 );
             }
         }
@@ -237,7 +244,7 @@ fn decide(
     Ok(FirstStart::FirstPrimary)
 }
 
-/// Only the Raft leader certainly knows all numbers that were used.
+/// Only the Raft leader's status is guaranteed to reflect every member number used so far.
 fn status_of_leader(responses: &[Option<ProbeResponse>]) -> Option<&Status> {
     let statuses = responses.iter().flatten().filter_map(|response| match response {
         ProbeResponse::Node(status) => Some(&**status),
@@ -247,7 +254,7 @@ fn status_of_leader(responses: &[Option<ProbeResponse>]) -> Option<&Status> {
     leaders.max_by_key(|status| status.raft_term)
 }
 
-/// Before the cluster has begun, its members have no names.
+/// Whether this status came from member 1. Members have no names until the cluster is bootstrapped.
 fn is_first(status: &Status) -> bool {
     status.member == status.member("n1").map_or("n1", |member| &member.member)
 }
@@ -256,13 +263,13 @@ fn join(hosts: &Hosts, status: &Status) -> anyhow::Result<FirstStart> {
     let is_at = |member: &MemberStatus, host: &str| host_before(member).eq_ignore_ascii_case(host);
     let own: Vec<_> = status.members.iter().filter(|it| is_at(it, hosts.own())).collect();
     if let Some(alive) = own.iter().find(|member| is_alive(member)) {
-        bail!("another container runs as {} at {}", alive.member, alive.address);
+        bail!("another container is running as {} at {}", alive.member, alive.address);
     }
-    // Otherwise a wrong name for the own host would add a member.
+    // Without this check, a misspelled host name would add a member instead of replacing one.
     let is_listed = |member: &&MemberStatus| hosts.all.iter().any(|host| is_at(member, host));
     if let Some(other) = status.members.iter().find(|it| own.is_empty() && !is_listed(it)) {
         bail!(
-            "the cluster runs, and has no member at {}; to add one, CLUSTER_MEMBERS must also list \
+            "the running cluster has no member at {}; to add one, CLUSTER_MEMBERS must also list \
              {}",
             hosts.own(),
             host_before(other)
@@ -289,7 +296,7 @@ mod tests {
         Some(serde_json::from_str(&text).unwrap())
     }
 
-    /// The node `number` of five members, of which n1 has just reported.
+    /// A response from member `number` of a five-member cluster in which only n1 is alive.
     fn node(
         number: u64,
         epoch: u64,
@@ -314,21 +321,21 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_begins_only_when_all_others_have_said_that_they_have_no_other_data() {
+    fn bootstrap_waits_until_every_host_confirms_that_it_has_no_conflicting_data() {
         let first = |own, third| decide(&hosts(1, 3), own, &[waiting(Empty), third]);
         for (own, third) in [(Empty, Empty), (Primary(7), Empty), (Primary(7), Replica(7))] {
             assert_eq!(first(own, waiting(third)).unwrap(), FirstStart::FirstPrimary);
         }
         for (own, third, why) in [
-            (Empty, None, "db3 does not answer"),
-            (Primary(7), None, "db3 does not answer"),
+            (Empty, None, "db3 is not responding"),
+            (Primary(7), None, "db3 is not responding"),
             (Empty, waiting(Replica(7)), "db3 has a database"),
             (Primary(7), waiting(Replica(8)), "db3 has a database"),
             (Primary(7), waiting(Primary(7)), "db3 has a database"),
             (Empty, waiting(OfCluster), "db3 belongs to an earlier cluster"),
             (Empty, node(3, 0, None, 1), "db3 belongs to an earlier cluster"),
-            (Empty, node(3, 4, None, 4), "Raft leader does not answer"),
-            (OfCluster, waiting(Empty), "this volume has the database of a cluster"),
+            (Empty, node(3, 4, None, 4), "Raft leader is not responding"),
+            (OfCluster, waiting(Empty), "this volume contains a cluster's database"),
         ] {
             let found = first(own, third).unwrap_err().to_string();
             assert!(found.contains(why), "{found}");
@@ -356,7 +363,9 @@ mod tests {
             };
             assert_eq!((number, present.len()), (expected, 4));
         }
-        assert!(start(1, 6).unwrap_err().to_string().contains("another container runs as n1"));
+        assert!(
+            start(1, 6).unwrap_err().to_string().contains("another container is running as n1")
+        );
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! `pg_replica container`: the entrypoint of the container image.
 //!
-//! Environment variables choose one of three modes: a member of a cluster with automatic failover
-//! ([`cluster`]), PostgreSQL's own replication without failover ([`native`]), or a single server.
-//! The first start of a server creates its database ([`database`]) from the variables of the
-//! official `postgres` image.
+//! Environment variables select one of three modes: a cluster member with automatic failover
+//! ([`cluster`]), plain streaming replication without failover ([`native`]), or a standalone
+//! server. On first start, the database is initialized ([`database`]) using the same variables as
+//! the official `postgres` image.
 #![allow(clippy::disallowed_methods, reason = "an entrypoint waits for real processes")]
 
 mod become_member;
@@ -46,11 +46,11 @@ const SOCKET_DIRECTORY: &str = "/var/run/postgresql";
 /// The data directory if `PGDATA` is not set.
 const DATA: &str = "/var/lib/postgresql/main";
 
-/// How long `pg_ctl` waits, in seconds: a month.
+/// The `pg_ctl` timeout in seconds (30 days).
 const PGCTLTIMEOUT: &str = "2592000";
-/// This variable tells the second process that no other one of this container can run PostgreSQL.
+/// Tells the child process that the container has just started, so PostgreSQL cannot be running.
 const FRESH: &str = "_FRESH_CONTAINER";
-/// This variable tells the second process that it is the second one.
+/// Tells the child process that it is already running under the supervisor.
 const SUPERVISED: &str = "_SUPERVISED";
 /// How long the health check waits for the node.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -59,58 +59,59 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Args)]
 #[command(after_help = VARIABLES)]
 pub(crate) struct ContainerArgs {
-    /// Make the replica of this container a primary, with a timeline of its own. Only for
-    /// HA_MODE=native: first stop the old primary, and never start it again as it is.
+    /// Promote this container's replica onto a new timeline (HA_MODE=native only). Stop the old
+    /// primary first, and never restart it with its existing data.
     #[arg(long, group = "action")]
     promote: bool,
-    /// Stop PostgreSQL for repairs, and keep the container running. A primary hands over first.
+    /// Stop PostgreSQL for maintenance, but keep the container running. A primary switches over
+    /// first.
     #[arg(long, group = "action")]
     stop: bool,
     /// Start PostgreSQL again after --stop.
     #[arg(long, group = "action")]
     start: bool,
-    /// Succeed if this container's server is ready. The health check of the image.
+    /// Exit with status 0 if this container's server is ready. Used as the image's health check.
     #[arg(long, group = "action")]
     is_ready: bool,
-    /// Print the CA certificate that follows from CLUSTER_SECRET, for routers and clients.
+    /// Print the CA certificate derived from CLUSTER_SECRET, for routers and clients.
     #[arg(long, group = "action")]
     print_ca: bool,
-    /// `postgres` with options for the server, or another program to run instead.
+    /// `postgres` followed by server options, or a different command to run instead.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
 const VARIABLES: &str = "\
-Environment variables (a name with _FILE reads the value from a file):
+Environment variables (append _FILE to a name to read the value from a file):
   POSTGRES_PASSWORD, POSTGRES_USER, POSTGRES_DB, POSTGRES_INITDB_ARGS, POSTGRES_HOST_AUTH_METHOD,
   POSTGRES_INITDB_WALDIR, PGDATA
-                  as in the official image of PostgreSQL
+                  as in the official PostgreSQL image
   CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_MEMBER, CLUSTER_MODE, CLUSTER_LEASE_MS
                   a cluster with automatic failover
   CLUSTER_RESTORE, CLUSTER_RESTORE_FROM, CLUSTER_RESTORE_STANZA, CLUSTER_RESTORE_NO_BACKUPS
-                  a new cluster that begins with a backup
+                  a new cluster restored from a backup
   HA_MODE=native, REPLICATION_ROLE, PRIMARY_HOST, PRIMARY_PORT, REPLICATION_USER,
   REPLICATION_PASSWORD
                   a primary and replicas, without automatic failover
-docs/install/docker.md describes them.";
+See docs/install/docker.md for details.";
 
-/// What the modes have in common.
+/// The container's PostgreSQL server, independent of the mode.
 #[derive(Clone)]
 struct LocalServer {
     installation: Installation,
     data: PathBuf,
-    /// Where a new database keeps its WAL; `None`: in the data directory.
+    /// Where a new database stores its WAL, or `None` to keep it in the data directory.
     wal_parent: Option<PathBuf>,
-    /// Options for the server from the command line of the container.
+    /// Server options from the container's command line.
     options: Vec<OsString>,
 }
 
 impl LocalServer {
-    /// A program of PostgreSQL, which finds the server of this container.
+    /// Builds a command that runs a PostgreSQL binary against this container's server.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.installation.program(program));
         command.env("PGHOST", SOCKET_DIRECTORY).env("PGDATA", &self.data).env_remove("PGPASSWORD");
-        // After a crash, a start may take hours.
+        // Crash recovery can take hours.
         command.env("PGCTLTIMEOUT", PGCTLTIMEOUT);
         for secret in SECRET_VARIABLES {
             command.env_remove(secret);
@@ -118,12 +119,12 @@ impl LocalServer {
         command
     }
 
-    /// Replaces this process by the server.
+    /// Replaces this process with the PostgreSQL server.
     fn serve(&self, settings: &[&str]) -> Result<(), CliError> {
         let mut command = self.command("postgres");
         command.env_remove("PGHOST").arg("-D").arg(&self.data);
         command.args(settings.iter().flat_map(|setting| ["-c", setting]));
-        Err(failed("cannot start PostgreSQL")(command.args(&self.options).exec()))
+        Err(failed("could not start PostgreSQL")(command.args(&self.options).exec()))
     }
 }
 
@@ -132,7 +133,7 @@ impl ContainerArgs {
         let first = self.command.first().map(|word| word.to_string_lossy().into_owned());
         if let Some(program) = first.filter(|word| word != "postgres" && !word.starts_with('-')) {
             let error = Command::new(&program).args(&self.command[1..]).exec();
-            return Err(failed(&format!("cannot run {program}"))(error));
+            return Err(failed(&format!("could not run {program}"))(error));
         }
         let environment = Environment::of_process();
         let data = std::env::var_os("PGDATA").map_or_else(|| DATA.into(), PathBuf::from);
@@ -168,32 +169,37 @@ impl ContainerArgs {
         }
         if std::env::var_os(FRESH).is_some() {
             let removed = database::remove_stale_locks(&server.data);
-            removed.map_err(failed("cannot remove the lock files of the last container"))?;
+            removed.map_err(failed("could not remove stale lock files"))?;
         }
         database::finish_interrupted_move(&server)?;
         let protected = database::restrict_permissions(&server.data);
-        protected.map_err(failed(&format!("cannot run chmod 700 {}", server.data.display())))?;
+        protected.map_err(failed(&format!("could not run chmod 700 {}", server.data.display())))?;
         database::check_volumes(&server)?;
         start(&server, &environment)
     }
 }
 
-/// The same command again, for a process that is not root. This process gives up root, too.
+/// Builds the command that reruns this entrypoint as an unprivileged child. The calling process
+/// also drops its root privileges.
 fn child_command(data: &Path, wal_parent: Option<&Path>) -> Result<Command, CliError> {
-    let program = std::env::current_exe().map_err(failed("cannot find this program"))?;
+    let program =
+        std::env::current_exe().map_err(failed("could not locate the pg_replica binary"))?;
     let mut command = Command::new(program);
     command.args(std::env::args_os().skip(1)).env(SUPERVISED, "1");
     if geteuid().is_root() {
         let account = Account::named(USER)
-            .ok_or_else(|| CliError::usage(format!("there is no user {USER}")))?;
+            .ok_or_else(|| CliError::usage(format!("user {USER} does not exist")))?;
         let given = database::chown_directories(&account, data, wal_parent);
-        given.map_err(failed(&format!("cannot give {} to {USER}", data.display())))?;
-        // Only root may be able to read the files with passwords.
+        given.map_err(failed(&format!(
+            "could not change the owner of {} to {USER}",
+            data.display()
+        )))?;
+        // Read the password files now, because they may be readable only by root.
         for (name, value) in Environment::of_process().secrets_in_files()? {
             command.env_remove(format!("{name}_FILE")).env(name, value);
         }
         command.env("HOME", "/var/lib/postgresql");
-        account.assume().map_err(failed(&format!("cannot become the user {USER}")))?;
+        account.assume().map_err(failed(&format!("could not switch to user {USER}")))?;
     }
     hide_memory();
     if std::process::id() == 1 {
@@ -202,7 +208,7 @@ fn child_command(data: &Path, wal_parent: Option<&Path>) -> Result<Command, CliE
     Ok(command)
 }
 
-/// Asks the node of a member for `/readiness`. Any other server has to accept connections.
+/// Checks `/readiness` on a cluster member, and runs `pg_isready` in the other modes.
 fn check_ready(server: &LocalServer, environment: &Environment) -> Result<(), CliError> {
     if environment.text("CLUSTER_MEMBERS")?.is_none() {
         return database::run("pg_isready", server.command("pg_isready").arg("--host=localhost"));
@@ -215,7 +221,7 @@ fn check_ready(server: &LocalServer, environment: &Environment) -> Result<(), Cl
         response if response.status == 200 => Ok(()),
         response => {
             let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-            Err(CliError::failed(body["error"].as_str().unwrap_or("the node is not ready")))
+            Err(CliError::failed(body["error"].as_str().unwrap_or("this member is not ready")))
         }
     }
 }
@@ -225,14 +231,14 @@ fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError
     let is_cluster = environment.text("CLUSTER_MEMBERS")?.is_some();
     match mode.as_deref() {
         Some("native") if is_cluster => Err(CliError::usage(
-            "HA_MODE=native and CLUSTER_MEMBERS exclude each other: remove HA_MODE for automatic \
-             failover, or CLUSTER_MEMBERS for replication without it",
+            "HA_MODE=native and CLUSTER_MEMBERS are mutually exclusive; unset HA_MODE for \
+             automatic failover, or unset CLUSTER_MEMBERS for replication only",
         )),
         Some("native") => native::start(server, environment),
         Some("cluster") | None if is_cluster => cluster::start(server, environment),
         Some("cluster") => Err(CliError::usage(
-            "HA_MODE=cluster needs CLUSTER_MEMBERS, the host names of all members, such as \
-             CLUSTER_MEMBERS=db1,db2,db3",
+            "HA_MODE=cluster requires CLUSTER_MEMBERS; set it to the host names of all members, \
+             for example CLUSTER_MEMBERS=db1,db2,db3",
         )),
         None => {
             database::refuse_member_of_cluster(server)?;
@@ -240,16 +246,16 @@ fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError
                 database::create(server, &DatabaseOptions::read(environment)?)?;
             } else if database::is_standby(server) {
                 log(
-                    "HA_MODE is not set, but this is the database of a replica: promoting it to a \
-                     single server, which no longer follows its primary",
+                    "promoting this replica to a standalone server because HA_MODE is not set; it \
+                     will no longer follow its primary",
                 );
                 native::promote_stopped(server)?;
             }
             server.serve(&[])
         }
         Some(other) => Err(CliError::usage(format!(
-            "HA_MODE={other} is unknown: use `cluster` for automatic failover, or `native` for \
-             replication without it"
+            "HA_MODE={other} is invalid; use `cluster` for automatic failover, or `native` for \
+             replication only"
         ))),
     }
 }

@@ -1,5 +1,4 @@
-//! `HA_MODE=native`: PostgreSQL's own replication, and nothing else. People decide which server is
-//! the primary.
+//! `HA_MODE=native`: plain streaming replication, where the operator chooses the primary.
 
 use std::fs;
 use std::path::Path;
@@ -15,11 +14,10 @@ use super::database::{
 use super::environment::Environment;
 use super::{CliError, LocalServer, failed, log};
 
-/// This file in the data directory marks a replica that was promoted. Its variables still say that
-/// it is a replica.
+/// Marks the data directory of a promoted replica, whose `REPLICATION_ROLE` is still `replica`.
 const PROMOTED: &str = "pg_replica.promoted";
 
-/// What the variables say.
+/// Replication options from the environment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct NativeOptions {
     /// The host and port of the primary; `None` for the primary itself.
@@ -33,8 +31,8 @@ impl NativeOptions {
         for (variable, what) in [("USE_PATRONI", "Patroni"), ("USE_CITUS", "Citus")] {
             if environment.is_true(variable) {
                 return Err(CliError::usage(format!(
-                    "HA_MODE=native and {variable}=true exclude each other, and this image has no \
-                     {what}: remove {variable}"
+                    "HA_MODE=native cannot be combined with {variable}=true, and this image does \
+                     not include {what}; unset {variable}"
                 )));
             }
         }
@@ -42,13 +40,13 @@ impl NativeOptions {
         let primary = match role.as_str() {
             "primary" => None,
             "replica" => {
-                let host = environment
-                    .required("PRIMARY_HOST", "a replica needs the host name of its primary")?;
+                let host =
+                    environment.required("PRIMARY_HOST", "set it to the primary's host name")?;
                 Some((host, environment.text_or("PRIMARY_PORT", "5432")?))
             }
             other => {
                 return Err(CliError::usage(format!(
-                    "REPLICATION_ROLE={other} is unknown: use `primary` or `replica`"
+                    "REPLICATION_ROLE={other} is invalid; use `primary` or `replica`"
                 )));
             }
         };
@@ -75,7 +73,7 @@ fn start_primary(
     if database::is_missing(server) {
         database::create(server, options)?;
     } else if database::is_standby(server) {
-        log("REPLICATION_ROLE is now `primary`: promoting this replica");
+        log("promoting this replica because REPLICATION_ROLE is now `primary`");
         promote_stopped(server)?;
     }
     forget_promotion(&server.data)?;
@@ -92,7 +90,7 @@ fn serve_primary(server: &LocalServer) -> Result<(), CliError> {
     ])
 }
 
-/// Creates the role for replicas, or gives it the present password.
+/// Creates the replication role if necessary, sets its password, and adds it to `pg_hba.conf`.
 fn allow_replication(
     server: &LocalServer,
     replication: &NativeOptions,
@@ -104,7 +102,7 @@ fn allow_replication(
     let NativeOptions { user, password, .. } = replication;
     let file = server.data.join("pg_hba.conf");
     let line = format!("host replication \"{user}\" all scram-sha-256");
-    let hba = fs::read_to_string(&file).map_err(failed("cannot read pg_hba.conf"))?;
+    let hba = fs::read_to_string(&file).map_err(failed("could not read pg_hba.conf"))?;
     if !hba.lines().any(|present| present == line) {
         database::append_line(&server.data, "pg_hba.conf", &line)?;
     }
@@ -123,14 +121,14 @@ fn start_replica(
     if database::is_missing(server) {
         copy_primary(server, replication, host, port)?;
     } else if database::is_standby(server) {
-        // It continues where it was.
+        // An existing replica resumes streaming where it left off.
     } else if server.data.join(PROMOTED).exists() {
-        log("this replica was promoted and stays a primary: set REPLICATION_ROLE=primary");
+        log("this replica was promoted and remains a primary; set REPLICATION_ROLE=primary");
         return serve_primary(server);
     } else {
         return Err(CliError::usage(format!(
-            "REPLICATION_ROLE is `replica`, but {} has the database of a primary, and two \
-             primaries would diverge: empty the directory to copy {host}, or set \
+            "REPLICATION_ROLE is `replica`, but {} is a primary's data directory, and two \
+             primaries would diverge; empty the directory to clone {host}, or set \
              REPLICATION_ROLE=primary",
             server.data.display()
         )));
@@ -156,7 +154,7 @@ fn copy_primary(
         }
     }
     let new = empty_new_directory(server)?;
-    log(&format!("copying the database of {host}"));
+    log(&format!("taking a base backup from {host}"));
     let mut command = server.command("pg_basebackup");
     command
         .args(["--format=plain", "--wal-method=stream", "--write-recovery-conf"])
@@ -172,34 +170,37 @@ fn copy_primary(
 
 fn forget_promotion(data: &Path) -> Result<(), CliError> {
     let marker = data.join(PROMOTED);
-    remove_file(&marker).map_err(failed(&format!("cannot remove {}", marker.display())))
+    remove_file(&marker).map_err(failed(&format!("could not remove {}", marker.display())))
 }
 
-/// `pg_replica container --promote`, beside the running server.
+/// Implements `pg_replica container --promote`, which requires a running server.
 pub(super) fn promote(server: &LocalServer) -> Result<(), CliError> {
     if database::belongs_to_cluster(server) {
         return Err(CliError::usage(
-            "this is a member of a cluster: `pg_replica switchover` makes it the primary",
+            "this server is a cluster member; use `pg_replica switchover` to make it the primary",
         ));
     }
     if !database::is_standby(server) {
-        return Err(CliError::usage("this server is a primary already"));
+        return Err(CliError::usage("this server is already a primary"));
     }
     let marker = server.data.join(PROMOTED);
-    fs::write(&marker, "").map_err(failed(&format!("cannot write {}", marker.display())))?;
+    fs::write(&marker, "").map_err(failed(&format!("could not write {}", marker.display())))?;
     promote_running(server)?;
-    log("promoted. Set REPLICATION_ROLE=primary here, and PRIMARY_HOST on the other replicas");
+    log(
+        "replica promoted; set REPLICATION_ROLE=primary on this container, and update PRIMARY_HOST \
+         on the other replicas",
+    );
     Ok(())
 }
 
 fn promote_running(server: &LocalServer) -> Result<(), CliError> {
     let mut command = server.command("pg_ctl");
     command.args(["promote", "--wait", "--silent", "-D"]).arg(&server.data);
-    run("the promotion", &mut command)
+    run("pg_ctl promote", &mut command)
 }
 
-/// Promotes a replica whose server is down. Deleting `standby.signal` would not be enough: without
-/// a timeline of its own, `pg_rewind` could not tell its WAL from that of the old primary.
+/// Promotes a stopped replica. Simply deleting `standby.signal` would not start a new timeline, so
+/// `pg_rewind` could not distinguish this server's WAL from the old primary's.
 pub(super) fn promote_stopped(server: &LocalServer) -> Result<(), CliError> {
     let temporary = TemporaryServer::start(server, &["primary_conninfo="])?;
     promote_running(server)?;
@@ -218,11 +219,11 @@ mod tests {
         let password = ("REPLICATION_PASSWORD", "p");
         for (variables, part) in [
             (vec![password], "REPLICATION_ROLE is missing"),
-            (vec![("REPLICATION_ROLE", "leader")], "REPLICATION_ROLE=leader is unknown"),
+            (vec![("REPLICATION_ROLE", "leader")], "REPLICATION_ROLE=leader is invalid"),
             (vec![("REPLICATION_ROLE", "replica"), password], "PRIMARY_HOST is missing"),
             (vec![("REPLICATION_ROLE", "primary")], "REPLICATION_PASSWORD is missing"),
-            (vec![("USE_PATRONI", "true"), password], "has no Patroni"),
-            (vec![("USE_CITUS", "TRUE"), password], "has no Citus"),
+            (vec![("USE_PATRONI", "true"), password], "does not include Patroni"),
+            (vec![("USE_CITUS", "TRUE"), password], "does not include Citus"),
         ] {
             let why = read(&variables).unwrap_err();
             assert!(why.contains(part) && !why.contains('\n'), "{why}");

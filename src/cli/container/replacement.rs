@@ -1,8 +1,9 @@
-//! A container joins a running cluster: as one more member, or because it has lost its volume.
+//! Joins a container to a running cluster, either as an additional member or after losing its
+//! volume.
 //!
-//! A member that has lost its volume has forgotten its Raft votes, so its number cannot be used
-//! again (I8). The container replaces it. A file remembers this until it is done, because the
-//! container may be restarted meanwhile.
+//! A member that loses its volume also loses its Raft votes, so its number must not be reused (I8).
+//! The container therefore replaces that member under a new number. The pending join is recorded in
+//! a file, so that it resumes if the container restarts.
 
 use std::path::{Path, PathBuf};
 use std::thread::spawn;
@@ -27,27 +28,28 @@ use super::first_start::{Hosts, admin_certificates};
 use super::{CliError, failed, log};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The file with the number of the new member, beside the configuration file.
+/// Holds the new member number, and is stored next to the configuration file.
 const FILE: &str = "joins_as";
 
-/// Remembers what [`finish`] has to do. `state` is the directory of the configuration file.
+/// Records the pending join for [`finish`]. `state` is the directory containing the configuration
+/// file.
 pub(super) fn begin(number: u64, state: &Path) -> Result<(), CliError> {
-    log("the cluster runs, and this volume has no Raft state: joining it as a new member");
+    log("this volume has no Raft state; joining the running cluster as a new member");
     let number = NodeId(number).to_string();
     let written =
         fs::create_dir_all(state).and_then(|()| replace_file(&state.join(FILE), number.as_bytes()));
-    written.map_err(failed(&format!("cannot write to {}", state.display())))
+    written.map_err(failed(&format!("could not write to {}", state.display())))
 }
 
-/// Changes the members in the background, as soon as the node of this container runs. Does nothing
-/// if this container has joined already.
+/// Completes the membership change in the background, once the local node is running. Does nothing
+/// if the container has already joined.
 pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Result<(), CliError> {
     let file = state.join(FILE);
     let new: NodeId = match fs::read_to_string(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read
             .and_then(|text| text.parse().map_err(io::Error::other))
-            .map_err(failed(&format!("cannot read {}", file.display())))?,
+            .map_err(failed(&format!("could not read {}", file.display())))?,
     };
     let address: Address = format!("{}:{PEERS_PORT}", hosts.own())
         .parse()
@@ -61,7 +63,7 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
         loop {
             let status = hosts.status_of_leader(&tls).await;
             let failure = match status.map(|status| next_step(&status, &address, new)) {
-                None => Some("the Raft leader does not answer".to_owned()),
+                None => Some("the Raft leader is not responding".to_owned()),
                 Some(ReplacementStep::Send(request)) => {
                     client.send_request(request).await.err().map(|why| why.to_string())
                 }
@@ -69,7 +71,7 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
                 Some(ReplacementStep::Done) => break,
             };
             if let Some(why) = failure.filter(|why| *why != last_failure) {
-                log(&format!("cannot join the cluster yet: {why}"));
+                log(&format!("could not join the cluster yet: {why}"));
                 last_failure = why;
             }
             sleep(RETRY_INTERVAL).await;
@@ -82,7 +84,7 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
     Ok(())
 }
 
-/// Replaces the earlier members of this host, the latest first: that one has the name.
+/// Replaces this host's previous members, starting with the newest because it holds the name.
 fn next_step(status: &Status, address: &Address, new: NodeId) -> ReplacementStep {
     let postgres = address.at_port(POSTGRES_PORT);
     let mut others = status.members.iter().filter(|member| member.number != new);

@@ -1,8 +1,9 @@
-//! The first process of a container: it starts the real one, passes signals on, and waits for
-//! processes that have lost their parent. Without that, each of them would stay as a zombie.
+//! The container's init process. It starts the main process, forwards signals to it, and reaps
+//! orphaned processes, which would otherwise remain as zombies.
 //!
-//! It also keeps the container alive while PostgreSQL is stopped for repairs. A file beside the
-//! data directory asks for that, so it lasts when the container is restarted.
+//! The supervisor also keeps the container alive while PostgreSQL is stopped for maintenance. Such
+//! a stop is requested through a file next to the data directory, so it survives a container
+//! restart.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,37 +19,39 @@ use tokio::time::sleep;
 use super::{CliError, failed, log};
 use crate::error::start_runtime;
 
-/// How often the file is looked at.
+/// How often the stop file is polled.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// What the file contains once the server has stopped. Until then it is empty.
+/// Written to the initially empty stop file once the server has stopped.
 const STOPPED: &[u8] =
-    b"`pg_replica container --start` removes this file, and starts PostgreSQL.\n";
+    b"Run `pg_replica container --start` to remove this file and start PostgreSQL.\n";
 
-/// The file that keeps the server of this data directory stopped.
+/// The server stays stopped for as long as this file exists.
 pub(super) fn stop_file(data: &Path) -> PathBuf {
     sibling(data, "stopped")
 }
 
-/// `pg_replica container --stop`: returns when the server has stopped.
+/// Implements `pg_replica container --stop`, returning once the server has stopped.
 pub(super) fn stop(file: &Path) -> Result<(), CliError> {
-    let file_error = failed(&format!("cannot use {}", file.display()));
+    let file_error = failed(&format!("could not access {}", file.display()));
     fs::write(file, "").map_err(&file_error)?;
     while fs::read(file).map_err(&file_error)?.is_empty() {
         thread::sleep(INTERVAL);
     }
-    log("PostgreSQL has stopped; `pg_replica container --start` starts it again");
+    log("PostgreSQL has stopped; run `pg_replica container --start` to start it again");
     Ok(())
 }
 
-/// `pg_replica container --start`.
+/// Implements `pg_replica container --start`.
 pub(super) fn start(file: &Path) -> Result<(), CliError> {
-    remove_file(file).map_err(failed(&format!("cannot remove {}", file.display())))
+    remove_file(file).map_err(failed(&format!("could not remove {}", file.display())))
 }
 
-/// Runs the command, except while `data` is stopped. This process then ends in the same way.
+/// Runs the command and propagates its exit code. The command is kept stopped while the stop file
+/// for `data` exists.
 pub(super) fn supervise(command: Command, data: Option<&Path>) -> Result<(), CliError> {
     let runtime = start_runtime(Builder::new_current_thread())?;
-    let exit_code = runtime.block_on(run(command, data)).map_err(failed("cannot start"))?;
+    let exit_code =
+        runtime.block_on(run(command, data)).map_err(failed("could not start the main process"))?;
     if exit_code == 0 { Ok(()) } else { Err(CliError { message: String::new(), exit_code }) }
 }
 
@@ -73,7 +76,8 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
                 is_stopping = true;
             }
             (Some(data), None) => {
-                // A repair may start a server, whose lock file is then not stale.
+                // The operator may start a server manually, so lock files can no longer be assumed
+                // to be stale.
                 command.env_remove(super::FRESH);
                 acknowledge_stop(data, std::mem::take(&mut is_stopping));
             }
@@ -84,7 +88,7 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
             None => tokio::select! {
                 () = sleep(INTERVAL) => None,
                 _ = child_exited.recv() => None,
-                // After SIGTERM, PostgreSQL would wait for its clients.
+                // SIGTERM would trigger a smart shutdown, which waits for clients to disconnect.
                 _ = terminate.recv() => Some(Signal::INT),
                 _ = interrupt.recv() => Some(Signal::INT),
                 _ = hang_up.recv() => Some(Signal::HUP),
@@ -94,11 +98,11 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
         must_exit |= to_send.is_none() && received.is_some_and(|signal| signal != Signal::HUP);
         match (child, received) {
             (None, _) if must_exit => return Ok(0),
-            // An error means that it has just child_exited.
+            // An error means that the child has just exited.
             (Some(child), Some(signal)) => drop(kill_process(child, signal)),
             (None | Some(_), _) => {}
         }
-        // Any child: PostgreSQL's processes and the guard have process groups of their own.
+        // Reap every child, since PostgreSQL and the guard run in separate process groups.
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
             if child.take_if(|child| *child == pid).is_some() && (must_exit || !is_stopping) {
                 let by_signal = || status.terminating_signal().map_or(1, |signal| 128 + signal);
@@ -109,13 +113,13 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
     }
 }
 
-/// Answers [`stop`]. The file is not created again if somebody has just removed it.
+/// Signals completion to [`stop`], without recreating a stop file that has just been removed.
 fn acknowledge_stop(data: &Path, just_stopped: bool) {
     let file = &stop_file(data);
     if just_stopped {
-        // The server of an interrupted first start. That start will begin again.
+        // An interrupted initialization leaves its temporary server running.
         kill_server_blocking(&data.join("new"), KillReason::LeftoverTemporaryServer);
-        log("stopped for repairs, until `pg_replica container --start`");
+        log("stopped for maintenance; run `pg_replica container --start` to resume");
     }
     if fs::metadata(file).is_ok_and(|found| found.len() == 0) {
         let opened = fs::OpenOptions::new().write(true).open(file);

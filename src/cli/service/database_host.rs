@@ -1,4 +1,4 @@
-//! What the HTTP interface asks this host's PostgreSQL and pgBackRest.
+//! Gives the HTTP API access to the local PostgreSQL server and to pgBackRest.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ impl DatabaseHost for ThisHost {
                 return Ok(());
             }
             Repository::try_out(self.0.instance(), &next.backup).await.map_err(|why| {
-                diagnostic!("cannot write to backup.repository: {}", format!("{why:#}"))
+                diagnostic!("could not write to backup.repository: {}", format!("{why:#}"))
             })
         })
     }
@@ -52,7 +52,7 @@ impl DatabaseHost for ThisHost {
                 async { Repository::of_cluster(self.0.instance(), &control)?.backup_list().await };
             list.await
                 .map(|list| json!(list))
-                .map_err(|why| diagnostic!("cannot list the backups: {}", format!("{why:#}")))
+                .map_err(|why| diagnostic!("could not list the backups: {}", format!("{why:#}")))
         })
     }
 }

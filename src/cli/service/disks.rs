@@ -15,12 +15,13 @@ use crate::config::Config;
 use crate::error::CliError;
 
 const INTERVAL: Duration = Duration::from_millis(100);
-/// After so many checks the node ends, so that `systemctl start` fails. systemd tries again.
+/// The node exits after this many failed checks, so that `systemctl start` fails and systemd
+/// retries.
 const CHECKS: u32 = 100;
 /// How often the free space is measured.
 const SPACE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Waits until the directories of the configuration are on the disks where they belong.
+/// Waits until the configured directories are on their expected file systems.
 pub(super) fn wait_until_mounted(config: &Config) -> Result<(), CliError> {
     for _ in 0..CHECKS {
         if config.disks().check().is_ok() {
@@ -30,13 +31,13 @@ pub(super) fn wait_until_mounted(config: &Config) -> Result<(), CliError> {
     }
     let disks = config.disks();
     disks.check().map_err(|why| CliError::failed(why.to_string()))?;
-    // If the state directory cannot be written, the node says so in a moment.
+    // Errors are ignored here, because an unwritable state directory is reported later in startup.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.state_dir);
     let _ = made.and_then(|()| disks.record());
     Ok(())
 }
 
-/// Keeps the board up to date about the free space, and about the node's own binary.
+/// Periodically publishes the free disk space, and whether the node's binary has been replaced.
 pub(super) async fn watch(config: Config, board: Arc<StatusBoard>) {
     let config = Arc::new(config);
     loop {
@@ -77,7 +78,8 @@ fn space_in(directory: &Path) -> Option<DiskSpace> {
     })
 }
 
-/// A package update does not restart the service, because it might do so on all members at once.
+/// Detects a pending restart. Package updates do not restart the service, because they might run on
+/// all members at the same time.
 fn replaced_binary() -> Option<String> {
     let binary = fs::read_link("/proc/self/exe").ok()?;
     let path = binary.to_str()?.strip_suffix(" (deleted)")?;

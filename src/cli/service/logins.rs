@@ -1,5 +1,5 @@
-//! Keeps up to date who can log in, while the node runs: the certificates, and the members that
-//! PostgreSQL accepts.
+//! Background tasks that keep authentication up to date: the certificates, the `hba` setting, and
+//! the list of members allowed to connect to PostgreSQL.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,23 +15,24 @@ use tokio::time::Instant;
 
 use crate::config::{Config, Credentials};
 
-/// A new member cannot copy the database until the others have noticed it.
+/// Kept short because a new member cannot take a base backup until its upstream allows it to log
+/// in.
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the files of the certificates are read.
+/// How often the certificate files are reread.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
-/// From so many days before a certificate expires, `status` says so.
+/// `status` starts warning this many days before a certificate expires.
 const WARNING_DAYS: u64 = 30;
 const DAY_MS: u64 = 86_400_000;
 
-/// Gives PostgreSQL the members and the certificates: at once if the members change, and otherwise
-/// as often as the certificates are read. That also restores files that somebody has deleted.
+/// Installs the member list and certificates for PostgreSQL whenever the membership changes, and at
+/// least every [`FILES_INTERVAL`]. The periodic update also restores deleted files.
 pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgres) {
     let mut written = BTreeSet::new();
     let mut written_at = Instant::now();
     let mut has_failed = false;
     loop {
         let members: BTreeSet<NodeId> = board.snapshot().control.data_members().collect();
-        // A node that has just started knows no members, and its server keeps the last ones.
+        // The member list is empty just after startup, so leave the previous list in place.
         if !members.is_empty() && (members != written || written_at.elapsed() >= FILES_INTERVAL) {
             written.clone_from(&members);
             written_at = Instant::now();
@@ -45,17 +46,20 @@ pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgre
             if let Err(why) = result
                 && !had_failed
             {
-                tracing::warn!("cannot tell PostgreSQL who may log in: {why}; retrying");
+                tracing::warn!(
+                    "could not update PostgreSQL's authentication files: {why}; retrying"
+                );
             }
         }
         OsClock.tick(MEMBERS_INTERVAL).await;
     }
 }
 
-/// Gives PostgreSQL the cluster's setting `hba`: at once if it changes, and a little later if
-/// somebody has changed the file with it.
+/// Applies the cluster's `hba` setting as soon as it changes, and periodically reverts manual edits
+/// to the generated file.
 pub(super) async fn update_hba(board: Arc<StatusBoard>, postgres: OsPostgres) {
-    // Due at first: the last node may have kept new rules, and died before PostgreSQL had them.
+    // Always apply the rules at startup, because the previous process may have saved new rules and
+    // then crashed before PostgreSQL loaded them.
     let mut is_due = true;
     let mut compared = None;
     let mut compared_at = Instant::now();
@@ -75,8 +79,8 @@ pub(super) async fn update_hba(board: Arc<StatusBoard>, postgres: OsPostgres) {
     }
 }
 
-/// Puts new certificates into use. Files that cannot be used change nothing: somebody may be
-/// copying them just now.
+/// Reloads the certificates when their files change. If the files are invalid, the current
+/// certificates stay in use, because an operator may be partway through copying new ones.
 pub(super) async fn renew_certificates(
     config: Config,
     mut in_use: Credentials,
@@ -93,18 +97,18 @@ pub(super) async fn renew_certificates(
         };
         let problem = read.as_ref().err().map(|bad| bad.what.clone());
         if read.is_ok_and(|new| in_use.replace(new)) {
-            tracing::info!("the certificates have changed; new connections use the new ones");
+            tracing::info!("the certificates have changed and will be used for new connections");
         }
         if let Some(why) = &problem
             && problem != last_problem
         {
-            tracing::warn!("keeping the certificates that are in use: {why}");
+            tracing::warn!("could not reload the certificates, keeping the current ones: {why}");
         }
         let expiry =
             [&in_use.tls.member, &in_use.tls.server].into_iter().flat_map(|it| it.expiry());
         let expiry = expiry.min();
-        let unusable = "the files of its certificates cannot be used, so its node would not start \
-                        again; its log says why";
+        let unusable = "the certificate files are unusable, so pg_replica would fail to restart; \
+                        see the member's log for details";
         let unusable = (problem.is_some() && last_problem.is_some()).then(|| unusable.to_owned());
         board.note(|host| {
             host.certificate_expiry = expiry;
@@ -122,7 +126,7 @@ fn expiry_notice(expiry: UnixTime, now_ms: u64) -> Option<String> {
         Some(WARNING_DAYS..) => return None,
         Some(days) => format!("expires in {days} days, at {expiry}"),
     };
-    Some(format!("its certificate or CA {when}"))
+    Some(format!("the member or CA certificate {when}"))
 }
 
 #[cfg(test)]
@@ -130,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_days_are_shown_from_30_days_before_the_expiry() {
+    fn the_warning_starts_30_days_before_expiry() {
         let notice = |now_days: u64| expiry_notice(UnixTime(100 * DAY_MS), now_days * DAY_MS + 1);
         assert_eq!(notice(69), None);
         assert!(notice(70).unwrap().contains("expires in 29 days, at 1970-04-11"));

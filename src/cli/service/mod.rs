@@ -1,7 +1,7 @@
-//! Runs a node: connects the parts according to the configuration, until a signal ends the process.
+//! Assembles a node from its configuration and runs it until a shutdown signal arrives.
 //!
-//! It makes no decisions about the cluster. The parts come from `host`, the loop from `runtime`
-//! and the HTTP interface from `api`.
+//! This module makes no decisions about the cluster. It only wires together the implementations
+//! from `host`, the main loop from `runtime` and the HTTP API from `api`.
 #![allow(clippy::disallowed_methods, reason = "a node in production uses real time and tasks")]
 
 mod database_host;
@@ -44,14 +44,14 @@ pub(crate) use threads::run_until_stopped;
 use database_host::ThisHost;
 use shutdown::{Signals, stop_postgres};
 
-/// What the two ports of a node are for.
-const PEERS: &str = "the other members";
+/// Descriptions of the node's two ports, for error messages.
+const PEERS: &str = "peer connections";
 const HTTP_API: &str = "the HTTP API";
 
 /// Why a node cannot run.
 #[derive(Debug, thiserror::Error)]
 enum ServiceError {
-    /// The configuration does not fit this host.
+    /// The configuration cannot be used on this host.
     #[error("{0}")]
     Config(#[from] ConfigError),
     /// The main loop failed.
@@ -62,9 +62,9 @@ enum ServiceError {
     Host(#[from] anyhow::Error),
 }
 
-/// Runs the node until a signal arrives, and then stops its PostgreSQL.
+/// Runs the node until a signal arrives, and then stops PostgreSQL.
 ///
-/// With `with_parent`, the node and its guard also end when the standard input is closed.
+/// With `with_parent`, the node and its guard also exit when standard input is closed.
 async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError> {
     let mut signals = Signals::listen(with_parent).context("could not install signal handlers")?;
     let config = &loaded.config;
@@ -103,7 +103,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, Some(tls.clone())));
     let hooks = hooks(config);
     let no_more_changes = CancellationToken::new();
-    // At the shutdown the hooks may still run for one role change, and then run for the last one.
+    // Allow two rounds of hooks at shutdown: the one in progress, and the final role change.
     let hooks_timeout = 2 * hooks.iter().map(|hook| hook.limit).sum::<Duration>();
     let ended = no_more_changes.clone().cancelled_owned();
     let mut running_hooks = tokio::spawn(hooks::run(board.role_changes(), hooks, ended));
@@ -145,9 +145,9 @@ async fn begin_scheduled_switchovers(board: Arc<StatusBoard>, backend: Arc<dyn B
 }
 
 /// Lets `systemctl start` return once other members can connect, because the operator's next
-/// command may be `members add`. It does not wait for a primary, which may need members that the
-/// operator has yet to start. A member with an empty Raft store first asks the other members once,
-/// because it has to exit if it has already joined the cluster with a different store.
+/// command may be `members add`. We do not wait for a primary, since the election may need members
+/// that the operator has yet to start. A member with an empty Raft store queries its peers first,
+/// because it must exit if it has already joined the cluster with a different store.
 async fn notify_when_ready(network: OsNetwork, board: Arc<StatusBoard>) {
     board.wait_until_store_accepted().await;
     network.wait_until_accepting().await;
@@ -157,12 +157,12 @@ async fn notify_when_ready(network: OsNetwork, board: Arc<StatusBoard>) {
 /// Does nothing unless systemd started the node.
 fn notify_service_manager(state: NotifyState<'_>) {
     if let Err(why) = sd_notify::notify(&[state]) {
-        tracing::warn!("cannot notify the service manager: {why}");
+        tracing::warn!("could not notify the service manager: {why}");
     }
 }
 
-/// Runs the main loop until a signal arrives, and then until the shutdown is prepared or a second
-/// signal arrives.
+/// Runs the main loop until the first signal, and keeps it running while the shutdown is being
+/// prepared. A second signal cuts the preparation short.
 async fn run_until_signal(
     node: impl Future<Output = Result<(), RunError>>,
     signals: &mut Signals,
@@ -181,8 +181,8 @@ async fn run_until_signal(
     Ok(())
 }
 
-/// Answers the SQL functions of this member's PostgreSQL. Only its account can open the socket, so
-/// no token is needed.
+/// Serves requests from the extension's SQL functions. No token is needed, because only
+/// PostgreSQL's operating system user can open the socket.
 fn serve_sql_functions(
     instance: &PostgresInstance,
     board: Arc<StatusBoard>,
@@ -213,7 +213,7 @@ fn log_start(config: &Config) {
     }
 }
 
-/// Starts the tasks that look after PostgreSQL beside the node's loop.
+/// Starts the PostgreSQL maintenance tasks that run alongside the main loop.
 fn spawn_maintenance(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: Arc<dyn Backend>) {
     drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
     drop(tokio::spawn(logins::update_hba(board.clone(), postgres.clone())));
@@ -221,7 +221,7 @@ fn spawn_maintenance(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: A
     postgres.spawn_background_tasks(board, backend);
 }
 
-/// Starts the tasks that tell the board about this host, and the one that logs failing checks.
+/// Starts the tasks that publish this host's state and log failing health checks.
 fn spawn_watchers(loaded: &LoadedConfig, board: &Arc<StatusBoard>, backend: Arc<dyn Backend>) {
     drop(tokio::spawn(monitor_health(board.clone(), backend)));
     let config = loaded.config.clone();
@@ -249,14 +249,15 @@ fn hooks(config: &Config) -> Vec<Hook> {
 fn path_error(directory: PathBuf) -> impl FnOnce(io::Error) -> ServiceError {
     move |cause| {
         ServiceError::Host(anyhow!(
-            "cannot use {}: {cause}; the user that runs the node must be able to write there",
+            "could not use {}: {cause}; the user running pg_replica needs write access to this \
+             path",
             directory.display()
         ))
     }
 }
 
 fn listen_error(address: &Address, purpose: &str) -> impl FnOnce(io::Error) -> ServiceError {
-    move |cause| ServiceError::Host(anyhow!("cannot listen on {address} for {purpose}: {cause}"))
+    move |cause| ServiceError::Host(anyhow!("could not listen on {address} for {purpose}: {cause}"))
 }
 
 async fn resolve(address: &Address, purpose: &str) -> Result<SocketAddr, ServiceError> {
@@ -276,8 +277,9 @@ async fn instance_to_run(loaded: &LoadedConfig) -> Result<Option<PostgresInstanc
     }))
 }
 
-/// PostgreSQL's `listen_addresses`, with the IP addresses of each host name in its place. A server
-/// that starts while DNS is down only warns, and then never listens at that name.
+/// Replaces the host names in `listen_addresses` with their IP addresses. If PostgreSQL resolved
+/// the names itself and started during a DNS outage, it would only log a warning and then run
+/// without listening on those addresses.
 async fn resolve_listen_addresses(listen: &str) -> Result<String, ServiceError> {
     let mut addresses = BTreeSet::new();
     for host in listen.split(',').map(str::trim) {
@@ -287,8 +289,8 @@ async fn resolve_listen_addresses(listen: &str) -> Result<String, ServiceError> 
         }
         let found = lookup_host((host, 0)).await.map_err(|cause| {
             ServiceError::Host(anyhow!(
-                "cannot listen on {host} for PostgreSQL: {cause}; correct that name in the \
-                 configuration, or add it to /etc/hosts"
+                "could not resolve PostgreSQL listen address \"{host}\": {cause}; correct the host \
+                 name in the configuration, or add it to /etc/hosts"
             ))
         })?;
         addresses.extend(found.map(|address| address.ip().to_string()));
@@ -296,13 +298,13 @@ async fn resolve_listen_addresses(listen: &str) -> Result<String, ServiceError> 
     Ok(Vec::from_iter(addresses).join(", "))
 }
 
-/// The first address that other hosts can reach; any address if the configuration names a loopback
-/// address itself.
+/// Picks the first resolved address that other hosts can reach. A loopback address is acceptable
+/// only if the configuration explicitly specifies one.
 fn reachable(loopback: bool, found: &[SocketAddr]) -> anyhow::Result<SocketAddr> {
     ensure!(!found.is_empty(), "the host name does not resolve to any address");
     let is_reachable = |address: &&SocketAddr| loopback || !address.ip().is_loopback();
     found.iter().find(is_reachable).copied().context(
-        // Debian's installer adds such a line to /etc/hosts for the host's own name.
+        // Debian's installer maps the host's own name to a loopback address in /etc/hosts.
         "the host name resolves to a loopback address, which other hosts cannot reach; correct \
          /etc/hosts, or set peers.listen, api.listen and postgres.listen to an IP address",
     )

@@ -1,5 +1,5 @@
-//! How a new cluster begins with a backup. A restore leaves the settings, access rules and members
-//! of the old cluster on the first member, whose node bootstraps the new one with them.
+//! Bootstraps a new cluster from a backup. The restore saves the old cluster's settings, access
+//! rules and member list on the first member, whose node then uses them for the bootstrap.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,8 +25,8 @@ use crate::screen::print_line;
 /// What to restore.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct BackupChoice {
-    /// The repository, such as /backup, or a file for `pg_replica config apply` that has its
-    /// settings.
+    /// Backup repository, such as /backup, or a file containing the repository settings in the
+    /// format used by `pg_replica config apply`.
     #[arg(long, value_name = "REPOSITORY|FILE")]
     pub(crate) from: Option<String>,
     /// Restore the database as it was at this time, such as "2026-12-22 10:00+01" [default: the
@@ -36,29 +36,29 @@ pub(crate) struct BackupChoice {
     /// Stop after the WAL record at this position, such as 0/3000060.
     #[arg(long, value_name = "LSN", group = "target")]
     pub(crate) target_lsn: Option<String>,
-    /// Stop at the restore point that `pg_create_restore_point()` has given this name.
+    /// Stop at this named restore point, created with `pg_create_restore_point()`.
     #[arg(long, value_name = "NAME", group = "target")]
     pub(crate) target_name: Option<String>,
     /// Follow this timeline [default: the one that was current at the target time or restore
     /// point, otherwise the newest].
     #[arg(long, value_name = "NUMBER")]
     pub(crate) target_timeline: Option<u32>,
-    /// Use only this backup [default: the newest one that leads to the target, and older ones if
-    /// it is damaged].
+    /// Use only this backup [default: the newest backup from which the target can be reached,
+    /// falling back to older ones if it is damaged].
     #[arg(long, value_name = "LABEL", requires = "from")]
     pub(crate) backup: Option<String>,
     /// The stanza to restore, if the repository has several.
     #[arg(long, value_name = "NAME", requires = "from")]
     pub(crate) stanza: Option<String>,
-    /// Install the access rules of this stanza [default: the cluster's newest rules, or none if
-    /// they may have been revoked since].
+    /// Take the access rules from this stanza [default: the cluster's latest rules, or none if they
+    /// may since have been revoked].
     #[arg(long, value_name = "STANZA", requires = "from")]
     pub(crate) access_from: Option<String>,
-    /// The new cluster makes no backups, for example because you need only one table of it.
+    /// Disable backups in the new cluster, for example when you only need to retrieve one table.
     #[arg(long, requires = "from")]
     pub(crate) no_backups: bool,
-    /// Begin with the members in this host's configuration file [default: if this host was a
-    /// member of the old cluster, with that cluster's last members].
+    /// Use the member list from this host's configuration file [default: the old cluster's last
+    /// member list, if this host was on it].
     #[arg(long, requires = "from")]
     pub(crate) config_members: bool,
 }
@@ -73,7 +73,7 @@ impl BackupChoice {
         }
     }
 
-    /// The settings that `--from` gives.
+    /// Interprets `--from` as either a settings file or a repository location.
     fn settings(&self) -> Result<Settings> {
         let from = self.from.clone().unwrap_or_default();
         if Path::new(&from).is_file() {
@@ -83,7 +83,8 @@ impl BackupChoice {
         Ok(Settings { backup: [("repository".into(), from)].into(), ..Settings::default() })
     }
 
-    /// Plans the restore, with the settings that it gives to a cluster with this configuration.
+    /// Plans the restore, and adapts the restored settings and member list to the local
+    /// configuration.
     pub(crate) async fn plan(
         &self,
         config: &Config,
@@ -103,7 +104,7 @@ impl BackupChoice {
             verifies,
         };
         let mut plan = RestorePlan::new(instance, request).await?;
-        // Otherwise the first backup would be unencrypted, or use a passphrase that has leaked.
+        // With outdated settings, the first backup could be unencrypted or use a leaked passphrase.
         let makes_backups = purpose == Purpose::NewCluster && !self.no_backups;
         if makes_backups && plan.cluster.has_outdated_backup_settings {
             bail!(
@@ -128,9 +129,11 @@ impl BackupChoice {
         Ok(plan)
     }
 
-    /// The configuration files list the members with which each host has begun. After a member was
-    /// replaced or added, they disagree, and only the backup knows who belongs to the cluster.
-    /// Leaves `cluster.members` empty if the file decides.
+    /// Chooses between the member list in the backup and the one in the configuration file. Clears
+    /// `cluster.members` if the file's list is to be used.
+    ///
+    /// Each file reflects the membership at the time its host was set up. If n3 was later replaced
+    /// by n4, for example, n1's file still lists n3, and only the backup has the correct list.
     fn choose_members(
         &self,
         config: &Config,
@@ -158,25 +161,26 @@ impl BackupChoice {
         settings.paused = false;
         settings.parameters.extend(config.postgres.parameters.clone());
         settings.parameters.retain(|name, _| !Settings::ARCHIVING.contains(&name.as_str()));
-        // Another release may have made the backup.
+        // The backup may come from a release that accepted different parameters.
         settings.parameters.retain(|name, value| {
-            let warn = |why| plan.warnings.push(format!("leaving out the parameter {name}: {why}"));
+            let warn = |why| plan.warnings.push(format!("skipping parameter {name}: {why}"));
             check_parameter(name, value).map_err(warn).is_ok()
         });
         settings.backup.extend(given.backup);
         if self.no_backups {
             settings.backup.clear();
         }
-        // A single member waits for its first standby instead.
+        // `quorum-sync` requires two primary candidates. A single-member cluster keeps its mode,
+        // which takes effect once it has a standby.
         if members.values().filter(|it| it.is_candidate()).count() < 2 && members.len() > 1 {
             settings.mode = Mode::Async;
         }
     }
 }
 
-/// A copy under another name, for example for staging, accepts only the clients that `init
-/// --clients` named for it. Under the same name, the configuration file is ignored instead, because
-/// its rules date from the first start and may have been revoked since.
+/// Restricts a copy restored under a different cluster name, such as a staging copy, to the clients
+/// given to `init --clients`. A restore under the original name ignores the rules in the
+/// configuration file, because they date from the first start and may since have been revoked.
 fn restrict_copy(configured: &[String], restored: &mut Vec<String>) {
     if configured.is_empty() {
         return;
@@ -186,7 +190,7 @@ fn restrict_copy(configured: &[String], restored: &mut Vec<String>) {
     *restored = [configured, &reject_others, restored].concat();
 }
 
-/// The members with which the new cluster begins.
+/// Returns the new cluster's initial members, from either the backup or the configuration file.
 pub(crate) fn first_members(config: &Config, cluster: &SavedCluster) -> BTreeMap<NodeId, Member> {
     if cluster.members.is_empty() {
         config.node_config().initial_members
@@ -202,18 +206,18 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
     members.iter_mut().for_each(|(node, member)| member.store_id = StoreId(node.0));
     ensure!(
         !members.is_empty(),
-        "this host's configuration has `join = true`, and the host was not a member of the cluster \
-         in the backup; write the files of a new cluster with `pg_replica init`"
+        "this host is configured with `join = true` but was not a member of the backed-up cluster; \
+         create configuration files for a new cluster with `pg_replica init`"
     );
     if let Err(why) = check_bootstrap(&members, &cluster.settings) {
         bail!(
-            "the cluster cannot begin with these members: {why}; list the members that you want in \
+            "cannot bootstrap a cluster with these members: {why}; list the desired members in \
              each host's configuration file, and add --config-members"
         );
     }
 
-    // Any other first voter would start the cluster without this restore. A witness does so only
-    // if the members before it have not been replaced.
+    // The lowest-numbered voter bootstraps the cluster, so the restore must run there or it would
+    // be ignored. A witness bootstraps only if no lower-numbered member has been replaced.
     let was_replaced = |node: NodeId| {
         !cluster.members.is_empty() && cluster.removed_members.iter().any(|other| *other < node)
     };
@@ -223,12 +227,13 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
     if let Some((first, member)) = members.iter().find(could_start) {
         ensure!(
             *first == config.member,
-            "a new cluster begins on the voter with the lowest number; run this command on {}",
+            "a new cluster is bootstrapped by its lowest-numbered voter; run this command on {}",
             member.name.clone().unwrap_or_else(|| first.to_string())
         );
     }
 
-    // With a shared secret, every member has always been able to make any certificate.
+    // Reusing a number adds no risk with a shared secret, since any member can issue any
+    // certificate.
     let reused = members.keys().filter(|node| cluster.removed_members.contains(node)).join(", ");
     ensure!(
         reused.is_empty() || config.tls_files().is_none(),
@@ -238,19 +243,19 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
     Ok(())
 }
 
-/// Without this grant, no command in a container could reach the cluster. The operator's key
-/// follows from the containers' secret, so this gives nobody access that they would not have.
+/// Grants the admin role to the admin certificate, which commands in a container need in order to
+/// reach the cluster. Its key is derived from the shared secret, so this does not widen access.
 pub(crate) fn grant_admin(config: &Config, cluster: &mut SavedCluster) {
     let admin = Grant { role: AccessRole::Admin, token_hash: None };
     cluster.grants.entry(admin_name(&config.cluster)).or_insert(admin);
 }
 
-/// Fails if the restore would overwrite a database, or this host lacks something.
+/// Fails if the restore would overwrite a database, or if this host is missing a prerequisite.
 pub(crate) async fn check_host(plan: &RestorePlan, instance: &PostgresInstance) -> Result<()> {
     let mut problems = plan.blockers(instance).await;
     for directory in plan.occupied_directories(instance) {
         problems.push(format!(
-            "{} is in use; stop pg_replica and move that directory away, or use another host",
+            "{} is in use; stop pg_replica and move the directory elsewhere, or use another host",
             directory.display()
         ));
     }
@@ -258,27 +263,28 @@ pub(crate) async fn check_host(plan: &RestorePlan, instance: &PostgresInstance) 
     Ok(())
 }
 
-/// Fills the data directory, and gives the instance the parameters that its database needs.
+/// Restores the data directory, and configures `instance` with the restored parameters.
 pub(crate) async fn for_new_cluster(
     plan: &RestorePlan,
     config: &Config,
     instance: &mut PostgresInstance,
 ) -> Result<()> {
     let file = file(config);
-    // From here on, a node that starts too early waits for this database, and creates no other.
+    // Once this file exists, a node that is started too early waits for the restore instead of
+    // creating an empty database.
     fs::create_dir_all(&config.state_dir)
         .and_then(|()| replace_file(&file, &serde_json::to_vec(&plan.cluster)?))
-        .with_context(|| format!("cannot write {}", file.display()))?;
+        .with_context(|| format!("could not write {}", file.display()))?;
     instance.parameters.clone_from(&plan.cluster.settings.parameters);
     plan.run(instance, print_line).await.inspect_err(|_| drop(fs::remove_file(file)))
 }
 
-/// Whether an earlier attempt has filled the data directory.
+/// Whether an earlier attempt has already restored the data directory.
 pub(crate) fn is_complete(config: &Config, instance: &PostgresInstance) -> bool {
     file(config).exists() && instance.data.join("PG_VERSION").exists()
 }
 
-/// The configuration of the runtime, with what a restore has left.
+/// Builds the runtime configuration, including any cluster state saved by a restore.
 pub(super) fn node_config(config: &Config) -> Result<NodeConfig> {
     let file = file(config);
     let mut node = config.node_config();

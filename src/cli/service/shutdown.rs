@@ -1,5 +1,5 @@
-//! The shutdown of a node: a primary first hands over to a standby, then PostgreSQL is stopped. A
-//! second signal skips the switchover.
+//! Graceful shutdown of a node. A primary switches over to a standby before PostgreSQL is stopped,
+//! unless a second signal interrupts the wait.
 
 use std::convert::Infallible;
 use std::io;
@@ -17,29 +17,28 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio::time::{Instant, sleep, timeout};
 
-/// By then the Raft leader knows which nodes are about to shut down: members report five times a
-/// second.
+/// Time allowed for the shutdown announcement to reach the Raft leader. By default, members report
+/// five times a second.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(600);
-/// Older reports do not count: that node has shut down or cannot be reached.
+/// Older reports are ignored, because their sender has shut down or is unreachable.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
-/// How long one sync may take during the shutdown of PostgreSQL.
+/// How long a single fsync may take while PostgreSQL is shutting down.
 const SLOW_SYNC: Duration = Duration::from_secs(10);
-/// A switchover without progress for so long is given up.
+/// How long the shutdown waits for a step that is making no progress, such as a switchover.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
-/// How often the node checks whether it can go on.
+/// Polling interval for the waits in this module.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The signals that shut a node down.
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
-    /// This channel closes together with the standard input. `None`: the standard input does not
-    /// matter.
+    /// Closes when standard input does. `None` if the node is independent of its parent process.
     parent: Option<Receiver<Infallible>>,
 }
 
 impl Signals {
-    /// Takes over the signals: they no longer end the process at once.
+    /// Installs signal handlers, so that these signals no longer terminate the process immediately.
     pub(super) fn listen(with_parent: bool) -> io::Result<Self> {
         Ok(Self {
             parent: with_parent.then(end_of_input),
@@ -48,7 +47,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the next signal.
+    /// Waits for SIGINT, SIGTERM, or the parent process to exit.
     pub(super) async fn next(&mut self) {
         let parent_exit = async {
             match &mut self.parent {
@@ -64,7 +63,7 @@ impl Signals {
     }
 }
 
-/// Reads the standard input in a thread of its own, because a blocking read cannot be cancelled.
+/// Drains standard input on a dedicated thread, because a blocking read cannot be cancelled.
 fn end_of_input() -> Receiver<Infallible> {
     let (open, closed) = channel(1);
     drop(std::thread::spawn(move || {
@@ -74,9 +73,15 @@ fn end_of_input() -> Receiver<Infallible> {
     closed
 }
 
-/// Prepares the shutdown. A primary switches over to a standby, while clients still write. If all
-/// standbys are unfit or shut down, too, it writes a checkpoint instead, so that its shutdown takes
-/// no longer than the lease. The other nodes wait for it: without them it would lose the lease.
+/// Does the part of the shutdown that requires the main loop to be running.
+///
+/// A primary switches over to a standby. If every standby is ineligible or is also shutting down,
+/// the primary runs a checkpoint instead, so that the shutdown checkpoint is short enough to finish
+/// within the lease.
+///
+/// The other members wait for a primary that is shutting down. Suppose that n1 (the primary), n2
+/// and n3 are stopped together. If n2 and n3 exited immediately, n1 could not renew its lease, and
+/// would be fenced in the middle of its checkpoint.
 pub(super) async fn prepare(
     board: &StatusBoard,
     backend: &dyn Backend,
@@ -101,7 +106,7 @@ pub(super) async fn prepare(
     let is_fit = |it: &Report| control.is_candidate(it.node) && it.unfitness().is_none();
     if reports.iter().filter(stays).any(is_fit) {
         let preferred = Forecaster::new(&control, &reports, None).successor_for_shutdown();
-        // If the preferred standby is refused, the election may choose any.
+        // If the preferred standby is rejected, retry and let the election choose the target.
         for to in preferred.map(Some).into_iter().chain([None]) {
             match switch_over(board, backend, to).await {
                 RequestEnd::Done(_) => return,
@@ -116,7 +121,7 @@ pub(super) async fn prepare(
     let Some(postgres) = postgres else { return };
     tracing::info!(
         member = %node,
-        "shutting down: {node} is the primary and writes a checkpoint first"
+        "primary {node} is running a checkpoint before shutting down"
     );
     if postgres.checkpoint().await.is_err() {
         return;
@@ -131,14 +136,14 @@ pub(super) async fn prepare(
         () = no_progress(board) => {
             tracing::warn!(
                 member = %node,
-                "the checkpoint makes no progress; shutting down without it"
+                "the checkpoint has stalled; shutting down without waiting for it"
             );
         }
     }
 }
 
-/// Waits until writes would go on without this member, or until the whole cluster is stopping. In
-/// an outage that lasts, the restart may be the remedy.
+/// Waits until writes would continue without this member, or until the whole cluster is stopping.
+/// Also gives up during a prolonged outage, because this restart may be the fix for it.
 async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
     let mut last_logged = String::new();
     let mut last_writable = Instant::now();
@@ -170,7 +175,7 @@ async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
     }
 }
 
-/// The recent reports of all members, as far as the Raft leader can be asked.
+/// Fetches recent member reports from the Raft leader. Returns none if the leader is unreachable.
 async fn reports(board: &StatusBoard, backend: &dyn Backend) -> Vec<Report> {
     if let Some(reports) = &board.snapshot().reports {
         let now = OsClock.now();
@@ -182,8 +187,8 @@ async fn reports(board: &StatusBoard, backend: &dyn Backend) -> Vec<Report> {
     recent.map(|member| member.report).collect()
 }
 
-/// Whether another node is the primary's and is shutting down, too. Its reports end together with
-/// the preparation of its shutdown.
+/// Whether another member is the primary and is also shutting down. That member stops reporting
+/// once it has prepared its shutdown, so the caller does not wait indefinitely.
 async fn other_primary_is_leaving(board: &StatusBoard, backend: &dyn Backend) -> bool {
     let snapshot = board.snapshot();
     let primary = snapshot.control.elected.primary.filter(|primary| *primary != snapshot.node);
@@ -194,21 +199,21 @@ async fn other_primary_is_leaving(board: &StatusBoard, backend: &dyn Backend) ->
     })
 }
 
-/// Makes PostgreSQL read its configuration again at each SIGHUP, as a service manager expects of a
-/// PostgreSQL service.
+/// Reloads PostgreSQL's configuration on SIGHUP, as service managers expect of a PostgreSQL
+/// service.
 pub(super) async fn reload_on_hangup(postgres: OsPostgres) {
     let Ok(mut hangup) = signal(SignalKind::hangup()) else { return };
     while hangup.recv().await.is_some() {
         match postgres.reload().await {
-            Ok(()) => tracing::info!("SIGHUP: PostgreSQL reloads its configuration"),
-            Err(why) => tracing::warn!("SIGHUP: PostgreSQL cannot reload its configuration: {why}"),
+            Ok(()) => tracing::info!("received SIGHUP, reloading the PostgreSQL configuration"),
+            Err(why) => tracing::warn!("could not reload PostgreSQL after SIGHUP: {why:#}"),
         }
     }
 }
 
 async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<NodeId>) -> RequestEnd {
     let node = board.snapshot().node;
-    tracing::info!(member = %node, "shutting down: {node} is the primary and switches over first");
+    tracing::info!(member = %node, "primary {node} is switching over before shutting down");
     let by = Some(Credential::Node(format!("{node}, which is shutting down")).into());
     let id = backend.new_request_id();
     let request = backend.send_request(id, ClusterRequest::Switchover { to }, by, WaitUntil::Ended);
@@ -216,15 +221,15 @@ async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<Node
         end = request => end,
         () = no_progress(board) => {
             let seconds = STALLED_AFTER.as_secs();
-            let why = format!("it has made no progress for {seconds} s");
+            let why = format!("the switchover has made no progress for {seconds} s");
             RequestEnd::Unknown(why)
         }
     };
-    tracing::info!(member = %node, "switchover before the shutdown: {end}");
+    tracing::info!(member = %node, "switchover before shutdown: {end}");
     end
 }
 
-/// Returns once PostgreSQL's progress has not changed for a while.
+/// Returns once PostgreSQL has made no progress for [`STALLED_AFTER`].
 async fn no_progress(board: &StatusBoard) {
     let progress = || board.snapshot().observed.as_ref().and_then(|(seen, _)| seen.progress);
     let mut last = progress();
@@ -238,8 +243,8 @@ async fn no_progress(board: &StatusBoard) {
     }
 }
 
-/// Shuts PostgreSQL down with a checkpoint, or immediately if it makes no progress for `limit`. One
-/// sync of a busy disk may take longer.
+/// Performs a fast shutdown, and escalates to an immediate shutdown if PostgreSQL makes no progress
+/// for `limit`. While PostgreSQL is waiting for the disk, it is allowed at least [`SLOW_SYNC`].
 pub(super) async fn stop_postgres(postgres: &OsPostgres, limit: Duration) {
     let progress = async || postgres.observe().await.ok().and_then(|seen| seen.progress);
     let mut stopping = std::pin::pin!(postgres.stop(StopMode::Fast));
@@ -252,10 +257,10 @@ pub(super) async fn stop_postgres(postgres: &OsPostgres, limit: Duration) {
             }
             let observed = postgres.observe().await;
             if observed.is_ok_and(|observed| observed.process == Process::Down { clean: false }) {
-                // The main loop has ended, so nothing renews the lease during the shutdown.
+                // The main loop has exited, so nothing renews the lease during the shutdown.
                 tracing::warn!(
-                    "the guard killed PostgreSQL: its lease expired before the shutdown checkpoint \
-                     was complete"
+                    "the guard killed PostgreSQL because the lease expired before the shutdown \
+                     checkpoint completed"
                 );
             }
             return;

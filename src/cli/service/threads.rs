@@ -1,4 +1,4 @@
-//! The threads of a node.
+//! Runs the node on a Tokio runtime, and restarts it on a fresh runtime after a forced quorum.
 
 use std::time::Duration;
 
@@ -11,34 +11,35 @@ use crate::error::{CliError, start_runtime};
 
 use super::ServiceError;
 
-/// How long a node that begins again waits for the tasks of its last run. One may be syncing.
+/// How long a restarting node waits for its previous tasks, one of which may be blocked in fsync.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs the node of this host until it is stopped.
+/// Waits for the disks to be mounted, and then runs the node until it is stopped.
 pub(crate) fn run_until_stopped(loaded: LoadedConfig, with_parent: bool) -> Result<(), CliError> {
     super::install_log(loaded.config.log);
     super::disks::wait_until_mounted(&loaded.config)?;
     if !priority::raise() && !with_parent {
         tracing::info!(
-            "the node may not raise its priority above PostgreSQL's, so a very busy host can cause \
-             a failover; the limit RLIMIT_NICE would allow it"
+            "could not raise pg_replica's scheduling priority above PostgreSQL's, so heavy load on \
+             this host can cause a failover; increase RLIMIT_NICE to allow the higher priority"
         );
     }
     account::hide_memory();
     loop {
         let mut builder = Builder::new_multi_thread();
-        // While one thread waits for a busy disk, the other one renews the lease.
+        // With two threads, the lease is still renewed while one is blocked on a busy disk.
         builder.worker_threads(2);
         let runtime = start_runtime(builder)?;
-        // The main loop is a task, so that it shares these threads with the tasks that it talks to.
+        // Spawn the main loop so that it runs on the same threads as the tasks it communicates
+        // with.
         let node = runtime.spawn(super::run(loaded.clone(), with_parent));
         let ended = runtime.block_on(node).map_err(|why| CliError::failed(why.to_string()))?;
         if !matches!(ended, Err(ServiceError::Node(RunError::QuorumForced))) {
-            // Do not wait for tasks that are blocked by a disk that hangs.
+            // Do not wait for tasks that are blocked on a hung disk.
             runtime.shutdown_background();
             return ended.map_err(|why| CliError::failed(why.to_string()));
         }
-        // That ends every task, and so closes all files and connections of the old Raft group.
+        // Cancelling all tasks closes the old Raft group's files and connections.
         runtime.shutdown_timeout(TASK_SHUTDOWN_TIMEOUT);
     }
 }

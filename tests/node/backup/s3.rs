@@ -55,7 +55,7 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
     let mut storage = Storage::on_s3(&cluster, &seaweedfs);
     enable_backups(&cluster, &storage);
     let wrong_key = cluster.try_admin("config set backup.s3_key_secret=wrong").unwrap_err();
-    assert_contains(&wrong_key, "cannot write");
+    assert_contains(&wrong_key, "could not write");
     assert_contains(&wrong_key, "403");
     assert_secrets_are_hidden_from_viewers(&cluster);
 
