@@ -1,5 +1,5 @@
-//! The arguments of every subcommand that reads the configuration of this host's node. They give
-//! up root before the program touches anything that the configuration names.
+//! Arguments shared by the subcommands that read the local configuration. Loading drops root
+//! privileges before accessing any path that the configuration refers to.
 
 use std::path::PathBuf;
 
@@ -10,30 +10,30 @@ use rustix::process::{Resource, Rlimit, geteuid, setrlimit};
 use super::files::{last_good_file, read_file};
 use super::{Config, ConfigError, ConfigSource, LoadedConfig, Overrides};
 
-/// The environment variable that names the configuration file.
+/// The environment variable that selects the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "PG_REPLICA_CONFIG";
 
 /// The configuration file, and keys that override it.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ConfigArgs {
-    /// Configuration file [default: the one that PG_REPLICA_CONFIG names, or else
-    /// ./pg_replica.toml, or else /etc/pg_replica/pg_replica.toml].
+    /// Configuration file [default: $PG_REPLICA_CONFIG, then ./pg_replica.toml, then
+    /// /etc/pg_replica/pg_replica.toml].
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Override a key of the file, as in `--set postgres.data_dir=/data`. Can be repeated.
+    /// Override a configuration key, as in `--set postgres.data_dir=/data`. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
 }
 
 impl ConfigArgs {
-    /// Reads and checks the configuration, including environment variables and `--set`. A program
-    /// that runs as root becomes the node's user here, so it must have no other thread yet.
+    /// Loads and validates the configuration, including environment variables and `--set`. A
+    /// process running as root switches user here, so it must still be single-threaded.
     pub(crate) fn load(&self) -> Result<LoadedConfig, ConfigError> {
         self.load_in_two_steps()?
     }
 
-    /// The version of the file with which the node has last started, in the place of one with this
-    /// error. A typo that reaches all hosts then stops none of them.
+    /// Falls back to the last file that the node started with, if `error` is in the current file.
+    /// This keeps a typo that is deployed to every host from taking down the cluster.
     pub(crate) fn last_good(&self, error: &ConfigError) -> Option<LoadedConfig> {
         let is_in_file = matches!(error.set_at, ConfigSource::Line { .. } | ConfigSource::File(_));
         if !is_in_file {
@@ -43,15 +43,16 @@ impl ConfigArgs {
         let good = Self { config, ..self.clone() }.load().ok()?;
         eprintln!("{error}; starting with the last good version of that file");
         let notice = format!(
-            "{} is invalid, so the node runs with the last good version of that file; correct what \
-             `pg_replica check` says, and restart the node",
+            "{} is invalid, so pg_replica is running with the last good version of that file; fix \
+             the error reported by `pg_replica check`, and restart pg_replica",
             error.set_at
         );
         Some(LoadedConfig { notice: Some(notice), ..good })
     }
 
-    /// Like [`Self::load`]. The outer error is a mistake in the file. The inner one is about what
-    /// the file names, such as a certificate or a device, which may still appear.
+    /// Like [`Self::load`], but distinguishes two kinds of error. The outer error is a mistake in
+    /// the file itself. The inner error concerns a resource that may appear later, such as a
+    /// certificate.
     pub(crate) fn load_in_two_steps(
         &self,
     ) -> Result<Result<LoadedConfig, ConfigError>, ConfigError> {
@@ -63,10 +64,10 @@ impl ConfigArgs {
     }
 }
 
-/// If this is root, becomes the account that runs the node. `owner` owns the configuration file.
+/// Switches to the node's user when running as root. `owner` is the configuration file's owner.
 ///
-/// The file names programs and an account. So only a file of root may choose the account. If
-/// another user owns the file, the program becomes that user.
+/// The file specifies both commands to execute and the user to run them as, so `postgres.user` is
+/// trusted only if root owns the file. Otherwise the process switches to the file's owner.
 fn give_up_root(config: &Config, owner: u32) -> Result<(), ConfigError> {
     if !geteuid().is_root() {
         return Ok(());
@@ -75,11 +76,11 @@ fn give_up_root(config: &Config, owner: u32) -> Result<(), ConfigError> {
     let name = if owner == 0 { config.postgres.user.clone() } else { owner.to_string() };
     let Some(account) = Account::named(&name).filter(|account| account.user != 0) else {
         return Err(error(format!(
-            "pg_replica does not run as root, and there is no other user `{name}`; create that \
-             user, or name another one in a file that belongs to root"
+            "pg_replica does not run as root, and there is no unprivileged user `{name}`; create \
+             that user, or specify another one in a configuration file owned by root"
         )));
     };
-    // For the guard. It works without, and says so.
+    // Allow the guard to lock its memory. If this fails, the guard logs the fact and runs anyway.
     let _ = setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None });
-    account.assume().map_err(|why| error(format!("cannot become the user `{name}`: {why}")))
+    account.assume().map_err(|why| error(format!("could not switch to user `{name}`: {why}")))
 }

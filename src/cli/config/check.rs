@@ -1,6 +1,6 @@
-//! Checks that compare several values with each other.
+//! Validates the relationships between configuration keys.
 //!
-//! Every error names the key that has to be changed. Nothing here reads the disk.
+//! Every error points to the key that needs to change. This module does not access the disk.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,16 +14,16 @@ use super::Address;
 use super::error::ConfigError;
 use super::{Config, MemberConfig};
 
-/// The first words of lines in `pg_hba.conf`.
+/// The tokens that a `pg_hba.conf` line may start with.
 const HBA_RECORD_TYPES: &[&str] =
     &["local", "host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc", "#"];
 
-/// The longest path of a Unix socket on Linux.
+/// Maximum length of a Unix-domain socket path on Linux.
 const SOCKET_PATH_MAX: usize = 107;
 
 type Checked = Result<(), ConfigError>;
 
-/// Whether each member has the keys of its kind, and this node is one of them.
+/// Checks that each member has the keys required for its kind, and that the local member is listed.
 pub(super) fn members(config: &Config) -> Checked {
     for (node, member) in &config.members {
         let key = format!("members.{}.postgres", node.0);
@@ -32,8 +32,8 @@ pub(super) fn members(config: &Config) -> Checked {
             MemberKind::Witness if member.postgres.is_some() => {
                 return Err(config.error(
                     &key,
-                    "a witness has no PostgreSQL; remove this line, or set `kind = \"data\"` for \
-                     this member",
+                    "a witness does not run PostgreSQL; remove this line, or set `kind = \"data\"` \
+                     for this member",
                 ));
             }
             MemberKind::Witness => {}
@@ -45,7 +45,7 @@ pub(super) fn members(config: &Config) -> Checked {
     let number = config.member.0;
     if config.join {
         let why = format!(
-            "the addresses of this node are missing; add `[members.{number}]` with `peers` and \
+            "this member's addresses are missing; add `[members.{number}]` with `peers` and \
              `postgres`"
         );
         return Err(config.error("join", why));
@@ -53,20 +53,19 @@ pub(super) fn members(config: &Config) -> Checked {
     if config.members.is_empty() {
         return Err(config.error(
             "members",
-            "there are no members; add the initial members of the cluster as `[members.1]` and \
-             so on, each with `peers` and `postgres`, or set `join = true` to join an existing \
-             cluster",
+            "no members are configured; add a `[members.N]` section with `peers` and `postgres` \
+             for each initial member, or set `join = true` to join an existing cluster",
         ));
     }
     let why = format!(
-        "member {number} is not in the list of members, which has {}; correct the number, or set \
-         `join = true` to join an existing cluster",
+        "member {number} is not in the list of members ({}); correct the number, or set `join = \
+         true` to join an existing cluster",
         config.members.keys().map(|node| node.0).join(", ")
     );
     Err(config.error("member", why))
 }
 
-/// Every other check of this module.
+/// Runs the remaining checks, which assume that [`members`] has passed.
 pub(super) fn all(config: &Config) -> Checked {
     all_files_or_none(config, "tls.")?;
     if config.me().kind == MemberKind::Data {
@@ -103,8 +102,8 @@ fn all_files_or_none(config: &Config, prefix: &str) -> Checked {
 
 fn voters(config: &Config) -> Checked {
     if config.join && config.members.len() == 1 {
-        let why = "a node that joins trusts only the members that this file lists; add a present \
-                   member as `[members.N]`, with its `peers` and `postgres`";
+        let why = "a joining member trusts only the members listed in this file; add an existing \
+                   member as `[members.N]`, with its `peers` and `postgres` addresses";
         return Err(config.error("join", why));
     }
     if config.join {
@@ -114,7 +113,7 @@ fn voters(config: &Config) -> Checked {
         |member: &MemberConfig| member.no_vote && member.kind == MemberKind::Witness;
     if let Some((node, _)) = config.members.iter().find(|(_, member)| is_non_voting_witness(member))
     {
-        let why = "a witness does nothing but vote; remove this line, or the member";
+        let why = "a witness exists only to vote; remove this line or the whole member";
         return Err(config.error(&format!("members.{}.no_vote", node.0), why));
     }
     let count = config.members.values().filter(|member| !member.no_vote).count();
@@ -122,8 +121,9 @@ fn voters(config: &Config) -> Checked {
         return Err(config.error(
             "members",
             format!(
-                "there are {count} voters, which tolerate no more failures than {}; make their \
-                 number odd: add one, for example a witness (`kind = \"witness\"`), or remove one",
+                "the number of voters must be odd, because {count} voters tolerate no more \
+                 failures than {}; remove a voter or add one, for example a witness (`kind = \
+                 \"witness\"`)",
                 count.saturating_sub(1)
             ),
         ));
@@ -131,18 +131,19 @@ fn voters(config: &Config) -> Checked {
     if config.candidates() == 0 {
         return Err(config.error(
             "members",
-            "no member may become primary; at least one needs `kind = \"data\"` and no \
+            "no member can become primary; at least one voter must be a data member without \
              `no_failover`",
         ));
     }
     Ok(())
 }
 
-/// The bootstrap would be refused. A cluster of one member is async until it has a standby.
+/// Rejects a mode that would make the bootstrap fail. A single-member cluster is exempt, because it
+/// runs asynchronously until it has a standby.
 fn mode(config: &Config) -> Checked {
     let lacks_standby = !config.join && config.members.len() > 1 && config.candidates() == 1;
     if lacks_standby && config.settings.mode == Mode::QuorumSync {
-        let why = "quorum-sync mode needs two members that may become primary; add one, or set \
+        let why = "quorum-sync mode needs two members that can become primary; add one, or set \
                    `mode = \"async\"` in `[settings]`";
         return Err(config.error("members", why));
     }
@@ -153,8 +154,8 @@ fn adoption(config: &Config) -> Checked {
     if config.adopt.is_some() && config.join {
         return Err(config.error(
             "adopt",
-            "`adopt` is for the initial members of a new cluster, and this node has `join = \
-             true`; remove one of the two lines",
+            "`adopt` applies only to the initial members of a new cluster and cannot be combined \
+             with `join = true`; remove one of the two lines",
         ));
     }
     Ok(())
@@ -171,8 +172,8 @@ fn addresses(config: &Config) -> Checked {
                 return Err(config.error(
                     &name,
                     format!(
-                        "other members cannot connect to `{address}`; write the address of this \
-                         host here, and `{address}` as `listen` in `[peers]`"
+                        "other members cannot connect to `{address}`; use the host's own address \
+                         here, and set `listen` in `[peers]` to `{address}`"
                     ),
                 ));
             }
@@ -217,12 +218,12 @@ fn certificates(config: &Config) -> Checked {
     }
     Err(config.error(
         "tls.secret_file",
-        "the certificates come either from `ca`, `cert` and `key`, or from `secret_file`; remove \
-         one of the two",
+        "`secret_file` cannot be combined with `ca`, `cert` and `key`; remove either the secret or \
+         the certificate files",
     ))
 }
 
-/// Refuses files inside the data directory, because a new base backup replaces the whole directory.
+/// Rejects paths inside the data directory, because a new base backup replaces the whole directory.
 /// `resolve` follows symbolic links.
 pub(super) fn directories(config: &Config, resolve: &dyn Fn(&Path) -> PathBuf) -> Checked {
     let Some(data_dir) = &config.postgres.data_dir else { return Ok(()) };
@@ -242,7 +243,7 @@ pub(super) fn directories(config: &Config, resolve: &dyn Fn(&Path) -> PathBuf) -
             key,
             format!(
                 "`{}` is inside the data directory `{}`, which a new base backup replaces; choose \
-                 a path outside of it",
+                 a path outside it",
                 path.display(),
                 data_dir.display()
             ),
@@ -263,7 +264,7 @@ fn socket(config: &Config) -> Checked {
     Err(config.error(
         "state_dir",
         format!(
-            "a socket in this directory would have a path of {longest} bytes, and Linux allows \
+            "a socket path in this directory would be {longest} bytes long, but Linux allows only \
              {SOCKET_PATH_MAX}; choose a shorter `state_dir`"
         ),
     ))
@@ -272,7 +273,7 @@ fn socket(config: &Config) -> Checked {
 fn timings(config: &Config) -> Checked {
     let timing = &config.settings.timing;
     timing.check().map_err(|wrong| {
-        // The error belongs to the first field that was set.
+        // Point to the first of the conflicting keys that was set explicitly.
         let mut names = wrong.fields.iter().map(|field| format!("settings.{field}"));
         let set = names.find(|name| config.entries.has(name));
         config.error(set.as_deref().unwrap_or("settings"), wrong.why)
@@ -282,8 +283,8 @@ fn timings(config: &Config) -> Checked {
         return Err(config.error(
             "raft.election_min_ms",
             format!(
-                "election_min_ms is {} and heartbeat_ms is {}: election_min_ms must be at least \
-                 two heartbeats, or one lost message starts a Raft election",
+                "election_min_ms ({}) must be at least twice heartbeat_ms ({}); otherwise a single \
+                 lost message would trigger a Raft election",
                 raft.election_min_ms, raft.heartbeat_ms
             ),
         ));
@@ -292,9 +293,9 @@ fn timings(config: &Config) -> Checked {
         return Err(config.error(
             "raft.election_max_ms",
             format!(
-                "election_max_ms is {} and election_min_ms is {}: election_max_ms must be at least \
-                 half a heartbeat ({} ms) longer, or several members start an election at the \
-                 same time",
+                "election_max_ms ({}) must exceed election_min_ms ({}) by at least half a \
+                 heartbeat ({} ms); otherwise several members would start an election at the same \
+                 time",
                 raft.election_max_ms,
                 raft.election_min_ms,
                 raft.heartbeat_ms / 2
@@ -311,7 +312,7 @@ fn hba(config: &Config, key: &str, rules: &[String]) -> Checked {
             return Err(config.error(
                 key,
                 format!(
-                    "a line of pg_hba.conf cannot begin with `{start}`; write for example \
+                    "invalid pg_hba.conf connection type `{start}`; a valid rule looks like \
                      `hostssl all all 10.0.0.0/8 scram-sha-256`"
                 ),
             ));
@@ -320,7 +321,7 @@ fn hba(config: &Config, key: &str, rules: &[String]) -> Checked {
     Ok(())
 }
 
-/// Options that would put the database somewhere else, or lock the node out.
+/// Uses an allowlist, because other options could relocate the database or lock the node out.
 fn initdb_options(config: &Config) -> Checked {
     const ALLOWED: [&str; 12] = [
         "--locale",
@@ -338,15 +339,15 @@ fn initdb_options(config: &Config) -> Checked {
     ];
     for option in &config.postgres.initdb_options {
         if option.starts_with("--waldir") {
-            let why = "`--waldir` would count only on the first primary; set `wal_dir` instead";
+            let why = "`--waldir` would apply only to the first primary; set `wal_dir` instead";
             return Err(config.error("postgres.initdb_options", why));
         }
         if !ALLOWED.iter().any(|allowed| option.starts_with(allowed)) {
             return Err(config.error(
                 "postgres.initdb_options",
                 format!(
-                    "`{option}` is not allowed; write each option as one text that begins with one \
-                     of {}",
+                    "initdb option `{option}` is not allowed; each option must be a single string \
+                     starting with one of {}",
                     ALLOWED.join(", ")
                 ),
             ));
@@ -362,7 +363,7 @@ fn superuser(config: &Config) -> Checked {
     }
     Err(config.error(
         "postgres.superuser",
-        format!("`{name}` begins with `pg_`, which PostgreSQL reserves; choose another name"),
+        format!("role name `{name}` uses the reserved prefix `pg_`; choose another name"),
     ))
 }
 
@@ -386,12 +387,12 @@ fn parameters(config: &Config) -> Checked {
     };
     Err(config.error(
         &format!("postgres.parameters.{name}"),
-        format!("the node sets `{name}` itself, because the cluster relies on it; {remedy}"),
+        format!("pg_replica sets `{name}` itself, because the cluster relies on it; {remedy}"),
     ))
 }
 
 impl Config {
-    /// What is valid but probably not intended, one sentence each.
+    /// Returns warnings about settings that are valid but probably unintended.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -400,13 +401,13 @@ impl Config {
         let peers = &self.me().peers;
         if self.tls.allow_cleartext && !api.is_loopback() {
             warnings.push(format!(
-                "allow_cleartext: {api} accepts tokens without TLS; everybody in this network can \
-                 read and use them"
+                "{api} accepts tokens without TLS because allow_cleartext is set; anyone on the \
+                 network can intercept and reuse them"
             ));
         }
         if listen.is_loopback() && !peers.is_loopback() {
             warnings.push(format!(
-                "other members connect to {peers}, but this node listens only at {listen}"
+                "other members connect to {peers}, but this member listens only on {listen}"
             ));
         }
         let is_server_key = |key: &String| key.starts_with("postgres.") && key != "postgres.user";
@@ -416,27 +417,29 @@ impl Config {
         }
         if self.postgres.restrict_commands && !self.settings.hba.is_empty() {
             warnings.push(
-                "this host ignores settings.hba because of postgres.restrict_commands; move the \
-                 rules to postgres.hba"
+                "this host ignores settings.hba because postgres.restrict_commands is set; move \
+                 the rules to postgres.hba"
                     .into(),
             );
         }
         if self.members.len() == 1 && !self.join {
             warnings.push(
-                "a cluster of one member tolerates no failure; three members tolerate one".into(),
+                "a single-member cluster cannot tolerate any failure; use three members to \
+                 tolerate one"
+                    .into(),
             );
         }
         if self.candidates() == 2 && !self.join && !self.entries.has("settings.mode") {
             warnings.push(
-                "only two members may become primary, so in the default mode quorum-sync, the loss \
-                 of one can stop writes; choose `mode` in [settings]"
+                "only two members can become primary, so losing either can stop writes in the \
+                 default quorum-sync mode; set `mode` explicitly in [settings]"
                     .into(),
             );
         }
         warnings
     }
 
-    /// How many members in the file may become primary.
+    /// Counts the configured members that are eligible to become primary.
     pub(crate) fn candidates(&self) -> usize {
         let members = self.members.values();
         members.filter(|it| it.kind == MemberKind::Data && !it.no_failover && !it.no_vote).count()

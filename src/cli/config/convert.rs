@@ -1,4 +1,4 @@
-//! The parts of the configuration that the runtime, the network, the disk and the guard need.
+//! Derives the runtime, network, storage and guard configuration from a [`Config`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,8 +12,8 @@ use pg_replica_protocol::ids::StoreId;
 use super::{Config, SettingsConfig};
 
 impl Config {
-    /// The configuration of the runtime. The list of first members is empty if this node joins an
-    /// existing cluster.
+    /// Builds the runtime configuration. There are no initial members when joining an existing
+    /// cluster.
     #[must_use]
     pub fn node_config(&self) -> NodeConfig {
         let members = self.members.iter().map(|(node, member)| {
@@ -47,7 +47,7 @@ impl Config {
         }
     }
 
-    /// The settings for the first start of the cluster.
+    /// The cluster settings used at bootstrap.
     fn initial_settings(&self) -> Settings {
         let SettingsConfig { mode, max_lag_bytes, wait_for_all, hba, timing } =
             self.settings.clone();
@@ -65,7 +65,7 @@ impl Config {
         }
     }
 
-    /// The names in the file. They count until the node knows the control state.
+    /// The member names from the file, which are used until the control state is available.
     #[must_use]
     pub fn names(&self) -> MemberNames {
         let named = self.members.iter().filter_map(|(node, it)| Some((*node, it.name.clone()?)));
@@ -84,19 +84,19 @@ impl Config {
         self.state_dir.join("raft")
     }
 
-    /// The directory for PostgreSQL's sockets and server log, and for WAL that was retained.
+    /// The directory for PostgreSQL's sockets and server log, and for retained WAL.
     #[must_use]
     pub fn home_dir(&self) -> PathBuf {
         self.state_dir.join("home")
     }
 
-    /// The socket at which the guard listens.
+    /// The socket that the guard listens on.
     #[must_use]
     pub fn guard_socket(&self) -> PathBuf {
         self.state_dir.join("guard.sock")
     }
 
-    /// The configuration of the guard. A witness has no guard, because it has no PostgreSQL.
+    /// The guard's configuration, or `None` on a witness, which does not run PostgreSQL.
     #[must_use]
     pub fn guard_plan(&self) -> Option<GuardPlan> {
         Some(GuardPlan {

@@ -1,4 +1,4 @@
-//! Reads the certificates, the secret and the token that the configuration names.
+//! Loads the certificates, shared secret and API token that the configuration refers to.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,20 +14,21 @@ use pg_replica_protocol::certificate_names::member_name;
 use super::files::text_and_owner;
 use super::{Config, ConfigError, TlsFiles};
 
-/// The shortest token. A shorter one could be guessed.
+/// Minimum token length, to prevent guessing.
 const TOKEN_MIN: usize = 16;
 
-/// What the files contain at one moment.
+/// The certificates as last loaded from disk or derived from the shared secret.
 #[derive(Clone)]
 pub struct Credentials {
-    /// The certificates.
+    /// The member certificate and PostgreSQL's server certificate.
     pub tls: ServerTls,
-    /// The secret from which they were derived; `None` if they are files.
+    /// The secret that the member certificate was derived from, or `None` if it came from a file.
     secret: Option<SharedSecret>,
 }
 
 impl Credentials {
-    /// Reads and checks them. If the secret is that of `before`, its certificate is kept.
+    /// Loads and validates the certificates. If the secret is unchanged since `before`, the
+    /// previously derived certificate is reused.
     pub fn read(config: &Config, before: Option<&Self>) -> Result<Self, ConfigError> {
         let node = config.member;
         let cluster = &config.cluster;
@@ -55,14 +56,14 @@ impl Credentials {
         Ok(Self { tls: ServerTls { member, server }, secret })
     }
 
-    /// Puts `new` into use, wherever these are in use. Returns whether that is a change.
+    /// Switches all users of these certificates to `new`. Returns whether anything changed.
     pub fn replace(&mut self, new: Self) -> bool {
         self.secret = new.secret;
         self.tls.member.replace(&new.tls.member) | self.tls.server.replace(&new.tls.server)
     }
 }
 
-/// Reads a file with a shared secret.
+/// Reads a shared secret from a file, which must not be accessible to all users.
 pub(crate) fn read_secret(file: &Path) -> anyhow::Result<SharedSecret> {
     let (text, _) = text_and_owner(file)?;
     check_permissions(file)?;
@@ -88,8 +89,8 @@ pub(super) fn token(config: &Config) -> Result<Option<String>, ConfigError> {
     let token = text.trim();
     if token.len() < TOKEN_MIN || token.contains(|letter: char| !letter.is_ascii_graphic()) {
         return Err(error(format!(
-            "{} does not contain a valid token, which is one line of {TOKEN_MIN} or more letters \
-             and digits; create one with `openssl rand -hex 32`",
+            "{} does not contain a valid token (a single line of at least {TOKEN_MIN} letters and \
+             digits); create one with `openssl rand -hex 32`",
             file.display()
         )));
     }
@@ -115,7 +116,10 @@ fn from_files(
             format!("run `chgrp {user} {shown} && chmod 640 {shown}`")
         } else {
             let node = config.member.0;
-            format!("`pg_replica certs --cluster {cluster} --members {node}` creates certificates")
+            format!(
+                "to create certificates, run `pg_replica certs --cluster {cluster} --members \
+                 {node}`"
+            )
         };
         config.error(&format!("{prefix}{key}"), format!("{error}; {remedy}"))
     };
@@ -126,7 +130,7 @@ fn from_files(
     Ok(certificates)
 }
 
-/// The secret of `tls.secret_file`. A container has it in its environment instead.
+/// Reads the shared secret from `tls.secret_file` or, in a container, from the environment.
 fn secret(config: &Config) -> Result<SharedSecret, ConfigError> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let secret = if let Some(file) = &config.tls.secret_file {
@@ -134,7 +138,8 @@ fn secret(config: &Config) -> Result<SharedSecret, ConfigError> {
     } else if let Some(text) = variable("CLUSTER_SECRET") {
         parse_secret(&text)
     } else if let Some(file) = variable("CLUSTER_SECRET_FILE") {
-        // The engine chooses the mode of this file, and the container has no other user.
+        // Skip the permission check, because the container engine sets the file's mode and the
+        // container has no other users.
         text_and_owner(Path::new(&file)).and_then(|(text, _)| parse_secret(&text)).context(file)
     } else {
         Err(anyhow!(
@@ -155,7 +160,7 @@ fn derive(config: &Config, secret: &SharedSecret) -> Result<Certificates, Config
     issued.map_err(|why| config.error("tls.secret_file", why.to_string()))
 }
 
-/// Refuses a file with a secret that every user of the host can read or write.
+/// Rejects a secret file that is world-accessible.
 fn check_permissions(file: &Path) -> anyhow::Result<()> {
     let mode = fs::metadata(file).map(|found| found.permissions().mode()).unwrap_or_default();
     ensure!(mode & 0o007 == 0, "{} is accessible to all users; run `chmod o= {0}`", file.display());

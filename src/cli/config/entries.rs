@@ -1,7 +1,7 @@
-//! Merges the file, the environment variables and `--set` into one table, and remembers where each
-//! key was set, for the errors.
+//! Merges the file, environment variables and `--set` options into one table, recording where each
+//! key was set so that errors can point there.
 //!
-//! Here each value is checked alone; `check` compares values with each other.
+//! Values are validated individually here, while `check` validates the relationships between them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,23 +15,22 @@ use super::format::ConfigFile;
 use super::keys;
 use super::raw::{RawValue, ValueError};
 
-/// Values from environment variables and from `--set`, with the full names of their keys. They
-/// override those of the file.
+/// Values from environment variables and `--set`, which take precedence over the file.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides(Vec<(String, ConfigSource, RawValue)>);
 
-/// Everything that was set.
+/// The merged values from all sources.
 #[derive(Clone, Debug)]
 pub(super) struct Entries {
     file: String,
     table: RawValue,
-    /// Where each key and section was set, by its full name.
+    /// Where each key and section was set, indexed by dotted name.
     sources: BTreeMap<String, ConfigSource>,
 }
 
 impl Overrides {
-    /// Reads the variables that begin with `PG_REPLICA_`, then the options `key=value`. The last
-    /// value of a key counts, so options override variables.
+    /// Reads the `PG_REPLICA_*` variables and then the `key=value` options. The last value for a
+    /// key wins, so options override variables.
     pub fn new(
         variables: impl IntoIterator<Item = (OsString, OsString)>,
         flags: &[String],
@@ -47,12 +46,12 @@ impl Overrides {
             let source = ConfigSource::Variable(name.to_owned());
             let error = |what: String| ConfigError::at(source.clone(), what);
             let name = keys::of_variable(rest).map_err(|why| error(why.to_string()))?;
-            let not_text = || error("the value is not valid UTF-8; correct it".into());
+            let not_text = || error("the value is not valid UTF-8".into());
             overrides.add(&name, &source, value.to_str().ok_or_else(not_text)?)?;
         }
         for flag in flags {
             let Some((name, value)) = flag.split_once('=') else {
-                let what = format!("{} has no value; write `--set KEY=VALUE`", quoted(flag));
+                let what = format!("{} has no value; use `--set KEY=VALUE`", quoted(flag));
                 return Err(ConfigError::at(ConfigSource::CommandLine, what));
             };
             let name = name.trim();
@@ -72,24 +71,25 @@ impl Overrides {
     }
 }
 
-/// Whether a variable with our prefix is no configuration key: it names the file, or belongs to the
-/// client commands or to hooks, or Kubernetes sets it for a service called `pg-replica`.
+/// Whether a variable has our prefix but is not a configuration key. Such variables select the
+/// configuration file, are used by client commands or hooks, or are set by Kubernetes for a service
+/// named `pg-replica`.
 fn is_reserved(rest: &str) -> bool {
     ["API", "API_CA", "API_CERT", "API_KEY", "CONFIG", "PORT"].contains(&rest)
         || ["PORT_", "SERVICE_", "HOOK_"].iter().any(|start| rest.starts_with(start))
 }
 
 impl Entries {
-    /// Reads the text of `file` and applies the overrides.
+    /// Parses the contents of `file` and applies the overrides.
     pub(super) fn read(file: &str, text: &str, overrides: &Overrides) -> Result<Self, ConfigError> {
         let parsed = DeTable::parse(text).map_err(|error| {
             let message = error.message().replace('\n', ", ");
-            let what = format!("this is not valid TOML ({message}); correct the line");
+            let what = format!("invalid TOML: {message}");
             ConfigError::at(line_at(file, text, error.span().unwrap_or_default().start), what)
         })?;
         let table = RawValue::empty_table();
         let mut entries = Self { file: file.to_owned(), table, sources: BTreeMap::new() };
-        // In the order of the file, so that the first error in the file is reported.
+        // Process the items in file order, so that the earliest error is the one reported.
         for (offset, path, value) in items(&[], parsed.get_ref()).iter().sorted_by_key(|it| it.0) {
             entries.add(path, value, line_at(file, text, *offset))?;
         }
@@ -99,7 +99,7 @@ impl Entries {
         Ok(entries)
     }
 
-    /// Adds a key or a section of the file.
+    /// Validates and adds one key or section from the file.
     fn add(
         &mut self,
         path: &[&str],
@@ -110,7 +110,7 @@ impl Entries {
         let error = |what: String| ConfigError::at(source.clone(), what);
         if value.is_table() {
             keys::check_section(path).map_err(|why| error(why.to_string()))?;
-            // A deeper table is only the first part of a parameter's name.
+            // Deeper tables are only prefixes of dotted parameter names.
             if path.len() <= 2 {
                 self.set(&name, source, RawValue::empty_table());
             }
@@ -122,7 +122,7 @@ impl Entries {
             value = value.into_parameter();
         }
         validate(&name, &source, &value)?;
-        // PostgreSQL ignores the case in the names of parameters.
+        // PostgreSQL parameter names are case-insensitive.
         let name = name.to_ascii_lowercase();
         if self.has(&name) {
             return Err(error(format!("`{name}` is set twice; remove one of the two lines")));
@@ -136,7 +136,7 @@ impl Entries {
         self.sources.insert(name.to_owned(), source);
     }
 
-    /// The values that were set, and the defaults of the other keys.
+    /// Deserializes the merged table, using defaults for unset keys.
     pub(super) fn decode(&self) -> Result<ConfigFile, ConfigError> {
         serde_path_to_error::deserialize(self.table.clone()).map_err(|error| {
             if let ValueError::MissingKey(key) = error.inner() {
@@ -148,17 +148,16 @@ impl Entries {
         })
     }
 
-    /// Whether the key was set.
+    /// Whether the key was set explicitly.
     pub(super) fn has(&self, name: &str) -> bool {
         self.sources.contains_key(name)
     }
 
-    /// Everything that was set, by its full name.
     pub(super) fn sources(&self) -> &BTreeMap<String, ConfigSource> {
         &self.sources
     }
 
-    /// Fails with the line to add, unless the key was set.
+    /// Fails if the key is unset, suggesting a line to add.
     pub(super) fn require(&self, name: &str) -> Result<(), ConfigError> {
         if self.has(name) { Ok(()) } else { Err(self.missing(name)) }
     }
@@ -166,14 +165,14 @@ impl Entries {
     fn missing(&self, name: &str) -> ConfigError {
         let place = match name.rsplit_once('.') {
             None => "above the first section".to_owned(),
-            Some((section, _)) => format!("below `[{section}]`"),
+            Some((section, _)) => format!("under `[{section}]`"),
         };
         let example = example(name).unwrap_or_default();
         let what = format!("`{name}` is missing; add it {place}, for example `{example}`");
         ConfigError::at(self.source(name), what)
     }
 
-    /// The place where a key was set, or else its section, or else the file.
+    /// Returns where a key was set, falling back to its section and then to the file.
     pub(super) fn source(&self, name: &str) -> ConfigSource {
         match (self.sources.get(name), name.rsplit_once('.')) {
             (Some(source), _) => source.clone(),
@@ -199,8 +198,8 @@ fn validate(name: &str, source: &ConfigSource, value: &RawValue) -> Result<(), C
     Err(invalid(name, source, &why))
 }
 
-/// The keys and sections below `path`, each with its offset in the file. The recursion is limited,
-/// because the TOML parser refuses deeply nested tables.
+/// Lists the keys and sections under `path` with their file offsets. The recursion is bounded,
+/// because the TOML parser rejects deeply nested tables.
 fn items<'a>(
     path: &[&'a str],
     table: &'a DeTable<'a>,
@@ -225,7 +224,7 @@ fn line_at(file: &str, text: &str, offset: usize) -> ConfigSource {
     }
 }
 
-/// The error for a wrong value. In a file, the key has its short name.
+/// Builds the error for an invalid value. Keys set in the file are shown without their section.
 fn invalid(name: &str, source: &ConfigSource, why: &str) -> ConfigError {
     let last = name.rsplit('.').next().unwrap_or(name);
     let what = match (source, example(name)) {
@@ -236,7 +235,7 @@ fn invalid(name: &str, source: &ConfigSource, why: &str) -> ConfigError {
     ConfigError::at(source.clone(), what)
 }
 
-/// A line that sets this key; `None` if it would not show more than an error does.
+/// Returns an example line for this key, or `None` if the example would not be informative.
 fn example(name: &str) -> Option<String> {
     let key = keys::find(&name.split('.').collect_vec()).ok()?;
     let is_useful = !key.is_parameter() && key.example != "[]";

@@ -1,26 +1,26 @@
-//! An error in the configuration: where the wrong value was set, what is wrong, and what to do.
+//! Configuration errors, which state where a value was set, what is wrong, and how to fix it.
 
 use std::fmt;
 
 /// Where a value was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// A line of a file.
+    /// A position in the configuration file.
     Line {
-        /// The file, as the user named it.
+        /// The path as given by the user.
         file: String,
-        /// The line, from 1.
+        /// One-based line number.
         line: usize,
-        /// The column, from 1.
+        /// One-based column number.
         column: usize,
     },
-    /// A file, if a value is missing in it.
+    /// The file as a whole, for example when a key is missing.
     File(String),
     /// An environment variable.
     Variable(String),
-    /// The option `--set` with this key.
+    /// The `--set` option for this key.
     Flag(String),
-    /// The command line, if no single key is wrong.
+    /// The command line, for errors that do not concern a particular key.
     CommandLine,
 }
 
@@ -40,24 +40,24 @@ impl fmt::Display for ConfigSource {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{set_at}: {what}")]
 pub struct ConfigError {
-    /// Where the wrong value was set, or where the missing one belongs.
+    /// Where the invalid value was set, or where the missing one belongs.
     pub set_at: ConfigSource,
     /// What is wrong and what to do, in one line.
     pub what: String,
 }
 
 impl ConfigError {
-    /// An error about a value that was set there.
+    /// Builds an error located at `set_at`.
     #[must_use]
     pub fn at(set_at: ConfigSource, what: impl Into<String>) -> Self {
         Self { set_at, what: what.into() }
     }
 }
 
-/// How many characters of a user's text an error repeats.
+/// Maximum number of characters of user input to quote in an error.
 const QUOTED_MAX: usize = 60;
 
-/// A user's text as part of an error: on one line, and shortened if it is long.
+/// Quotes user input for an error message, escaping line breaks and truncating long text.
 pub(crate) fn quoted(text: &str) -> String {
     format!("`{}`", shortened(text))
 }

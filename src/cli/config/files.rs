@@ -1,7 +1,7 @@
-//! Reads the configuration file, and checks the paths in it.
+//! Reads the configuration file and checks the paths in it.
 //!
-//! Only this file and `credentials` read the disk. An error names the line of the configuration in
-//! which the path is set.
+//! Within `config`, only this module and `credentials` access the disk. Errors point to the line
+//! that sets the offending path.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -22,29 +22,29 @@ use super::entries::Overrides;
 use super::error::{ConfigError, ConfigSource};
 use super::{Address, Config, check, read};
 
-/// The files that are tried if the user names none.
+/// The default configuration file locations, in search order.
 pub const FILES: [&str; 2] = ["./pg_replica.toml", "/etc/pg_replica/pg_replica.toml"];
 
-/// The longest file that is read, so that a wrong path does not fill the memory.
+/// Maximum file size, so that a mistyped path cannot exhaust memory.
 const FILE_MAX: u64 = 1 << 20;
 
-/// A valid configuration, with the contents of the files that it names.
+/// A valid configuration, with the contents of the files that it refers to.
 #[derive(Clone)]
 pub struct LoadedConfig {
-    /// The configuration file.
+    /// The path that the configuration was read from.
     pub file: PathBuf,
-    /// The configuration.
+    /// The validated values, with overrides applied.
     pub config: Config,
-    /// The certificates.
+    /// The certificates for the node and for PostgreSQL.
     pub credentials: Credentials,
     /// The hash of the token in `api.token_file`; `None` if there is none.
     pub token_hash: Option<String>,
-    /// Why this is an earlier version of the file, if it is one.
+    /// A warning to display if the node fell back to the last good version of the file.
     pub notice: Option<String>,
 }
 
 impl LoadedConfig {
-    /// The second half of [`load`]: checks the paths, and reads the files that `config` names.
+    /// The second half of [`load`], which checks the paths and reads the referenced files.
     pub(super) fn of(file: PathBuf, config: Config) -> Result<Self, ConfigError> {
         check::directories(&config, &resolved)?;
         check_bin_dir(&config)?;
@@ -55,15 +55,16 @@ impl LoadedConfig {
         Ok(Self { file, config, credentials, token_hash, notice: None })
     }
 
-    /// A node has started with this file. Keeps a copy for a start after a mistake in the file.
+    /// Saves a copy of the file after a successful start, as a fallback in case a later edit breaks
+    /// it.
     pub(crate) fn keep_as_last_good(&self) {
         if let (Some(copy), Ok(text)) = (last_good_file(), fs::read(&self.file)) {
             drop(replace_file(&copy, &text));
         }
     }
 
-    /// The configuration for PostgreSQL; `None` for a witness. This searches for PostgreSQL's
-    /// programs.
+    /// Locates the PostgreSQL binaries and builds the instance configuration. Returns `None` on a
+    /// witness.
     pub fn postgres_instance(&self) -> Result<Option<PostgresInstance>, ConfigError> {
         let config = &self.config;
         let postgres = &config.postgres;
@@ -76,7 +77,9 @@ impl LoadedConfig {
             found.map_err(|error| config.error("postgres.bin_dir", error.to_string()))?;
         let user = geteuid().as_raw();
         let account = Account::named(&user.to_string()).ok_or_else(|| {
-            let why = format!("the user {user} has no name, which PostgreSQL needs; create it");
+            let why = format!(
+                "user ID {user} has no passwd entry, which PostgreSQL requires; create one"
+            );
             config.error("postgres.user", why)
         })?;
         let keep_retained = postgres.keep_retained_days;
@@ -104,8 +107,8 @@ impl LoadedConfig {
     }
 }
 
-/// Only systemd names the state directory without the configuration. Root must not read the copy,
-/// because the node's account can change it.
+/// The fallback is available only under systemd, which supplies the state directory independently
+/// of the configuration. Root must not read the copy, because the node's user can modify it.
 pub(super) fn last_good_file() -> Option<PathBuf> {
     if geteuid().is_root() {
         return None;
@@ -114,14 +117,14 @@ pub(super) fn last_good_file() -> Option<PathBuf> {
     Some(Path::new(&directory).join("last-good.toml"))
 }
 
-/// Containers and plugin mode keep the file beside the data directory.
+/// Containers and plugin mode keep the file next to the data directory.
 pub(crate) fn file_beside_data() -> Option<PathBuf> {
     let directory = sibling(Path::new(&std::env::var_os("PGDATA")?), "pg_replica");
     Some(directory.join("pg_replica.toml")).filter(|file| file.exists())
 }
 
-/// Reads a file with settings of the cluster, in TOML or JSON. An error quotes no line, because
-/// that may have a secret.
+/// Reads cluster settings from a TOML or JSON file. Errors do not quote the offending line, because
+/// it may contain a secret.
 pub(crate) fn read_settings_file(file: &Path) -> anyhow::Result<Map<String, Value>> {
     let name = file.display();
     let (text, _) = text_and_owner(file).with_context(|| name.to_string())?;
@@ -135,14 +138,14 @@ pub(crate) fn read_settings_file(file: &Path) -> anyhow::Result<Map<String, Valu
     })
 }
 
-/// A client on this host finds PostgreSQL at `localhost`, too.
+/// Includes `localhost` for the benefit of local clients.
 fn default_listen(address: &Address) -> String {
     let host = address.host();
     if address.is_loopback() { host.to_owned() } else { format!("{host}, localhost") }
 }
 
 impl Config {
-    /// Links are followed as far as their targets exist.
+    /// Lists the directories whose mounts are checked, with symlinks resolved where possible.
     pub(crate) fn disks(&self) -> Disks {
         let of_postgres = self.postgres.wal_dir.iter().chain(&self.postgres.data_dir);
         let directories = of_postgres.chain([&self.state_dir]).map(|directory| resolved(directory));
@@ -156,7 +159,7 @@ pub fn load(file: Option<&Path>, overrides: &Overrides) -> Result<LoadedConfig, 
     LoadedConfig::of(file, config)
 }
 
-/// The first half of [`load`]: it reads only the file itself. Also returns the file's owner.
+/// The first half of [`load`], which reads only the file itself. Also returns the file's owner.
 pub(super) fn read_file(
     file: Option<&Path>,
     overrides: &Overrides,
@@ -180,7 +183,7 @@ fn check_watchdog(config: &Config) -> Result<(), ConfigError> {
     let why = if !device.exists() {
         "does not exist; load a watchdog driver (`modprobe softdog` needs no special hardware)"
     } else if access(device, Access::WRITE_OK).is_err() {
-        "cannot be written by the node's user; give it to that user with a udev rule"
+        "is not writable by the user running pg_replica; grant access with a udev rule"
     } else {
         return Ok(());
     };
@@ -195,8 +198,8 @@ fn default_file() -> Result<PathBuf, ConfigError> {
         ConfigError::at(
             ConfigSource::CommandLine,
             format!(
-                "there is no configuration file {} or {}; create one with `pg_replica init`, or \
-                 name one with `--config FILE`",
+                "no configuration file found at {} or {}; create one with `pg_replica init`, or \
+                 specify one with `--config FILE`",
                 FILES[0], FILES[1]
             ),
         )
@@ -220,7 +223,7 @@ pub(super) fn text_and_owner(file: &Path) -> anyhow::Result<(String, u32)> {
     Ok((text, owner))
 }
 
-/// The path with its symbolic links resolved, as far as it exists.
+/// Resolves symlinks in the longest existing prefix of the path.
 pub(crate) fn resolved(path: &Path) -> PathBuf {
     for ancestor in path.ancestors() {
         let Ok(target) = fs::canonicalize(ancestor) else { continue };
@@ -239,14 +242,14 @@ fn check_bin_dir(config: &Config) -> Result<(), ConfigError> {
         config.error(
             "postgres.bin_dir",
             format!(
-                "{error}; correct the path, or remove the line to let the node search for \
+                "{error}; correct the path, or remove the line to let pg_replica search for \
                  PostgreSQL"
             ),
         )
     })
 }
 
-/// A new base backup is written beside the data directory and then renamed to it, which is
+/// A new base backup is written next to the data directory and then renamed to it, which is
 /// impossible if the data directory is a mount point.
 fn check_mount_point(config: &Config) -> Result<(), ConfigError> {
     let data_dir = config.postgres.data_dir.as_ref();
@@ -254,8 +257,8 @@ fn check_mount_point(config: &Config) -> Result<(), ConfigError> {
     Err(config.error(
         "postgres.data_dir",
         format!(
-            "{} is a mount point, and a new base backup could not replace it; choose a directory \
-             inside it",
+            "{} is a mount point, so a new base backup could not replace it; use a subdirectory \
+             instead",
             data_dir.display()
         ),
     ))
@@ -295,7 +298,7 @@ mod tests {
             fs::set_permissions(self.path(name), fs::Permissions::from_mode(mode)).unwrap();
         }
 
-        /// Loads a configuration of member 1 that ends with these lines. `@` stands for the
+        /// Loads a configuration for member 1 with `lines` appended. `@` expands to the test
         /// directory.
         fn load(&self, lines: &str) -> Result<LoadedConfig, ConfigError> {
             let secret =
@@ -450,7 +453,7 @@ mod tests {
         directory.assert_refused(
             "postgres.bin_dir = \"@/bin\"",
             7,
-            &["remove the line to let the node search"],
+            &["remove the line to let pg_replica search"],
         );
         directory.assert_refused(
             "guard.watchdog = \"@/dog\"",

@@ -225,16 +225,16 @@ pub enum LogFormat {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
-    /// Something failed, and an operator has to act.
+    /// Failures that require operator action.
     Error,
-    /// Something failed, and the node retries or continues without it.
+    /// Failures that the node retries or can tolerate.
     Warn,
-    /// Something changed.
+    /// State changes.
     #[default]
     Info,
     /// Details for developers.
     Debug,
-    /// Every detail.
+    /// The most verbose level.
     Trace,
 }
 
@@ -289,7 +289,7 @@ fn default_priority() -> u32 {
 }
 
 impl MemberConfig {
-    /// A data member on this host, with the ports of its node and of its PostgreSQL.
+    /// Builds a data member with the given host and ports, and defaults for everything else.
     pub fn on_host(host: &str, peers_port: u16, postgres_port: u16) -> anyhow::Result<Self> {
         let peers = value::parse_address(&host_and_port(host, peers_port))?;
         let kind = default_kind();
@@ -300,7 +300,7 @@ impl MemberConfig {
 }
 
 impl ConfigFile {
-    /// The text of the file. It leaves the defaults out, so that a later version can change them.
+    /// Renders the file. Default values are omitted so that later releases can change them.
     pub fn to_toml(&self) -> anyhow::Result<String> {
         let mut table = serde_json::to_value(self)?;
         remove_defaults(&mut table, &serde_json::to_value(Self::default())?);

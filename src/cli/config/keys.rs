@@ -1,9 +1,10 @@
-//! The names of the keys, with their descriptions and examples, as `keys.toml` has them.
+//! Looks up the key names, descriptions and examples in `keys.toml`, and suggests corrections for
+//! misspelled keys.
 //!
-//! `pg_replica init` uses that file as its template. Each of its paragraphs is a comment,
-//! followed by the name of a section or by a key with its default value, or else with an example.
-//! `N` stands for a member's number, `NAME` for a PostgreSQL parameter. Tests compare the file with
-//! [`ConfigFile`](super::ConfigFile) and with `docs/reference/configuration.md`.
+//! `keys.toml` is also the template for `pg_replica init`. Each paragraph consists of a comment
+//! followed by either a section header or a key with its default or an example value. `N` stands
+//! for a member number and `NAME` for a PostgreSQL parameter. Tests keep the file consistent with
+//! [`ConfigFile`](super::ConfigFile) and `docs/reference/configuration.md`.
 
 use std::sync::LazyLock;
 
@@ -13,32 +14,32 @@ use strsim::levenshtein;
 
 use super::error::quoted;
 
-/// What the name of every environment variable of this configuration begins with.
+/// The prefix of all configuration environment variables.
 pub(super) const PREFIX: &str = "PG_REPLICA_";
-/// Longer names are not compared with the known ones, because that would take long.
+/// Longer names get no suggestion, because computing their edit distance would be slow.
 const SUGGESTION_MAX: usize = 64;
 
 /// A section of the file.
 pub(super) struct Section {
-    /// Empty above the first section.
+    /// Empty for the top level of the file.
     pub(super) name: &'static str,
-    /// Its description, as lines of comments.
+    /// The description, as TOML comment lines.
     pub(super) about: &'static str,
     pub(super) keys: Vec<Key>,
 }
 
 /// A configuration key.
 pub(super) struct Key {
-    /// The parts of its section's name, and then its own name.
+    /// The components of the key's dotted name.
     pub(super) path: Vec<&'static str>,
     pub(super) name: &'static str,
     /// A valid value in TOML.
     pub(super) example: &'static str,
-    /// Its description, as lines of comments.
+    /// The description, as TOML comment lines.
     pub(super) about: &'static str,
 }
 
-/// The sections in the order of the file. The first one is its introduction, and has no keys.
+/// The sections in file order. The first entry is the introduction, which has no keys.
 pub(super) static SECTIONS: LazyLock<Vec<Section>> = LazyLock::new(|| {
     let mut sections: Vec<Section> = Vec::new();
     for paragraph in include_str!("keys.toml").trim_end().split("\n\n") {
@@ -57,18 +58,18 @@ pub(super) static SECTIONS: LazyLock<Vec<Section>> = LazyLock::new(|| {
 });
 
 impl Key {
-    /// Whether it stands for all PostgreSQL parameters. Their names may contain dots.
+    /// Whether this is the placeholder for PostgreSQL parameters, whose names may contain dots.
     pub(super) fn is_parameter(&self) -> bool {
         self.name == "NAME"
     }
 }
 
-/// The keys in the order of the file.
+/// Iterates over the keys in file order.
 pub(super) fn all() -> impl Iterator<Item = &'static Key> {
     SECTIONS.iter().flat_map(|section| &section.keys)
 }
 
-/// The key at this path.
+/// Looks up a key. Fails if the path is unknown or refers to a section.
 pub(super) fn find(path: &[&str]) -> Result<&'static Key> {
     let key = first_at(path)?;
     if path.len() >= key.path.len() {
@@ -79,7 +80,7 @@ pub(super) fn find(path: &[&str]) -> Result<&'static Key> {
     Err(anyhow!("`{name}` is a section, not a key; set one of its keys, such as `{example}`"))
 }
 
-/// Refuses a path below which there are no keys.
+/// Fails unless the path refers to a section.
 pub(super) fn check_section(path: &[&str]) -> Result<()> {
     let key = first_at(path)?;
     if path.len() < key.path.len() || key.is_parameter() {
@@ -87,11 +88,11 @@ pub(super) fn check_section(path: &[&str]) -> Result<()> {
     }
     let name = path.join(".");
     let Key { name: last, example, .. } = key;
-    Err(anyhow!("`{name}` is a key, not a section; write for example `{last} = {example}`"))
+    Err(anyhow!("`{name}` is a key, not a section; set it like this: `{last} = {example}`"))
 }
 
-/// The key that an environment variable sets, and its full name. `rest` is what follows the prefix.
-/// Two underscores stand for a dot in the name of a parameter.
+/// Maps an environment variable to its dotted key name. `rest` is the part after [`PREFIX`]. In a
+/// parameter name, a double underscore stands for a dot.
 pub(super) fn of_variable(rest: &str) -> Result<String> {
     ensure!(rest == rest.to_ascii_uppercase(), unknown_variable(rest));
     let lower = rest.to_ascii_lowercase();
@@ -106,7 +107,7 @@ pub(super) fn of_variable(rest: &str) -> Result<String> {
     found.with_context(|| unknown_variable(rest))
 }
 
-/// The key at this path, or the first one below it.
+/// Returns the key at this path or, for a section, its first key.
 fn first_at(path: &[&str]) -> Result<&'static Key> {
     let pattern = match path {
         ["members", number, rest @ ..] => {
@@ -122,7 +123,7 @@ fn first_at(path: &[&str]) -> Result<&'static Key> {
     all().find(|key| key.path.starts_with(&pattern)).with_context(|| unknown_key(path, &pattern))
 }
 
-/// A number with leading zeros is refused, because `[members.1]` and `[members.01]` would be the
+/// Leading zeros are rejected, because `[members.1]` and `[members.01]` would be the
 /// same member.
 fn check_member_number(text: &str) -> Result<()> {
     match text.parse::<u32>() {
@@ -144,7 +145,7 @@ fn check_parameter_name(name: &str) -> Result<()> {
         return Ok(());
     }
     let shown = quoted(&format!("postgres.parameters.{name}"));
-    Err(anyhow!("{shown} is not a valid name of a PostgreSQL parameter; correct it"))
+    Err(anyhow!("{shown} is not a valid PostgreSQL parameter name"))
 }
 
 fn unknown_key(path: &[&str], pattern: &[&str]) -> String {
@@ -157,13 +158,13 @@ fn unknown_key(path: &[&str], pattern: &[&str]) -> String {
         }
         Some(near) => format!("did you mean `{near}`?"),
         None if here.is_empty() => "remove it, or see docs/reference/configuration.md".into(),
-        None => format!("the keys here are {here}"),
+        None => format!("valid keys at this level are {here}"),
     };
     format!("unknown key {}; {remedy}", quoted(&path.join(".")))
 }
 
-/// The known name that the user probably meant. A name with one wrong letter comes first, then the
-/// same key in another section, then a name with a few wrong letters.
+/// Guesses the intended key. In order of preference, the guess is a name that differs by one
+/// character, the same key in another section, or a name that differs by a few characters.
 fn nearest(path: &[&str]) -> Option<String> {
     let name = Some(path.join(".")).filter(|name| name.len() <= SUGGESTION_MAX)?;
     let last = *path.last()?;

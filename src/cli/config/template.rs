@@ -1,4 +1,5 @@
-//! The commented file that `pg_replica init` writes. It is `keys.toml` with a member's values.
+//! Generates the commented file for `pg_replica init` by filling a member's values into
+//! `keys.toml`.
 
 use std::collections::BTreeMap;
 
@@ -9,26 +10,26 @@ use super::format::host_and_port;
 use super::keys::{SECTIONS, Section};
 use super::{API_PORT, PEERS_PORT, POSTGRES_PORT};
 
-/// How many members are listed if the user named no hosts.
+/// Number of members to list if no hosts were given.
 const MEMBERS: u64 = 3;
 
-/// What the user said about the node for which a file is written.
+/// The user's choices for a generated configuration file.
 #[derive(Clone, Debug)]
 pub struct TemplateInput {
     /// The cluster's name.
     pub cluster: String,
-    /// The member's number. If it is higher than the number of first members, the node joins an
-    /// existing cluster.
+    /// The member number. If it exceeds the initial member count, the member joins an existing
+    /// cluster.
     pub member: u64,
-    /// The hosts of the first members in the order of their numbers, or only the own host of a node
-    /// that joins. If it is empty, the file lists three members on one host. `NAME=HOST` also names
-    /// the member.
+    /// The initial members' hosts, ordered by member number, or just the local host when joining.
+    /// If the list is empty, three members share one host. An entry of the form `NAME=HOST` also
+    /// sets the member's name.
     pub hosts: Vec<String>,
-    /// For a node that joins: the numbers and hosts of present members.
+    /// The numbers and hosts of existing members, when joining.
     pub present: BTreeMap<u64, String>,
     /// The networks from which clients may connect.
     pub clients: Vec<String>,
-    /// When a commit is acknowledged; `None`: the file does not set it.
+    /// The replication mode, or `None` to leave it unset.
     pub mode: Option<Mode>,
 }
 
@@ -51,7 +52,7 @@ impl TemplateInput {
         }
     }
 
-    /// The name that a member was given, and its host.
+    /// Returns a member's explicit name, if any, and its host.
     fn host_of(&self, number: u64) -> Option<(Option<&str>, &str)> {
         let at = if self.joins() { 0 } else { usize::try_from(number - 1).ok()? };
         let host = self.present.get(&number).or(self.hosts.get(at))?;
@@ -69,7 +70,7 @@ impl TemplateInput {
         format!("\"{}\"", host_and_port(host, port))
     }
 
-    /// Lines for `pg_hba.conf`. A new database already has those for clients on the host itself.
+    /// Builds the `pg_hba.conf` rules for remote clients. A new database already has local rules.
     fn hba(&self) -> String {
         let line = |net: &String| format!("\"hostssl all all {net} scram-sha-256\"");
         format!("[{}]", self.clients.iter().map(line).format(", "))
@@ -105,7 +106,7 @@ impl TemplateInput {
             }
             values.insert("tls.key".into(), format!("\"/etc/pg_replica/tls/n{member}.key\""));
             values.insert("postgres.socket_dir".into(), "\"/var/run/postgresql\"".into());
-            // A member that joins gets the rules from the cluster.
+            // A joining member gets the rules from the cluster.
             if !self.joins() {
                 values.insert("settings.hba".into(), self.hba());
             }
@@ -122,14 +123,15 @@ impl TemplateInput {
     }
 }
 
-/// The text of the file. It is a valid configuration if the networks are.
+/// Renders the file. The result is a valid configuration provided that the client networks are
+/// valid.
 #[must_use]
 pub fn template(input: &TemplateInput) -> String {
     render(input, &input.values())
 }
 
-/// The file of a member that joins: the settings of the valid file `model`, without what belongs to
-/// that member, its host or the first start of the cluster.
+/// Renders the file for a joining member, based on an existing member's valid file, `model`. Keys
+/// that are specific to that member, to its host or to the bootstrap are not copied.
 pub(crate) fn for_new_member(model: &str, input: &TemplateInput) -> String {
     const OWN: [&str; 10] = [
         "member",
@@ -154,7 +156,7 @@ pub(crate) fn for_new_member(model: &str, input: &TemplateInput) -> String {
     render(input, &values)
 }
 
-/// Collects the keys of a table by their full names, with their values as TOML.
+/// Flattens a table into dotted key names and TOML-formatted values.
 fn flatten(prefix: &str, table: &toml::Table, values: &mut BTreeMap<String, String>) {
     for (key, value) in table {
         match value.as_table() {
@@ -174,7 +176,7 @@ fn render(input: &TemplateInput, values: &BTreeMap<String, String>) -> String {
             name => vec![name.to_owned()],
         };
         paragraphs.push(render_section(section, &names[0], values));
-        // Only the first member's section has descriptions, and keys that are not set.
+        // Descriptions and commented-out keys appear only in the first member's section.
         for name in &names[1..] {
             let lines = section.keys.iter().filter_map(|key| line(name, key.name, values));
             paragraphs.push(format!("[{name}]\n{}", lines.format("\n")));
@@ -183,7 +185,7 @@ fn render(input: &TemplateInput, values: &BTreeMap<String, String>) -> String {
     paragraphs.join("\n\n") + "\n"
 }
 
-/// A section under this name, with all of its keys and their descriptions.
+/// Renders a section with all of its keys and their descriptions.
 fn render_section(section: &Section, name: &str, values: &BTreeMap<String, String>) -> String {
     let mut keys = section.keys.iter().map(|key| {
         let text = if key.is_parameter() {

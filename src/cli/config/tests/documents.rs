@@ -1,4 +1,4 @@
-//! `keys.toml` agrees with the struct, the documents and the template.
+//! Checks that `keys.toml` matches the structs, the reference manual and the generated template.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::*;
 
 const REQUIRED: [&str; 4] = ["cluster", "member", "state_dir", "members.N.peers"];
 
-/// The fields of the struct, with the values of a file that sets as few keys as possible.
+/// Returns every configuration field with its default value.
 fn fields() -> Value {
     let member: MemberConfig = serde_json::from_value(json!({ "peers": "host:1" })).unwrap();
     let mut fields = json!(ConfigFile::default());
@@ -202,7 +202,7 @@ fn the_template_is_valid_with_every_commented_key_set() {
     });
     let is_key = |line: &str| {
         let name = line.strip_prefix("# ").and_then(|rest| rest.split_once(" = "));
-        // This template has the secret, which is the alternative to these files.
+        // The template sets `secret_file`, which cannot be combined with these keys.
         let name = name.filter(|(name, _)| !["ca", "cert", "key"].contains(name));
         name.is_some_and(|(name, _)| name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
     };

@@ -1,14 +1,14 @@
-//! Wrong configurations. Each snapshot has a group of them: the change to `VALID`, the place that
-//! the error names (for a file with the text of that line), and the error.
+//! Snapshot tests for invalid configurations. Each case shows the change made to `VALID`, the
+//! reported location with its source line, and the error message.
 
 use super::*;
 
-/// Wrong configurations and their errors, as the text of a snapshot.
+/// Accumulates invalid configurations and their errors as snapshot text.
 #[derive(Default)]
 struct Errors(String);
 
 impl Errors {
-    /// Changes `VALID`.
+    /// Adds a case that replaces the first occurrence of `old` in `VALID`.
     #[track_caller]
     fn replace(self, old: &str, new: &str) -> Self {
         assert!(VALID.contains(old), "{old} is not in the valid configuration");
@@ -226,7 +226,7 @@ fn a_wrong_variable_or_option_is_named() {
         .variable("PG_REPLICA_TLS_CA", "")
         .variable("PG_REPLICA_POSTGRES_USER", " ")
         .variable("PG_REPLICA_POSTGRES_HBA", "local all all peer")
-        // The value is valid, but not together with the others.
+        // This value is valid in isolation, but is not in the member list.
         .variable("PG_REPLICA_MEMBER", "7")
         .option("member=0")
         .option("postgres.datadir=/d")

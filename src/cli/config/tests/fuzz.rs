@@ -1,5 +1,5 @@
-//! Thousands of damaged files. Each gives a valid configuration or an error of one line, and never
-//! a panic.
+//! Fuzz tests: corrupted input must produce a valid configuration or a one-line error, never a
+//! panic.
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -9,7 +9,7 @@ use super::*;
 const FILES_TRIED: usize = 12_000;
 const OVERRIDES_TRIED: usize = 4_000;
 
-/// Texts that are inserted at random places.
+/// Fragments to insert at random positions.
 const SNIPPETS: &[&str] = &[
     "[",
     "]",
@@ -105,7 +105,7 @@ fn a_damaged_file_is_accepted_or_refused_with_one_line() {
             }
         }
     }
-    // If most files were still valid, this test would show little.
+    // If most files were still valid, this test would prove little.
     assert!(refused > FILES_TRIED / 2, "{refused}");
 }
 

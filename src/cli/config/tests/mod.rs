@@ -1,4 +1,4 @@
-//! Valid configurations, wrong ones, the documents, and thousands of damaged files.
+//! Tests of valid configurations, and helpers shared with the other configuration tests.
 
 mod documents;
 mod errors;
@@ -65,7 +65,7 @@ fn read_with(variables: &[(&str, &str)], flags: &[&str]) -> Result<Config, Confi
     read("node.toml", VALID, &overrides(variables, flags)?)
 }
 
-/// The name of a key, for member 2 and for the parameter `work_mem`.
+/// Returns a key's dotted name, substituting member 2 and `work_mem` for the placeholders.
 fn name_of(key: &keys::Key) -> String {
     key.path.join(".").replace("NAME", "work_mem").replace('N', "2")
 }
@@ -106,7 +106,7 @@ fn every_value_of_a_file_is_read() {
 
 /// The scripts in `ci` and `chaos/actions` edit such files line by line.
 #[test]
-fn a_written_file_has_sections_and_no_defaults_and_means_the_same() {
+fn a_generated_file_has_sections_omits_defaults_and_round_trips() {
     let config = valid();
     let text = config.to_toml().unwrap();
     assert_eq!(*read_text(&text).unwrap(), *config);
@@ -178,7 +178,7 @@ fn a_node_that_joins_names_a_member_and_bootstraps_nothing() {
         members.4 = { peers = "127.0.0.1:7404", postgres = "127.0.0.1:5436" }
         postgres = { data_dir = "/d" }
     "#;
-    assert!(read_text(text).unwrap_err().to_string().contains("add a present member"));
+    assert!(read_text(text).unwrap_err().to_string().contains("add an existing member"));
     let config =
         read_text(&format!("{text}members.1 = {{ peers = '127.0.0.1:1', kind = 'witness' }}"))
             .unwrap();
@@ -202,7 +202,7 @@ fn a_variable_overrides_the_file_and_an_option_overrides_the_variable() {
 }
 
 #[test]
-fn a_wrong_value_is_refused_also_if_it_is_overridden() {
+fn an_invalid_value_is_rejected_even_if_it_is_overridden() {
     for (key, right) in [("settings.mode", "async"), ("members.1.peers", "127.0.0.1:7401")] {
         let wrong = "x".repeat(1_000);
         let right = format!("{key}={right}");
@@ -267,7 +267,7 @@ fn a_configuration_may_consist_of_variables_alone() {
         ("PG_REPLICA_TLS_SECRET_FILE", "/p"),
     ];
     let config = read("/dev/null", "", &overrides(&variables, &[]).unwrap()).unwrap();
-    assert!(config.warnings()[0].contains("tolerates no failure"));
+    assert!(config.warnings()[0].contains("cannot tolerate any failure"));
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn tokens_without_tls_from_other_hosts_cause_a_warning() {
     assert!(warnings[0].contains("10.0.0.1:8008 accepts tokens without TLS"), "{warnings:?}");
     let config = format!("{text}[peers]\nlisten = \"127.0.0.1:7401\"\n");
     let warnings = read_text(&config).unwrap().warnings();
-    assert!(warnings.iter().any(|warning| warning.contains("listens only at 127.0.0.1:7401")));
+    assert!(warnings.iter().any(|warning| warning.contains("listens only on 127.0.0.1:7401")));
 }
 
 #[test]
