@@ -1,6 +1,7 @@
 /*
- * Hooks into a session's connection. They are declared in libpq/libpq.h and libpq/auth.h, which
- * need the headers of Kerberos. They are the same in PostgreSQL 14 to 18.
+ * Hooks for a session's client connection. The declarations are copied from libpq/libpq.h and
+ * libpq/auth.h, because including those files would require the Kerberos headers. They are
+ * identical in PostgreSQL 14 to 18.
  */
 #ifndef PG_REPLICA_CLIENT_HOOKS_H
 #define PG_REPLICA_CLIENT_HOOKS_H

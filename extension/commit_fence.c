@@ -1,14 +1,15 @@
 /*
- * The commit fence: a server without a lease confirms no commit.
+ * The commit fence, which prevents a server without a lease from acknowledging commits.
  *
  * The lease is checked twice. Before the commit record is written, a missing lease is an ordinary
- * error. But the lease can also end while the transaction commits, for example because all
- * processes were frozen. Nothing may raise an error then, so the second check is where the result
- * is sent to the client: instead of the result, the client gets an error that says that the outcome
- * is unknown, and the session ends.
+ * error. However, the lease can also expire during the commit, for example because all processes
+ * were frozen. It is too late to abort at that point, so the second check runs when the result is
+ * sent to the client. The client then receives an error saying that the outcome is unknown, and the
+ * session is terminated.
  *
- * The second check also covers a commit whose wait for a standby was cancelled. PostgreSQL would
- * report it as successful, although a failover can lose it (confirmation.c).
+ * The second check also covers a commit whose wait for synchronous replication was cancelled.
+ * PostgreSQL would report success, even though a failover could lose the commit (see
+ * confirmation.c).
  */
 #include "postgres.h"
 
@@ -26,19 +27,19 @@
 
 bool		commit_fence = true;
 
-/* Whether the next result that this session sends confirms a commit. */
+/* Whether the next result sent by this session acknowledges a commit. */
 static bool confirms_commit;
 
-/* Whether the wait of that commit for standbys was cancelled. */
+/* Whether that commit's wait for synchronous replication was cancelled. */
 static bool wait_cancelled;
 
-/* Whether this session began without a lease, and was made read-only. */
+/* Whether this session was made read-only because the server had no lease at login. */
 static bool began_without_lease;
 
-/* Whether ReadyForQuery, the last message about a commit, waits to be sent. */
+/* Whether the ReadyForQuery that follows the commit is still in the send buffer. */
 static bool ready_is_unsent;
 
-/* Whether CommandComplete was put into the buffer after that commit. It may not have been sent. */
+/* Whether a CommandComplete has been buffered since the commit, and may still be unsent. */
 static bool success_is_buffered;
 
 static const PQcommMethods *usual_methods;
@@ -59,8 +60,9 @@ refuse(void)
 {
 	ereport(ERROR,
 			(errcode(ERRCODE_READ_ONLY_SQL_TRANSACTION),
-			 errmsg("cannot commit: this server has no valid lease, and another one may be the primary"),
-			 errhint("Connect again with target_session_attrs=read-write.")));
+			 errmsg("cannot commit because this server has no valid lease"),
+			 errdetail("Another member may have become the primary."),
+			 errhint("Reconnect with target_session_attrs=read-write.")));
 }
 
 static inline bool
@@ -69,7 +71,7 @@ may_not_confirm(void)
 	return confirms_commit && commit_fence && (wait_cancelled || !has_lease());
 }
 
-/* What PostgreSQL does when a client has vanished: the session ends as soon as that is safe. */
+/* Simulates a lost client connection, so that the session exits at the next safe point. */
 static int
 end_session(void)
 {
@@ -105,16 +107,17 @@ checked_putmessage(char type, const char *message, size_t length)
 	bool		is_result = type == 'C' || type == 'Z';
 
 	/*
-	 * PostgreSQL sends the buffer as soon as it is full, so everything that follows a success is
-	 * checked. Before that, an early check only allows a better error than a closed connection. It is
-	 * worth its time if the commit has waited for a disk.
+	 * PostgreSQL flushes the send buffer whenever it fills up, so once a success message is
+	 * buffered, every later message must be checked. Until then, checking here rather than at the
+	 * flush merely gives the client a proper error instead of a closed connection. That is only
+	 * worth the overhead if the commit has already waited for the disk.
 	 */
 	bool		is_checked_later = type == 'C' && !success_is_buffered && !wait_cancelled &&
 		synchronous_commit == SYNCHRONOUS_COMMIT_OFF;
 
 	if (!is_checked_later && may_not_confirm())
 	{
-		/* An error message would be sent after what is in the buffer. */
+		/* Sending an error would also flush any buffered success message. */
 		if (!is_result || success_is_buffered || CritSectionCount > 0 || IsTransactionState())
 			return end_session();
 		confirms_commit = false;
@@ -122,9 +125,9 @@ checked_putmessage(char type, const char *message, size_t length)
 				(errcode(ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN),
 				 wait_cancelled ?
 				 errmsg("the wait for a standby was cancelled during the commit") :
-				 errmsg("the lease of this server ended during the commit"),
-				 errdetail("The transaction is committed here, but a failover may lose it."),
-				 errhint("Connect to the primary again, and check whether its changes are there.")));
+				 errmsg("this server's lease expired during the commit"),
+				 errdetail("The transaction has committed locally, but might be lost in a failover."),
+				 errhint("Reconnect to the primary and check whether the transaction took effect.")));
 	}
 	ready_is_unsent = ready_is_unsent || (confirms_commit && type == 'Z');
 	success_is_buffered = success_is_buffered || (confirms_commit && type == 'C');
@@ -141,8 +144,8 @@ checked_putmessage_noblock(char type, const char *message, size_t length)
 }
 
 /*
- * A transaction has committed, with the WAL up to `end`. From now on the session checks what it
- * sends. The success of earlier commits, in the same query or procedure, may not have been sent yet.
+ * Starts checking outgoing messages after a commit whose WAL ends at `end`. The results of earlier
+ * commits in the same query or procedure may still be unsent.
  */
 static void
 check_result(XLogRecPtr end, bool is_commit)
@@ -171,12 +174,15 @@ check_result(XLogRecPtr end, bool is_commit)
 static void
 before_commit(bool has_xid)
 {
-	/* An INSERT can meet a row that became visible after its start. SET and SHOW take no snapshot. */
+	/*
+	 * An INSERT can conflict with a row that became visible after the statement started, so wait
+	 * again here. SET and SHOW are exempt because they take no snapshot.
+	 */
 	if (FirstSnapshotSet)
 		await_visible_commits();
 	if (has_xid && must_refuse())
 		refuse();
-	/* A transaction that has written no WAL does not wait, for example one with temporary tables. */
+	/* A transaction that wrote no WAL (say, only to temporary tables) does not wait for standbys. */
 	if (has_xid && XactLastRecEnd != 0)
 		begin_confirmed_commit();
 }
@@ -189,14 +195,14 @@ on_transaction(XactEvent event, void *unused)
 	if (has_xid && event == XACT_EVENT_COMMIT)
 		check_result(XactLastCommitEnd, true);
 	else if (has_xid && event == XACT_EVENT_PREPARE)
-		/* Its end is not known any more, but its record begins here. */
+		/* The end of the PREPARE record is no longer available, so use its start. */
 		check_result(ProcLastRecPtr + 1, false);
 	end_confirmed_commit();
 	if (commit_fence && (event == XACT_EVENT_PRE_COMMIT || event == XACT_EVENT_PRE_PREPARE))
 		before_commit(has_xid);
 }
 
-/* Changes the default for sessions that have not chosen another one. */
+/* Changes only the default, so that an explicit setting still takes precedence. */
 static void
 set_read_only(const char *value)
 {
@@ -204,8 +210,8 @@ set_read_only(const char *value)
 }
 
 /*
- * A session that begins without a lease is read-only, as on a standby. libpq notices that and
- * connects to the next host if it needs to write.
+ * A session that starts while the server has no lease is read-only, as on a standby. With
+ * target_session_attrs=read-write, libpq detects this and tries the next host.
  */
 static void
 on_authentication(struct Port *port, int status)
@@ -219,7 +225,7 @@ on_authentication(struct Port *port, int status)
 	}
 }
 
-/* Once there is a lease, such a session can write: from the next transaction on. */
+/* Makes such a session writable again, starting with its first transaction under a valid lease. */
 static void
 allow_writes_again(void)
 {
@@ -235,7 +241,7 @@ static void
 on_executor_start(QueryDesc *query, int flags)
 {
 	allow_writes_again();
-	/* The query has its snapshot by now. */
+	/* The query has already taken its snapshot. */
 	if (commit_fence)
 		await_visible_commits();
 	if (next_executor_start)
@@ -264,7 +270,10 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 		ends_prepared = commit_fence && (is_commit || kind == TRANS_STMT_ROLLBACK_PREPARED);
 		if (ends_prepared)
 		{
-			/* The error "does not exist" would tell a retry that its first attempt has succeeded. */
+			/*
+			 * A retrying client would take "does not exist" to mean that its first attempt
+			 * succeeded.
+			 */
 			await_visible_commits();
 			if (must_refuse())
 				refuse();
@@ -273,7 +282,10 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 	}
 	else if (!IsA(statement, VariableSetStmt) && must_refuse() && !RecoveryInProgress())
 	{
-		/* DROP DATABASE, for example, deletes files before it commits. */
+		/*
+		 * A check at commit would be too late for commands like DROP DATABASE, which delete files
+		 * first.
+		 */
 		was_writable = !XactReadOnly;
 		XactReadOnly = true;
 	}
@@ -294,7 +306,7 @@ define_commit_fence_setting(void)
 {
 	DefineCustomBoolVariable("pg_replica.commit_fence",
 							 "Refuses commits while this server has no lease.",
-							 "Turn it off for repairs only: without it, two servers may accept writes.",
+							 "Disable this only for repairs, because two servers could then accept writes.",
 							 &commit_fence, true, PGC_SUSET, 0, NULL, NULL, NULL);
 }
 

@@ -1,8 +1,8 @@
-/* The commit fence: a server without a lease confirms no commit. */
+/* The commit fence, which prevents a server without a lease from acknowledging commits. */
 #ifndef PG_REPLICA_COMMIT_FENCE_H
 #define PG_REPLICA_COMMIT_FENCE_H
 
-/* The setting pg_replica.commit_fence. */
+/* GUC variable for pg_replica.commit_fence. */
 extern bool commit_fence;
 
 extern void define_commit_fence_setting(void);

@@ -1,11 +1,12 @@
 /*
- * Commit markers: how the next primary knows what a request has committed.
+ * Commit markers, which let a new primary determine what an interrupted request committed.
  *
- * Before a routed session commits, it writes a marker to the WAL, with its key and the number of the
- * request. The marker precedes the commit record, so every server that has the commit has the marker.
+ * Before a routed session commits, it writes a WAL record containing its key and the request
+ * number. This marker precedes the commit record, so any server that has the commit also has the
+ * marker.
  *
- * The transaction ID alone would not do. The router may never have received it, and the next primary
- * uses the IDs of lost transactions again.
+ * The transaction ID alone would not be enough, because the router may never have received it, and
+ * because the new primary reuses the IDs of lost transactions.
  */
 #include "router.h"
 
@@ -18,20 +19,20 @@
 #include "catalog/pg_control.h"
 #include "miscadmin.h"
 
-/* A search reads at most so much WAL, which takes a few seconds. */
+/* Maximum amount of WAL to search. Reading this much takes a few seconds. */
 #define SEARCH_BYTES_MAX (UINT64CONST(1) << 30)
 
 typedef struct
 {
 	uint64		key;
 	uint64		request;
-	/* A client chooses its key, and so could name the session of another role. */
+	/* Clients choose their own keys, so the key alone could match another role's session. */
 	Oid			role;
 	Oid			database;
 	uint8		committed;
 } Marker;
 
-/* Without the padding at the end. A later release may append fields, and add outcomes. */
+/* Excludes trailing padding. A later release may append fields or add outcomes. */
 #define MARKER_BYTES (offsetof(Marker, committed) + 1)
 
 void
@@ -45,8 +46,9 @@ write_commit_marker(uint64 key, uint64 request, Committed committed)
 }
 
 /*
- * The first record that begins on the page of `from`, or on a later one; `end` if there is none.
- * `from` may be anywhere in a record. (PostgreSQL 14 has no XLogFindNextRecord() in the server.)
+ * Returns the first record that starts on or after the page containing `from`, or `end` if there is
+ * none. `from` may point into the middle of a record. (In PostgreSQL 14, XLogFindNextRecord() is
+ * not available to the backend.)
  */
 static XLogRecPtr
 first_record(XLogReaderState *reader, XLogRecPtr from, XLogRecPtr end)
@@ -73,8 +75,9 @@ first_record(XLogReaderState *reader, XLogRecPtr from, XLogRecPtr end)
 }
 
 /*
- * What this request of a session on an earlier server has committed. The WAL had reached `from`
- * before the request was sent. Raises an error if the WAL cannot be read.
+ * Determines what the given request committed on the session's previous server. `from` is an LSN
+ * that the WAL had already reached when the request was sent. Raises an error if the WAL cannot be
+ * read.
  */
 Committed
 find_commit(uint64 key, uint64 request, XLogRecPtr from)
@@ -106,13 +109,13 @@ find_commit(uint64 key, uint64 request, XLogRecPtr from)
 
 			CHECK_FOR_INTERRUPTS();
 			if (reader->EndRecPtr > from + SEARCH_BYTES_MAX)
-				elog(ERROR, "more than 1 GB of WAL was written since the request began");
+				elog(ERROR, "more than 1 GB of WAL has been written since the request started");
 			if (XLogReadRecord(reader, &problem) == NULL)
-				elog(ERROR, "cannot read the WAL: %s", problem ? problem : "it ends too early");
+				elog(ERROR, "could not read WAL: %s", problem ? problem : "unexpected end of WAL");
 			if (XLogRecGetRmid(reader) != RM_XLOG_ID || reader->ReadRecPtr < from)
 				continue;
 			kind = XLogRecGetInfo(reader) & ~XLR_INFO_MASK;
-			/* A promotion or a restart. The session has written nothing after it. */
+			/* The session cannot have written anything after a promotion or a restart. */
 			if (kind == XLOG_END_OF_RECOVERY || kind == XLOG_CHECKPOINT_SHUTDOWN)
 				break;
 			if (kind != XLOG_NOOP || XLogRecGetDataLen(reader) < MARKER_BYTES)
@@ -128,7 +131,7 @@ find_commit(uint64 key, uint64 request, XLogRecPtr from)
 	}
 	PG_FINALLY();
 	{
-		/* It closes the reader's file. */
+		/* This also closes the open WAL segment. */
 		XLogReaderFree(reader);
 	}
 	PG_END_TRY();

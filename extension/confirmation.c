@@ -1,9 +1,13 @@
 /*
- * Commits that are visible although the standbys have not confirmed them (I3).
+ * Handles commits that become visible before the standbys have confirmed them (invariant I3).
  *
- * PostgreSQL hides a commit while it waits for standbys. But the wait also ends if it is cancelled,
- * or if somebody clears synchronous_standby_names. A failover can lose such a commit, so nobody may
- * rely on it: neither its own client, nor a retry that finds the row and therefore writes nothing.
+ * PostgreSQL keeps a commit invisible while it waits for synchronous replication, but stops waiting
+ * if the query is cancelled or synchronous_standby_names is cleared. A failover can lose such a
+ * commit, so no client must be allowed to rely on it.
+ *
+ * That includes other sessions. Suppose a client times out, cancels its INSERT, and retries on a
+ * new connection with ON CONFLICT DO NOTHING. The retry finds the row and writes nothing, so
+ * PostgreSQL would report success immediately, even though the row exists only on the primary.
  */
 #include "confirmation.h"
 
@@ -20,17 +24,17 @@
 #include "utils/guc.h"
 #include "utils/wait_event.h"
 
-/* How often a waiting session looks at the confirmations, and when it tells its client why it waits. */
+/* Polling interval of a waiting session, and the delay before it sends its client a notice. */
 #define POLL_MS 10
 #define EXPLAIN_AFTER_MS 2000
 
-/* In shared memory: the end of the last commit that became visible without its confirmation. */
+/* End LSN of the latest commit that became visible while unconfirmed. In shared memory. */
 static pg_atomic_uint64 *unconfirmed_end;
 
 /* Whether this session is in a commit that has to wait for standbys. */
 static bool must_wait;
 
-/* The value of log_min_messages outside of that commit. */
+/* Saved log_min_messages, to be restored after the commit. */
 static int	usual_log_level;
 
 static emit_log_hook_type next_emit_log;
@@ -42,7 +46,10 @@ static emit_log_hook_type next_emit_log;
 #define STANDBYS_DEFINED (*(volatile uint8 *) &WalSndCtl->sync_standbys_defined)
 #endif
 
-/* Whether this server, which may be older or newer than the headers, has the flags. */
+/*
+ * Whether the running server uses flags. Its minor version may differ from the one we were built
+ * for.
+ */
 static bool has_flags;
 
 static bool
@@ -61,7 +68,10 @@ are_standbys_defined(void)
 	return (has_flags ? STANDBYS_DEFINED & 2 : STANDBYS_DEFINED) != 0;
 }
 
-/* Whether commits of this session need standbys. Only the node can end that, through the lease file. */
+/*
+ * Whether this session's commits must be confirmed by standbys. Clearing synchronous_standby_names
+ * does not lift the requirement until the node has also cleared it in the lease file.
+ */
 static bool
 needs_standbys(void)
 {
@@ -80,7 +90,10 @@ note_unconfirmed(XLogRecPtr end)
 {
 	uint64		known = pg_atomic_read_u64(unconfirmed_end);
 
-	/* The node's sessions are walsenders. It repeats a write to its event log that it has given up. */
+	/*
+	 * Skip the node's own sessions, which are walsenders. The node retries abandoned event log
+	 * writes.
+	 */
 	if (am_walsender)
 		return;
 	while (known < end && !pg_atomic_compare_exchange_u64(unconfirmed_end, &known, end))
@@ -93,13 +106,16 @@ on_log_message(ErrorData *error)
 	/* PostgreSQL warns when it cancels a wait. No other hook runs before the commit becomes visible. */
 	if (must_wait && error->elevel == WARNING)
 		note_unconfirmed(MyProc->waitLSN);
-	/* "Duplicate key" would tell a retry that its row is stored. An error cannot wait for standbys. */
+	/*
+	 * A retrying client would take "duplicate key" to mean that its row is safely stored. We cannot
+	 * wait for standbys while reporting an error, so turn it into a retryable one.
+	 */
 	if (error->elevel == ERROR && error->sqlerrcode == ERRCODE_UNIQUE_VIOLATION && needs_standbys() &&
 		!is_confirmed(pg_atomic_read_u64(unconfirmed_end), SYNC_REP_WAIT_FLUSH))
 	{
 		error->sqlerrcode = ERRCODE_T_R_SERIALIZATION_FAILURE;
 		error->message = pstrdup("the conflicting row may belong to a commit that no standby has confirmed");
-		error->hint = pstrdup("Repeat the transaction.");
+		error->hint = pstrdup("Retry the transaction.");
 	}
 	if (next_emit_log)
 		next_emit_log(error);
@@ -137,12 +153,12 @@ lacks_confirmation(XLogRecPtr end, bool is_commit)
 
 	if (synchronous_commit == SYNCHRONOUS_COMMIT_REMOTE_WRITE)
 		mode = SYNC_REP_WAIT_WRITE;
-	/* PostgreSQL waits for the replay of commits only. */
+	/* PostgreSQL honours remote_apply only for commit records. */
 	else if (synchronous_commit == SYNCHRONOUS_COMMIT_REMOTE_APPLY && is_commit)
 		mode = SYNC_REP_WAIT_APPLY;
 	if (!must_wait || is_confirmed(end, mode))
 		return false;
-	/* While PostgreSQL holds this lock, it may be ending all waits because there are no standbys. */
+	/* The lock holder may be releasing all waiters because synchronous replication was disabled. */
 	LWLockAcquire(SyncRepLock, LW_SHARED);
 	lacks = needs_standbys() && !is_confirmed(end, mode);
 	LWLockRelease(SyncRepLock);
@@ -168,7 +184,7 @@ await_visible_commits(void)
 			return;
 		if (waited_ms == EXPLAIN_AFTER_MS)
 			ereport(NOTICE,
-					(errmsg("waiting until a standby has confirmed an interrupted commit of another session"),
+					(errmsg("waiting for a standby to confirm another session's interrupted commit"),
 					 errhint("To read rows that a failover could lose, run SET synchronous_commit = local.")));
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, POLL_MS, WAIT_EVENT_SYNC_REP);
 		ResetLatch(MyLatch);

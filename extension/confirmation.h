@@ -1,4 +1,4 @@
-/* Whether the standbys have confirmed a commit, and the commits that a transaction has seen. */
+/* Tracks whether the standbys have confirmed a session's own commits and those it has seen. */
 #ifndef PG_REPLICA_CONFIRMATION_H
 #define PG_REPLICA_CONFIRMATION_H
 
@@ -13,7 +13,7 @@ extern bool are_standbys_defined(void);
 extern void begin_confirmed_commit(void);
 extern void end_confirmed_commit(void);
 
-/* Between them: whether the session went on without the confirmation of its WAL up to `end`. */
+/* Whether the wait ended before WAL up to `end` was confirmed. Call between the two functions above. */
 extern bool lacks_confirmation(XLogRecPtr end, bool is_commit);
 
 /* Waits until the standbys have confirmed every commit that this session may have seen. */

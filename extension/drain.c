@@ -1,8 +1,9 @@
 /*
- * The drain before a planned shutdown: routed sessions finish their transactions and begin no new
- * one. Their routers send the waiting requests to the next primary.
+ * Drains routed sessions before a planned shutdown. Open transactions may finish, but new ones are
+ * blocked, and the routers resend the blocked requests to the next primary.
  *
- * Other sessions are left alone. They lose their connection in any case, and would only wait longer.
+ * Direct sessions are not drained. They will be disconnected anyway, so blocking them would only
+ * lengthen their outage.
  */
 #include "router.h"
 
@@ -19,12 +20,12 @@
 
 #define MILLISECOND UINT64CONST(1000000)
 
-/* How long new transactions still wait after a drain. If no shutdown has come by then, they go on. */
+/* How long new transactions stay blocked after a drain. They resume if no shutdown follows. */
 #define SHUTDOWN_WAIT_MS 3000
 
 typedef struct
 {
-	/* No routed session begins a transaction before this time of boot_time(). */
+	/* Routed sessions cannot start transactions until boot_time() reaches this value. */
 	pg_atomic_uint64 closed_until;
 	pg_atomic_uint32 open_transactions;
 	uint64		start_id;
@@ -33,7 +34,7 @@ typedef struct
 static Shared *shared;
 static int	drain_timeout_ms = 2000;
 
-/* Whether this session counts in open_transactions. */
+/* Whether this session is included in open_transactions. */
 static bool is_counted;
 
 static shmem_startup_hook_type next_startup;
@@ -54,7 +55,7 @@ is_closed(void)
 	return until != 0 && boot_time() < until;
 }
 
-/* The client's time limits stand still meanwhile: they are meant for its own work. */
+/* Suspends the client's timeouts while waiting, since they are meant to limit its own work. */
 static void
 wait_until_open(void)
 {
@@ -79,7 +80,10 @@ wait_until_open(void)
 			enable_timeout_at(limits[i], ends[i] + (GetCurrentTimestamp() - begun));
 }
 
-/* Waits during a drain. The session is counted first, so that a drain cannot overlook it. */
+/*
+ * Blocks during a drain. The counter is incremented first, so that a concurrent drain cannot miss
+ * us.
+ */
 void
 enter_transaction(void)
 {
@@ -111,20 +115,20 @@ drain(void)
 
 	if (!superuser())
 		ereport(ERROR, (errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-						errmsg("only the node or a superuser may drain the server")));
+						errmsg("only pg_replica or a superuser may drain the server")));
 	pg_atomic_exchange_u64(&shared->closed_until, limit + SHUTDOWN_WAIT_MS * MILLISECOND);
 	while (pg_atomic_read_u32(&shared->open_transactions) > 0 && boot_time() < limit)
 		pause_briefly();
 }
 
-/* A number that changes whenever all sessions of this server have ended. */
+/* Identifies this run of the server. Changes on every restart, including a crash restart. */
 uint64
 server_start_id(void)
 {
 	return shared->start_id;
 }
 
-/* The postmaster calls it at its start, and again after a crash of one of its processes. */
+/* Called by the postmaster at startup, and again when it reinitializes after a backend crash. */
 static void
 on_startup(void)
 {
@@ -138,9 +142,9 @@ on_startup(void)
 void
 define_drain_setting(void)
 {
-	/* After 5 s without progress, the node would shut the server down in any case. */
+	/* The maximum is below 5 s, after which the node would shut the server down anyway. */
 	DefineCustomIntVariable("pg_replica.drain_timeout",
-							"How long a planned shutdown waits for the transactions of routers.",
+							"Sets the maximum time that a planned shutdown waits for routed transactions.",
 							NULL, &drain_timeout_ms, 2000, 0, 4000, PGC_SIGHUP, GUC_UNIT_MS,
 							NULL, NULL, NULL);
 }

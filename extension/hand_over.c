@@ -1,7 +1,8 @@
 /*
- * Plugin mode: the postmaster replaces itself with the node, in the same process. So the service
- * manager still sees the one service that it has started, and the node can go on while PostgreSQL
- * is down: it votes, rewinds the data directory or copies the primary.
+ * Plugin mode, in which the postmaster execs the node. The PID does not change, so the service
+ * manager still sees the service that it started. Unlike a background worker, the node keeps
+ * running while PostgreSQL is down, so it can vote, rewind the data directory or take a base
+ * backup.
  */
 #include "postgres.h"
 
@@ -48,19 +49,19 @@ define_flag(const char *name, const char *description, bool *value)
 void
 define_member_settings(void)
 {
-	define_text("pg_replica.program", "The program pg_replica, which makes this server a member of a cluster.",
+	define_text("pg_replica.program", "Path to the pg_replica binary. Setting this enables plugin mode.",
 				&node_program);
-	define_number("pg_replica.node_id", "Number of this member.", &node_id, 1, 999999);
-	define_text("pg_replica.peers", "Hosts of the first members, in the order of their numbers.", &peers);
-	define_text("pg_replica.secret_file", "File with the secret that all members share.", &secret_file);
+	define_number("pg_replica.node_id", "Numeric ID of this member.", &node_id, 1, 999999);
+	define_text("pg_replica.peers", "Hosts of the initial members, in member ID order.", &peers);
+	define_text("pg_replica.secret_file", "File containing the cluster's shared secret.", &secret_file);
 	DefineCustomEnumVariable("pg_replica.mode", "Whether commits wait for standbys.", NULL, &mode, 0, modes,
 							 PGC_POSTMASTER, 0, NULL, NULL, NULL);
-	define_number("pg_replica.raft_port", "Port for the connections between the nodes.", &raft_port, 7400,
+	define_number("pg_replica.raft_port", "Port for Raft connections between members.", &raft_port, 7400,
 				  65535);
 	define_number("pg_replica.lease_ms",
-				  "How long a primary that is cut off may accept writes.",
+				  "Maximum time for which an isolated primary can keep accepting writes.",
 				  &lease_ms, 1000, 3600000);
-	define_flag("pg_replica.bootstrap", "The cluster begins with the database of this member.", &bootstrap);
+	define_flag("pg_replica.bootstrap", "Bootstraps the cluster from this member's data.", &bootstrap);
 }
 
 /* `postgres -C name` only prints a setting. */
@@ -80,8 +81,8 @@ only_prints_setting(void)
 }
 
 /*
- * The data directory of a member must not be used without its node: the cluster may have another
- * primary by now.
+ * A member's data directory must not be started without its node, because the cluster may have
+ * elected another primary in the meantime.
  */
 static void
 refuse_data_of_member(void)
@@ -89,9 +90,9 @@ refuse_data_of_member(void)
 	if (access("pg_replica.conf", F_OK) == 0)
 		ereport(FATAL,
 				(errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				 errmsg("this data directory belongs to a member of a pg_replica cluster, whose node has to "
-						"start PostgreSQL"),
-				 errhint("Start the service of this member with systemctl. To repair the database without its "
+				 errmsg("this data directory belongs to a member of a pg_replica cluster, so PostgreSQL "
+						"must be started by pg_replica"),
+				 errhint("Start this member's service with systemctl. To repair the database outside the "
 						 "cluster, start PostgreSQL with -c pg_replica.commit_fence=off.")));
 }
 
@@ -124,30 +125,31 @@ hand_over(void)
 		refuse_data_of_member();
 		return;
 	}
-	/* pg_ctl waits for its own child, and would take the node for a server that fails to start. */
+	/* pg_ctl waits for its own child process, and would mistake the node for a failed server start. */
 	if (getenv("PG_GRANDPARENT_PID") != NULL)
 	{
 		refuse_data_of_member();
 		ereport(WARNING,
-				(errmsg("this server does not join a pg_replica cluster, because pg_ctl has started it"),
-				 errhint("Have your service manager start postgres itself, as docs/install/plugin-mode.md shows.")));
+				(errmsg("this server will not join a pg_replica cluster because it was started by pg_ctl"),
+				 errhint("Configure your service manager to run postgres directly. See docs/install/plugin-mode.md.")));
 		return;
 	}
 	*last_dir_separator(programs) = '\0';
 	*last_dir_separator(arguments[7]) = '\0';
-	ereport(LOG, (errmsg("replacing this process with the node, which will start PostgreSQL: %s", node_program)));
+	ereport(LOG, (errmsg("replacing this process with \"%s\", which will start PostgreSQL", node_program)));
 	unlink("postmaster.pid");
 	/*
-	 * The postmaster has blocked all signals by now, and that would outlast exec. A service manager
-	 * sends SIGHUP to reload the configuration; the node handles it once it runs.
+	 * The postmaster has already blocked all signals, and the mask would survive exec. SIGHUP,
+	 * which a service manager sends to request a reload, is ignored until the node installs its
+	 * handler.
 	 */
 	signal(SIGHUP, SIG_IGN);
 	sigemptyset(&none);
 	sigprocmask(SIG_SETMASK, &none, NULL);
-	/* The node moves the data directory, which is the working directory now. */
+	/* Leave the data directory, because the node may move it. */
 	if (chdir("/") == 0)
 		execv(node_program, arguments);
 	ereport(FATAL, (errcode_for_file_access(),
-					errmsg("could not run \"%s\", the program that pg_replica.program names: %m",
+					errmsg("could not run \"%s\" (set by pg_replica.program): %m",
 						   node_program)));
 }

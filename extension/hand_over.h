@@ -1,4 +1,4 @@
-/* Plugin mode: a server that a service manager has started becomes a member of a cluster. */
+/* Plugin mode, which turns a server started by a service manager into a cluster member. */
 #ifndef PG_REPLICA_HAND_OVER_H
 #define PG_REPLICA_HAND_OVER_H
 
@@ -6,8 +6,8 @@
 extern void define_member_settings(void);
 
 /*
- * Called in a postmaster that no node has started. Does not return if the settings name a node
- * program: then the process becomes the node, which starts the server itself.
+ * Called in a postmaster that was not started by a node. If pg_replica.program is set, this execs
+ * the node, which starts the server itself, and does not return.
  */
 extern void hand_over(void);
 

@@ -1,9 +1,9 @@
 /*
- * The lease file: a page of shared memory that the node writes and the server reads. A renewal
- * needs no connection to the server, and never waits for it.
+ * The lease file is a memory-mapped page that the node writes and the server reads. Renewing the
+ * lease therefore needs no connection, and never blocks on the server.
  *
- * The node writes the end of the lease twice, the second time with all bits inverted. A reader that
- * sees only a part of a change reads again.
+ * The node writes the expiry time twice, the second time with all bits inverted, so that a reader
+ * can detect a torn read and retry.
  */
 #include "lease.h"
 
@@ -12,7 +12,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-/* The number of the file's format. */
+/* Version of the file format. */
 #define FORMAT 1
 
 Lease	   *lease;
@@ -28,11 +28,11 @@ map_lease_file(const char *path)
 	if (file < 0 || fstat(file, &found) < 0)
 		ereport(FATAL, (errcode_for_file_access(),
 						errmsg("could not open the lease file \"%s\": %m", path),
-						errhint("The node creates this file. Start the node, not PostgreSQL.")));
+						errhint("Start pg_replica, which creates this file and then starts PostgreSQL.")));
 	if (found.st_size < (off_t) sizeof(Lease))
 		ereport(FATAL, (errcode(ERRCODE_CONFIG_FILE_ERROR),
 						errmsg("the lease file \"%s\" is too short", path),
-						errhint("Delete it, and start the node again.")));
+						errhint("Delete the file and restart pg_replica.")));
 	mapped = mmap(NULL, sizeof(Lease), PROT_READ, MAP_SHARED, file, 0);
 	if (mapped == MAP_FAILED)
 		ereport(FATAL, (errcode_for_file_access(),
@@ -42,8 +42,8 @@ map_lease_file(const char *path)
 	if (lease->format != FORMAT)
 		ereport(FATAL,
 				(errcode(ERRCODE_CONFIG_FILE_ERROR),
-				 errmsg("the extension pg_replica has version %s, and the node has another one: the extension "
-						"reads lease files of format %d, and the node writes format %llu",
+				 errmsg("pg_replica extension version %s is incompatible with the pg_replica binary: the extension "
+						"reads lease file format %d, but the binary writes format %llu",
 						EXTENSION_VERSION, FORMAT, (unsigned long long) lease->format),
-				 errhint("Install the extension and the node in the same version.")));
+				 errhint("Install the same version of the extension and the binary.")));
 }

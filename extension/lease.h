@@ -9,14 +9,14 @@
 #include "port/atomics.h"
 #include "storage/s_lock.h"
 
-/* The first bytes of the lease file. src/host/postgres/process/lease_file.rs writes them. */
+/* Layout of the start of the lease file, as written by src/host/postgres/process/lease_file.rs. */
 typedef struct
 {
 	uint64		format;
 	pg_atomic_uint64 end;
 	pg_atomic_uint64 inverted_end;
 	pg_atomic_uint64 epoch;
-	/* 1 while commits need standbys, whatever synchronous_standby_names says. */
+	/* 1 if commits must be confirmed by standbys, regardless of synchronous_standby_names. */
 	pg_atomic_uint64 needs_standbys;
 } Lease;
 
@@ -26,7 +26,7 @@ extern Lease *lease __attribute__((visibility("hidden")));
 /* Maps the lease file. Called once, by the postmaster; its children inherit the mapping. */
 extern void map_lease_file(const char *path);
 
-/* When the lease ends, in nanoseconds of CLOCK_BOOTTIME; 0 without a lease. */
+/* Returns the lease's expiry time in CLOCK_BOOTTIME nanoseconds, or 0 if there is no lease. */
 static inline uint64
 lease_end(void)
 {
@@ -42,7 +42,7 @@ lease_end(void)
 	return 0;
 }
 
-/* Nanoseconds of CLOCK_BOOTTIME, which goes on while the host is suspended. */
+/* Returns CLOCK_BOOTTIME in nanoseconds. This clock keeps running while the host is suspended. */
 static inline uint64
 boot_time(void)
 {
@@ -55,7 +55,7 @@ boot_time(void)
 static inline bool
 has_lease(void)
 {
-	/* In this order: the process may be frozen between the two steps. */
+	/* Read the clock last, because the process may be frozen between the two reads. */
 	uint64		end = lease_end();
 
 	return boot_time() < end;

@@ -67,7 +67,7 @@ copy_if_needed(ErrorData *error)
 	bool		writes_files = MyBackendType == B_WAL_RECEIVER || MyBackendType == B_WAL_WRITER ||
 		MyBackendType == B_CHECKPOINTER || MyBackendType == B_BG_WRITER;
 
-	/* Details are left out, because the postmaster's quote the query of a crashed backend. */
+	/* Omit DETAIL, because the postmaster uses it to quote the query of a crashed backend. */
 	if (error->elevel == LOG && starts_server)
 		append_message("LOG", error->message);
 	else if (error->elevel >= ERROR && (starts_server || writes_files))
@@ -90,8 +90,8 @@ void
 define_message_file_setting(void)
 {
 	DefineCustomStringVariable("pg_replica.message_file",
-							   "File that receives a copy of the messages that the node acts on.",
-							   "The node sets it.",
+							   "File that receives a copy of the messages that pg_replica acts on.",
+							   "Set automatically by pg_replica.",
 							   &message_file, "", PGC_POSTMASTER, 0, NULL, NULL, NULL);
 }
 

@@ -1,6 +1,6 @@
 /*
- * The SQL functions ask the node of this server through its HTTP interface, on a Unix socket that
- * only this server's account can open.
+ * HTTP client for the SQL functions. It calls the local node's API over a Unix socket that only the
+ * server's operating system user can open.
  */
 #include "postgres.h"
 
@@ -21,15 +21,15 @@
 
 PG_FUNCTION_INFO_V1(replica_request);
 
-/* The node answers every request within a minute, also with "the outcome is unknown". */
+/* The node always responds within a minute, if only to say that the outcome is unknown. */
 #define TIMEOUT_MS 65000
 
 static void
-fail_to_ask(const char *action)
+report_request_failure(const char *action)
 {
 	ereport(ERROR, (errcode(ERRCODE_CONNECTION_FAILURE),
-					errmsg("could not %s the node of this server: %m", action),
-					errhint("Check that the node is running.")));
+					errmsg("could not %s the local pg_replica process: %m", action),
+					errhint("Check that pg_replica is running.")));
 }
 
 static int
@@ -42,23 +42,23 @@ connect_to_node(void)
 	if (path == NULL || path[0] == '\0')
 		ereport(ERROR, (errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 						errmsg("this server is not a member of a pg_replica cluster"),
-						errhint("A member's PostgreSQL is started by its node. See docs/reference/sql.md.")));
+						errhint("On a cluster member, PostgreSQL must be started by pg_replica. See docs/reference/sql.md.")));
 	strlcpy(address.sun_path, path, sizeof(address.sun_path));
 	node = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
 	if (node < 0)
-		fail_to_ask("open a socket to");
+		report_request_failure("open a socket to");
 	if (connect(node, (struct sockaddr *) &address, sizeof(address)) < 0)
 	{
 		int			cause = errno;
 
 		close(node);
 		errno = cause;
-		fail_to_ask("connect to");
+		report_request_failure("connect to");
 	}
 	return node;
 }
 
-/* Waits until the answer goes on. A user can cancel that. */
+/* Waits for more of the response. The wait can be interrupted by a query cancel. */
 static void
 wait_for_node(int node, TimestampTz deadline)
 {
@@ -69,7 +69,7 @@ wait_for_node(int node, TimestampTz deadline)
 	if (left <= 0)
 	{
 		errno = ETIMEDOUT;
-		fail_to_ask("get an answer from");
+		report_request_failure("receive a response from");
 	}
 	event = WaitLatchOrSocket(MyLatch, WL_LATCH_SET | WL_SOCKET_READABLE | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH,
 							  node, left, PG_WAIT_EXTENSION);
@@ -86,12 +86,12 @@ exchange(int node, const char *request, StringInfo answer)
 	char		part[8192];
 	ssize_t		length;
 
-	/* A request is smaller than the buffer of the socket, so this does not wait. */
+	/* This does not block, because a request always fits in the socket buffer. */
 	while (left > 0)
 	{
 		length = send(node, request, left, MSG_NOSIGNAL);
 		if (length < 0 && errno != EINTR)
-			fail_to_ask("send a request to");
+			report_request_failure("send a request to");
 		if (length > 0)
 		{
 			request += length;
@@ -108,11 +108,11 @@ exchange(int node, const char *request, StringInfo answer)
 		else if (errno == EAGAIN || errno == EWOULDBLOCK)
 			wait_for_node(node, deadline);
 		else if (errno != EINTR)
-			fail_to_ask("get an answer from");
+			report_request_failure("receive a response from");
 	}
 }
 
-/* The text of the field "error" in a JSON object. */
+/* Extracts the "error" field from a JSON response. */
 static char *
 error_in(const char *body)
 {
@@ -125,7 +125,7 @@ error_in(const char *body)
 	return TextDatumGetCString(error);
 }
 
-/* replica.request(method text, path text, body text): the body of the answer. */
+/* replica.request(method text, path text, body text) returns the response body. */
 Datum
 replica_request(PG_FUNCTION_ARGS)
 {
@@ -155,7 +155,7 @@ replica_request(PG_FUNCTION_ARGS)
 	content = strstr(answer.data, "\r\n\r\n");
 	if (content == NULL || sscanf(answer.data, "HTTP/%*s %d", &status) != 1)
 		ereport(ERROR, (errcode(ERRCODE_CONNECTION_FAILURE),
-						errmsg("the node of this server has ended the connection without an answer")));
+						errmsg("the local pg_replica process closed the connection without responding")));
 	content += 4;
 	if (status == 504)
 		ereport(ERROR, (errcode(ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN),

@@ -6,8 +6,8 @@
  * A statement that was restored with the old numbers would fail on every execution with "cached plan
  * must not change result type".
  *
- * So an unstable OID is followed by the major version and the object's qualified name. The name is used
- * only on another major version, because the object may have been renamed.
+ * An unstable OID is therefore followed by the major version and the object's qualified name. The
+ * name is used only on a different major version, because the object may have been renamed.
  */
 #include "router.h"
 

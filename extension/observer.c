@@ -24,7 +24,7 @@
 #include "utils/memutils.h"
 #include "utils/wait_event.h"
 
-/* Only a signal from outside the server, or a lack of resources, ends the worker early. */
+/* The worker exits early only on an external signal or when it runs out of resources. */
 #define RESTART_SECONDS 1
 
 PGDLLEXPORT void pg_replica_observer_main(Datum unused);
@@ -35,7 +35,7 @@ static pgsocket listener = PGINVALID_SOCKET;
 static pgsocket node = PGINVALID_SOCKET;
 static WaitEventSet *events;
 
-/* Only the node's account can enter the socket's directory. */
+/* Only the node's operating system user can access the socket's directory. */
 static void
 listen_for_node(void)
 {
@@ -148,8 +148,8 @@ void
 define_observer_setting(void)
 {
 	DefineCustomStringVariable("pg_replica.observer_socket",
-							   "Unix socket on which the node asks for the state of this server.",
-							   "The node sets it.",
+							   "Unix socket on which pg_replica queries the state of this server.",
+							   "Set automatically by pg_replica.",
 							   &socket_path, "", PGC_POSTMASTER, 0, NULL, NULL, NULL);
 }
 

@@ -1,25 +1,26 @@
 \echo Use "CREATE EXTENSION pg_replica" to load this file. \quit
 
--- The functions below run with the rights of a superuser. Somebody who owned the schema could replace
--- what they call, and also the operators that this check uses if their schema were not named.
+-- The functions below run with superuser privileges, so an unprivileged owner of the schema could
+-- escalate by replacing the functions they call. The operators in this check are schema-qualified
+-- for the same reason.
 DO $$
 BEGIN
     IF EXISTS (SELECT FROM pg_catalog.pg_namespace
         JOIN pg_catalog.pg_roles ON pg_roles.oid OPERATOR(pg_catalog.=) nspowner
         WHERE nspname OPERATOR(pg_catalog.=) 'replica'::pg_catalog.name AND NOT rolsuper) THEN
-        RAISE EXCEPTION 'the schema replica exists already and belongs to somebody else'
-            USING HINT = 'Rename or drop it first.';
+        RAISE EXCEPTION 'schema "replica" already exists and is not owned by a superuser'
+            USING HINT = 'Rename or drop the schema first.';
     END IF;
 END
 $$;
 
--- The functions that show something are for members of pg_monitor. Those that command the cluster are
--- for superusers, until somebody grants them. They all run with the rights of the extension's owner,
--- because nobody else may call request().
+-- The read-only functions are granted to pg_monitor. Those that change the cluster are restricted
+-- to superusers by default. Both kinds are SECURITY DEFINER, because only the extension's owner may
+-- call request().
 
 CREATE FUNCTION request(method text, path text, body text DEFAULT '') RETURNS text
     AS 'MODULE_PATHNAME', 'replica_request' LANGUAGE c STRICT VOLATILE PARALLEL RESTRICTED;
-COMMENT ON FUNCTION request IS 'sends an HTTP request to the node of this server';
+COMMENT ON FUNCTION request IS 'sends an HTTP request to the local pg_replica process';
 
 CREATE FUNCTION lease(OUT valid boolean, OUT epoch bigint, OUT left_ms double precision)
     AS 'MODULE_PATHNAME', 'replica_lease' LANGUAGE c VOLATILE PARALLEL SAFE;
@@ -40,7 +41,7 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
         s->>'verdict'
     FROM CAST(replica.request('GET'::text, '/status'::text, ''::text) AS jsonb) AS s
 $$;
-COMMENT ON FUNCTION status IS 'the cluster, as the node of this server sees it';
+COMMENT ON FUNCTION status IS 'cluster status as seen by this member';
 
 CREATE FUNCTION health_checks(
     OUT code text, OUT severity text, OUT members text[], OUT summary text, OUT details text[],
@@ -54,7 +55,7 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
         jsonb_array_elements(s->'checks') WITH ORDINALITY AS checks(c, number)
     ORDER BY number
 $$;
-COMMENT ON FUNCTION health_checks IS 'the failing health checks, the most urgent first';
+COMMENT ON FUNCTION health_checks IS 'failing health checks, most urgent first';
 
 CREATE FUNCTION members(
     OUT member text, OUT role text, OUT state text, OUT is_primary boolean, OUT timeline integer,
@@ -85,7 +86,7 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
         jsonb_array_elements(s) WITH ORDINALITY AS events(e, number)
     ORDER BY number
 $$;
-COMMENT ON FUNCTION events IS 'what happened to the cluster, oldest first';
+COMMENT ON FUNCTION events IS 'cluster event history, oldest first';
 
 CREATE FUNCTION requests(
     OUT id bigint, OUT command text, OUT outcome text, OUT message text, OUT requested_by text)
@@ -96,7 +97,7 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
         jsonb_array_elements(s) WITH ORDINALITY AS requests(o, number)
     ORDER BY number
 $$;
-COMMENT ON FUNCTION requests IS 'the last requests of operators and how they ended, oldest first';
+COMMENT ON FUNCTION requests IS 'recent operator requests and their outcomes, oldest first';
 
 CREATE FUNCTION metrics(OUT name text, OUT labels jsonb, OUT value double precision)
 RETURNS SETOF record
@@ -109,11 +110,11 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
         regexp_match(line, '^(\w+)\{(.*)\} (\S+)$') AS parts
     WHERE parts IS NOT NULL
 $$;
-COMMENT ON FUNCTION metrics IS 'the metrics of the node, as Prometheus gets them';
+COMMENT ON FUNCTION metrics IS 'Prometheus metrics for this member';
 
--- A request returns its ID as soon as the cluster has accepted it: a switchover ends the session that
--- asked for it. To learn the outcome, look for the ID in requests(). Repeating a request with the same ID
--- does not carry it out twice.
+-- These functions return the request ID as soon as the cluster has accepted the request, because a
+-- switchover terminates the calling session. Look up the ID in requests() to find the outcome.
+-- Retrying with the same ID is idempotent.
 CREATE FUNCTION send_request(method text, path text, fields jsonb, id bigint) RETURNS bigint
 LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $$
     SELECT (CAST(replica.request(method, path,
@@ -133,7 +134,7 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
     SELECT replica.send_request('POST'::text, '/failover'::text,
         jsonb_build_object('to', target, 'accept_data_loss', accept_data_loss), id)
 $$;
-COMMENT ON FUNCTION failover IS 'replaces a failed primary by hand';
+COMMENT ON FUNCTION failover IS 'manually replaces a failed primary';
 
 CREATE FUNCTION add_node(
     member text, address text, postgres text DEFAULT NULL, witness boolean DEFAULT false,
@@ -143,13 +144,13 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
     SELECT replica.send_request('POST'::text, '/members'::text, jsonb_build_object(
         'member', member, 'address', address, 'postgres', postgres, 'witness', witness), id)
 $$;
-COMMENT ON FUNCTION add_node IS 'adds a member whose node is running already';
+COMMENT ON FUNCTION add_node IS 'adds a member on which pg_replica is already running';
 
 CREATE FUNCTION remove_node(member text, id bigint DEFAULT NULL) RETURNS bigint
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
     SELECT replica.send_request('DELETE'::text, '/members/' || member, '{}'::jsonb, id)
 $$;
-COMMENT ON FUNCTION remove_node IS 'removes a member for good';
+COMMENT ON FUNCTION remove_node IS 'permanently removes a member';
 
 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA replica FROM PUBLIC;
 GRANT USAGE ON SCHEMA replica TO PUBLIC;

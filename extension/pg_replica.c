@@ -1,4 +1,4 @@
-/* The library: what it does when the server loads it, and the SQL function lease(). */
+/* Module initialization, and the SQL function lease(). */
 #include "postgres.h"
 
 #include "commit_fence.h"
@@ -28,9 +28,9 @@ static bool accepts_clients = true;
 static emit_log_hook_type next_emit_log;
 
 /*
- * While the server is not open, the node's pg_hba.conf rejects every client. Drivers take that error
- * for final, so it becomes the one of a server that is starting, after which they try the next host.
- * PostgreSQL calls no other hook for a rejected client.
+ * Until the node opens the server to clients, its pg_hba.conf rejects them all. Drivers treat that
+ * error as permanent, so we rewrite it as the error of a server that is still starting up, which
+ * makes them try the next host. The log hook is the only one that runs for a rejected client.
  */
 static void
 on_log_message(ErrorData *error)
@@ -42,7 +42,7 @@ on_log_message(ErrorData *error)
 	{
 		error->sqlerrcode = ERRCODE_CANNOT_CONNECT_NOW;
 		error->message = pstrdup("the database system is not yet accepting connections");
-		error->detail = pstrdup("The server waits for other members of its cluster.");
+		error->detail = pstrdup("The server is waiting for other cluster members.");
 	}
 	if (next_emit_log)
 		next_emit_log(error);
@@ -51,22 +51,22 @@ on_log_message(ErrorData *error)
 void
 _PG_init(void)
 {
-	/* Without shared_preload_libraries there are the SQL functions only. */
+	/* Unless we are loaded through shared_preload_libraries, only the SQL functions are available. */
 	if (!process_shared_preload_libraries_in_progress)
 		return;
 	DefineCustomStringVariable("pg_replica.version", "The version of the extension.", NULL,
 							   &version, EXTENSION_VERSION, PGC_INTERNAL, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("pg_replica.lease_file",
-							   "File in which the node says until when this server may commit.",
-							   "The node sets it.",
+							   "File containing the lease that allows this server to commit.",
+							   "Set automatically by pg_replica.",
 							   &lease_file, "", PGC_POSTMASTER, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("pg_replica.api_socket",
-							   "Unix socket on which the node answers the SQL functions.",
-							   "The node sets it.",
+							   "Unix socket through which the SQL functions reach pg_replica.",
+							   "Set automatically by pg_replica.",
 							   &api_socket, "", PGC_POSTMASTER, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("pg_replica.accepts_clients",
-							 "Whether the node has opened this server to clients.",
-							 "The node sets it.",
+							 "Whether pg_replica has opened this server to clients.",
+							 "Set automatically by pg_replica.",
 							 &accepts_clients, true, PGC_SIGHUP, 0, NULL, NULL, NULL);
 	define_commit_fence_setting();
 	define_router_settings();
@@ -109,7 +109,7 @@ replica_lease(PG_FUNCTION_ARGS)
 	values[0] = BoolGetDatum(valid);
 	values[1] = Int64GetDatum(lease == NULL ? 0 : pg_atomic_read_u64(&lease->epoch));
 	values[2] = Float8GetDatum(valid ? (end - now) / 1e6 : 0);
-	/* Without a node, nothing is known. */
+	/* Return NULLs if this server is not managed by a node. */
 	memset(nulls, lease == NULL, sizeof(nulls));
 	PG_RETURN_DATUM(HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(columns), values, nulls)));
 }

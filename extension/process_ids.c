@@ -1,9 +1,10 @@
 /*
- * The process ID that a moved session was told at its login.
+ * Translates the PID that a client received at login after its session has moved to another server.
  *
- * Some clients cancel a query from a second connection, with SELECT pg_cancel_backend(that ID). On the
- * next server the ID would name no process, or a wrong one. So in a routed session, a call without FROM
- * also finds the moved sessions of the same role and database by their first IDs.
+ * Some clients cancel a query by running SELECT pg_cancel_backend(pid) on a second connection. On
+ * the new server, that PID would match either no process or the wrong one. In a routed session, a
+ * call without a FROM clause therefore also matches the original PIDs of moved sessions that have
+ * the same role and database.
  */
 #include "router.h"
 
@@ -16,7 +17,10 @@
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 
-/* In shared memory, for each PGPROC. An entry counts while that PGPROC has the process `present`. */
+/*
+ * One entry per PGPROC, in shared memory. An entry is valid while `present` matches the PGPROC's
+ * PID.
+ */
 static volatile struct
 {
 	int			present;
@@ -26,7 +30,7 @@ static volatile struct
 void
 install_process_ids(void)
 {
-	/* The number of processes is not known yet. Pages that nobody touches cost nothing. */
+	/* MaxBackends is not known yet, but untouched pages cost nothing. */
 	ids = mmap(NULL, MAX_BACKENDS * sizeof(*ids), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
 	if (ids == MAP_FAILED)
 		ereport(FATAL, (errmsg("could not map shared memory for pg_replica: %m")));
@@ -54,7 +58,7 @@ present_id(int asked)
 			continue;
 		if (found != 0)
 			ereport(ERROR, (errcode(ERRCODE_AMBIGUOUS_PARAMETER),
-							errmsg("since the primary has changed, two sessions have the process ID %d", asked),
+							errmsg("two sessions have the process ID %d because the primary has changed", asked),
 							errhint("Select the process from pg_stat_activity in the same query.")));
 		found = pid;
 	}

@@ -1,9 +1,10 @@
 /*
- * Names that no client may take, because PostgreSQL or the node decides by them.
+ * Reserves the names by which PostgreSQL and the node identify trusted sessions.
  *
- * PostgreSQL counts every walsender with a standby's application_name as that standby. So a role with
- * REPLICATION could confirm commits that no member has (I3). And the node knows its own sessions by
- * their process titles, which begin with "walsender" and the role.
+ * PostgreSQL identifies a synchronous standby only by its application_name, so any role with
+ * REPLICATION could impersonate one and confirm commits that no member has received (invariant I3).
+ * Similarly, the node recognizes its own sessions by their process titles, which start with
+ * "walsender" followed by the role name.
  */
 #include "postgres.h"
 
@@ -20,7 +21,7 @@ static bool is_member;
 static GucStringCheckHook usual_name_check;
 static GucStringCheckHook usual_role_check;
 
-/* It runs for every way to set the name: the login, its options, ALTER ROLE, and SET. */
+/* Runs however the name is set: in the startup packet or its options, by ALTER ROLE, or by SET. */
 static bool
 check_name(char **name, void **extra, GucSource source)
 {
@@ -32,7 +33,7 @@ check_name(char **name, void **extra, GucSource source)
 	return usual_name_check(name, extra, source);
 }
 
-/* PostgreSQL sets session_authorization after the authentication, and before the client's settings. */
+/* PostgreSQL sets session_authorization after authentication, but before applying client settings. */
 static bool
 check_login(char **role, void **extra, GucSource source)
 {
@@ -47,7 +48,7 @@ check_login(char **role, void **extra, GucSource source)
 	return usual_role_check(role, extra, source);
 }
 
-/* Returns the check that the setting had. */
+/* Returns the previous check hook. */
 static GucStringCheckHook
 replace_check(const char *name, GucStringCheckHook check)
 {

@@ -1,24 +1,24 @@
 /*
- * The server's side of `pg_replica router` (docs/applications/router.md).
+ * Server-side support for `pg_replica router` (see docs/applications/router.md).
  *
- * A routed session is one whose startup packet has pg_replica.router_key. Before each ReadyForQuery it
- * tells its router what has changed, in ParameterStatus messages. So the router knows the session's
- * state before a crash:
+ * A routed session is one whose startup packet sets pg_replica.router_key. Before each
+ * ReadyForQuery, the session reports any state changes in ParameterStatus messages, so that the
+ * router already has the state if the server crashes:
  *
- *   pg_replica.server       once: the ID of this start of the server, the epoch of its lease, the
- *                           OIDs of role and database, and COMMANDS_VERSION
+ *   pg_replica.server       sent once: the server's start ID, the epoch of its lease, the
+ *                           role and database OIDs, and COMMANDS_VERSION
  *   pg_replica.lsn          a position that the WAL has reached
  *   pg_replica.settings     see session_settings.c
  *   pg_replica.pinned       see session_pins.c
  *   pg_replica.shape        before ParseComplete; see statement_shapes.c
- *   pg_replica.terminated   before the last error, if only this session ends and not the server
- *   pg_replica.uncommitted  before the last error of a shutdown: the number of a request without a commit
- *   pg_replica.deallocated  "=name" of a prepared statement that SQL has removed, or "all"
+ *   pg_replica.terminated   before the final error, if only this session is being terminated
+ *   pg_replica.uncommitted  before a shutdown error: the request's number, if it committed nothing
+ *   pg_replica.deallocated  "=name" of a prepared statement deallocated through SQL, or "all"
  *
- * The router's commands look like SET, so that they need no CREATE EXTENSION. None of them gives a
- * session a right that it lacks:
+ * The router's commands are disguised as SET statements, so that they work without CREATE
+ * EXTENSION. None of them gives a session any additional privileges:
  *
- *   SET pg_replica.find_commit = 'key request lsn'   answered with pg_replica.committed
+ *   SET pg_replica.find_commit = 'key request lsn'   reports pg_replica.committed
  *   SET pg_replica.restore_settings = '...'
  *   SET pg_replica.lost_transaction = on             from now on, only ROLLBACK succeeds
  *   SET pg_replica.empty_transaction = on            the transaction cannot commit any change
@@ -44,31 +44,40 @@
 #include "utils/memutils.h"
 #include "utils/timeout.h"
 
-/* Raise it with each new command. A router cannot try one out, because an unknown SET succeeds. */
+/*
+ * Increment this for each new command. A router cannot probe for one, because an unknown SET
+ * succeeds.
+ */
 #define COMMANDS_VERSION 2
 
-/* The LSN is reported each time the WAL has grown by so much. The next primary searches from there. */
+/*
+ * How far the WAL must advance before the LSN is reported again. The next primary starts its search
+ * for commit markers at the last reported LSN.
+ */
 #define LSN_STEP_BYTES (256 * 1024)
 
-/* The key, and after a move the process ID of the first login, in hexadecimal digits. */
+/* The session key in hex, followed by the original backend's PID if the session has moved. */
 static char *key_setting;
 
 /* The session's key; 0 if it is not routed. */
 static uint64 key;
 
-/* The number of the present request: how many ReadyForQuery messages were sent. */
+/* The current request number, which is the count of ReadyForQuery messages sent so far. */
 static uint64 request;
 
-/* Whether the request has begun a statement, and whether the running one is a COMMIT that came first. */
+/* Whether the request has started a statement, and whether it is running COMMIT as its first one. */
 static bool has_statement;
 static bool is_first_commit;
 /* Whether the request may have committed. */
 static bool has_commit;
 
-/* From this request on, the transaction stands in for one that was lost with another server; or 0. */
+/*
+ * If nonzero, the transaction is a placeholder for one that was lost with the previous server,
+ * starting with this request number.
+ */
 static uint64 lost_from;
 
-/* Whether it stands in for one that has committed there, and must not take effect twice. */
+/* Whether the transaction is a placeholder for one that already committed on the previous server. */
 static bool must_stay_empty;
 
 /* The number of the request that the router is repeating after a move, or 0. */
@@ -77,10 +86,10 @@ static uint64 repeated_request;
 /* Whether a commit has changed the settings, which are reported only outside a transaction. */
 static bool has_unreported_settings;
 
-/* Whether the router knew before this request that the session is pinned. It then asks nothing. */
+/* Whether the router had received a pin before this request. If so, it will not look for commits. */
 static bool was_pinned;
 
-/* Whether another process than the postmaster has sent SIGTERM. */
+/* Whether SIGTERM came from a process other than the postmaster. */
 static volatile sig_atomic_t is_terminated;
 static struct sigaction usual_termination;
 
@@ -186,7 +195,7 @@ refuse_if_lost(int level)
 	if (lost_from != 0 && request >= lost_from)
 		ereport(level, (errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
 						errmsg("the transaction was lost with its server, and nothing was committed"),
-						errhint("Roll back the whole transaction, and repeat it.")));
+						errhint("Roll back the whole transaction and retry it.")));
 }
 
 /*
@@ -201,7 +210,7 @@ refuse_if_emptied(void)
 		ereport(FATAL, (errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 						errmsg("pg_replica router cannot repeat a request that uses an unlogged table"),
 						errdetail("The server was lost during the request, and unlogged tables may have been emptied."),
-						errhint("Reconnect, and load the table again.")));
+						errhint("Reconnect and reload the table.")));
 }
 
 static int
@@ -225,30 +234,36 @@ reporting_putmessage(char type, const char *message, size_t length)
 		case 'D':				/* DataRow */
 		case 'I':				/* EmptyQueryResponse */
 		case 'V':				/* FunctionCallResponse */
-			/* PostgreSQL answers an empty query, or the COMMIT of a failed transaction, without an error. */
+			/* An empty query, or COMMIT in a failed transaction, would otherwise succeed. */
 			refuse_if_lost(ERROR);
 			refuse_if_emptied();
-			/* The client may get this result, and rely on it, although the request never ends. */
+			/*
+			 * Report the pin now, since the client may rely on this result even if the request
+			 * never completes.
+			 */
 			if (reported_pin == NULL)
 				report_pin(pin());
 			break;
 		case 'E':				/* ErrorResponse */
 			if (is_terminated)
 				report("terminated", "");
-			/* The second field is the severity in English. After FATAL, the session commits nothing. */
+			/* The second field is the untranslated severity. Nothing can commit after FATAL. */
 			else if (!has_commit && !was_pinned && strcmp(message + strlen(message) + 1, "VFATAL") == 0)
 				report("uncommitted", psprintf("%llx", (unsigned long long) request));
 	}
 	return usual_methods->putmessage(type, message, length);
 }
 
-/* Where the commit fence would raise an error, the router can do better: it waits for a primary. */
+/*
+ * Terminates the session before the commit fence can raise an error, so that the router can wait
+ * for a new primary instead of failing the request.
+ */
 static void
 require_lease(void)
 {
 	if (commit_fence && !has_lease())
 		ereport(FATAL, (errcode(ERRCODE_CANNOT_CONNECT_NOW),
-						errmsg("this server has no valid lease, and another one may be the primary")));
+						errmsg("this server has no valid lease, and another member may be the primary")));
 }
 
 static void
@@ -277,7 +292,7 @@ before_commit(bool is_prepare)
 static void
 on_transaction(XactEvent event, void *unused)
 {
-	/* The transactions of the login and of the exit belong to no request. */
+	/* Transactions that run during login or exit are not part of any request. */
 	if (request == 0 || proc_exit_inprogress)
 		return;
 	pin_at_transaction_end(event);
@@ -296,7 +311,7 @@ begin_statement(bool ends_transaction)
 		refuse_if_lost(ERROR);
 }
 
-/* The statement would be prepared without the tables and settings of the lost transaction. */
+/* Prevents a statement from being prepared without the lost transaction's tables and settings. */
 static void
 #if PG_VERSION_NUM >= 190000
 on_analysis(ParseState *parser, Query *query, const JumbleState *jumble)
@@ -345,10 +360,10 @@ run_command(VariableSetStmt *set)
 		return false;
 	else if (RecoveryInProgress() ||
 			 sscanf(ExtractSetVariableArgs(set), "%llx %llx %llx", numbers, numbers + 1, numbers + 2) != 3)
-		elog(ERROR, "pg_replica.find_commit needs a primary, and three hexadecimal numbers");
+		elog(ERROR, "pg_replica.find_commit requires a primary server and three hexadecimal numbers");
 	else
 	{
-		/* The role's limit is meant for its queries. The search has a limit of its own. */
+		/* The role's statement_timeout is meant for its queries. The search has its own size limit. */
 		disable_timeout(STATEMENT_TIMEOUT, false);
 		report("committed", answers[find_commit(numbers[0], numbers[1], numbers[2])]);
 	}
@@ -363,7 +378,7 @@ before_utility(Node *statement)
 
 	if (is_commit && !control->chain && !has_statement)
 		is_first_commit = IsTransactionBlock() && !IsAbortedTransactionBlockState();
-	/* The next transaction would lack the isolation level and READ ONLY of the lost one. */
+	/* A chained transaction would not inherit the lost one's isolation level and READ ONLY mode. */
 	if (control && control->chain)
 		refuse_if_lost(FATAL);
 	if (control && control->kind == TRANS_STMT_ROLLBACK)
@@ -423,7 +438,7 @@ on_object_access(ObjectAccessType access, Oid class, Oid object, int part, void 
 		pin_before_function(object);
 }
 
-/* A shutdown and pg_terminate_backend() end a session with the same error. Only the sender differs. */
+/* A shutdown and pg_terminate_backend() raise the same error, so check who sent the signal. */
 static void
 on_termination(int number, siginfo_t *signal, void *context)
 {
@@ -438,24 +453,27 @@ static void
 on_exit_of_session(int code, Datum unused)
 {
 	leave_transaction();
-	/* Without its postmaster, a process that waits exits in silence, like one that has crashed. */
+	/*
+	 * If the postmaster dies, a waiting backend exits silently, which would look like a backend
+	 * crash.
+	 */
 	if (code != 0)
 	{
-		static const char warning[] = "SWARNING\0C57P01\0Mthe server process exits\0";
+		static const char warning[] = "SWARNING\0C57P01\0Mthe server process is exiting\0";
 
 		(void) PqCommMethods->putmessage('N', warning, sizeof(warning));
 		(void) PqCommMethods->flush_if_writable();
 	}
 }
 
-/* In a configuration file, the key would be that of every session. */
+/* Only a client may set the key. In a configuration file, it would apply to every session. */
 static bool
 check_key(char **value, void **extra, GucSource source)
 {
 	return source == PGC_S_DEFAULT || source == PGC_S_CLIENT;
 }
 
-/* Makes this session a routed one. Other sessions pay nothing for what is installed here. */
+/* Marks this session as routed. Installing the hooks here spares direct sessions their overhead. */
 static void
 assign_key(const char *value, void *extra)
 {
@@ -484,7 +502,10 @@ assign_key(const char *value, void *extra)
 	next_object_access = object_access_hook;
 	object_access_hook = on_object_access;
 	install_language_pin();
-	/* Later callbacks run first. So the commit fence sees the marker among the transaction's WAL. */
+	/*
+	 * Callbacks run in reverse order, so the marker is written before the commit fence checks for
+	 * WAL.
+	 */
 	RegisterXactCallback(on_transaction, NULL);
 	on_proc_exit(on_exit_of_session, 0);
 }
@@ -492,8 +513,8 @@ assign_key(const char *value, void *extra)
 void
 define_router_settings(void)
 {
-	DefineCustomStringVariable("pg_replica.router_key", "Names a session of pg_replica router.",
-							   "The router sets it.", &key_setting, "", PGC_BACKEND,
+	DefineCustomStringVariable("pg_replica.router_key", "Identifies a pg_replica router session.",
+							   "Set automatically by the router.", &key_setting, "", PGC_BACKEND,
 							   GUC_NO_SHOW_ALL | GUC_NOT_IN_SAMPLE, check_key, assign_key, NULL);
 	define_drain_setting();
 }

@@ -1,4 +1,4 @@
-/* What `pg_replica router` needs from the server. Begin with routed_session.c. */
+/* Server-side support for `pg_replica router`. See routed_session.c for an overview. */
 #ifndef PG_REPLICA_ROUTER_H
 #define PG_REPLICA_ROUTER_H
 
@@ -50,17 +50,17 @@ extern void translate_process_ids(PlanState *plan);
 
 /* commit_marker.c */
 
-/* What a request has committed. A later value overrides an earlier one. The numbers are in the WAL. */
+/* What a request committed. Higher values take precedence. The numeric values are stored in WAL. */
 typedef enum
 {
 	COMMITTED_NOTHING,
-	/* Its first statement was COMMIT, and nothing else was committed. */
+	/* The request's first statement was COMMIT, and nothing else was committed. */
 	COMMITTED_BY_COMMIT,
 	/* Any other commit. */
 	COMMITTED_WITH_RESULT,
-	/* A commit after which the session differs from what the router knows. */
+	/* A commit that left session state which has not been reported to the router. */
 	COMMITTED_WITH_STATE,
-	/* A step of a two-phase commit was begun, and may or may not have ended. */
+	/* A two-phase commit step was started, and may or may not have completed. */
 	COMMITTED_PERHAPS
 } Committed;
 

@@ -6,9 +6,9 @@
  *
  * The values are not read atomically, so their order matters in two places:
  *
- * - The synchronous standbys come before the LSNs. If the setting changes in between, the flush LSN still covers every
+ * - The synchronous standbys are read before the LSNs. If the setting changes in between, the flush LSN still covers every
  *   commit that was acknowledged under an earlier setting.
- * - What the WAL receiver and the startup process are doing comes before how far they have got. If both were idle,
+ * - The states of the WAL receiver and the startup process are read before their positions. If both were idle,
  *   the LSNs are final.
  */
 #include "observer.h"
@@ -195,7 +195,7 @@ add_role(StringInfo json)
 	start = json->len;
 	if (RecoveryInProgress())
 		add_standby(json);
-	/* If a promotion has ended in the meantime, the standby's values are discarded. */
+	/* If a promotion has completed in the meantime, the standby's values are discarded. */
 	if (!RecoveryInProgress())
 	{
 		json->len = start;

@@ -1,8 +1,9 @@
 /*
- * What a session has that cannot move to another server. Each pin lasts as long as its reason.
+ * Tracks session state that cannot move to another server. A session is pinned for as long as it
+ * has such state.
  *
- * A statement that may create such a thing pins the session at once. Whether the thing is still there
- * is looked up only for sessions that are pinned.
+ * A statement that might create such state pins the session immediately. Only pinned sessions pay
+ * for checking whether the state still exists.
  *
  * This is the inventory of the state that outlives a transaction. Review it for each new major version
  * of PostgreSQL, starting from DiscardAll(). The limits are listed in docs/applications/router.md.
@@ -79,7 +80,7 @@ static bool has_advisory_lock;
 static int	cursors;
 static int	sql_statements;
 
-/* Whether the session has temporary objects, and whether it has some after the running commit. */
+/* Whether the session has temporary objects now, and whether it will after the current commit. */
 static bool has_temporary;
 static bool will_have_temporary;
 
@@ -110,13 +111,13 @@ why_pinned(void)
 	if (has_used_unlogged_table())
 		return "has used an unlogged table or sequence";
 	if (listens)
-		return "listens for notifications";
+		return "is listening for notifications";
 	if (cursors > 0)
 		return "has a cursor WITH HOLD";
 	if (has_advisory_lock)
 		return "has an advisory lock";
 	if (sql_statements > 0)
-		return "has a statement from the SQL command PREPARE";
+		return "has a statement created with PREPARE";
 	if (HAS_ORIGIN())
 		return "has a replication origin";
 	if (may_have_created_slot && has_temporary_slot())
@@ -132,7 +133,7 @@ count_down(void *count)
 	(*(int *) count)--;
 }
 
-/* Counts an object for as long as its memory exists, in whichever way it is removed. */
+/* Counts an object until its memory context is freed, which covers every way of removing it. */
 static void
 count_object(int *count, MemoryContext memory)
 {
@@ -250,7 +251,10 @@ has_objects(Oid schema)
 	SysScanDesc scan;
 	bool		is_found;
 
-	/* The last statement may have created one. Tables with ON COMMIT DROP would go only after this. */
+	/*
+	 * Make the last statement's objects visible, and process ON COMMIT DROP, which would run too
+	 * late.
+	 */
 	CommandCounterIncrement();
 	if (!has_temporary)
 		PreCommit_on_commit_actions();
@@ -275,7 +279,7 @@ pin_at_transaction_end(XactEvent event)
 		lasting_pin = "has committed without waiting for standbys (synchronous_commit)";
 }
 
-/* Outside a transaction, only locks of the session are left. Nobody else changes these lists then. */
+/* Outside a transaction, only session-level locks remain, and no other process modifies these lists. */
 static bool
 holds_locks(void)
 {
@@ -289,7 +293,7 @@ holds_locks(void)
 	return false;
 }
 
-/* Whether pg_listening_channels() returns a row. PostgreSQL exports the list in no other way. */
+/* Calls pg_listening_channels(), which is the only way that PostgreSQL exposes the channel list. */
 static bool
 has_channels(void)
 {
@@ -311,7 +315,7 @@ has_channels(void)
 	return has_row;
 }
 
-/* At the end of a request that leaves no transaction open. */
+/* Releases pins that no longer apply. Called after a request that leaves no transaction open. */
 void
 review_pins(void)
 {

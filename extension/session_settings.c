@@ -1,12 +1,12 @@
 /*
- * The settings of a session, in a form from which another server can restore them.
+ * Serializes a session's settings so that another server can restore them.
  *
- * They are read from the server's own table. The view pg_settings lacks the role, and settings such
- * as app.tenant, on which row-level security may depend.
+ * We read the GUC table directly, because pg_settings omits the role as well as custom settings
+ * such as app.tenant, on which row-level security may depend.
  *
- * A description is a sorted list of entries "Sname=value", each ended by a zero byte. An entry that
- * begins with D is a default of the role or the database. It is not restored, but the router notices
- * if it has changed since the login.
+ * A description is a sorted list of null-terminated entries of the form "Sname=value". Entries that
+ * start with D instead are per-role or per-database defaults. These are not restored, but they let
+ * the router detect a default that has changed since login.
  */
 #include "router.h"
 
@@ -14,29 +14,32 @@
 #include "utils/builtins.h"
 #include "utils/guc_tables.h"
 
-/* These end with the transaction, or have no value that could be read. */
+/* Settings that last only for the transaction, or whose value cannot be read back. */
 static const char *const passing[] = {
 	"seed", "transaction_deferrable", "transaction_isolation", "transaction_read_only"
 };
 
-/* These take rights away, so they are restored last, in this order. */
+/* Setting these can drop privileges, so they are restored last, in this order. */
 static const char *const identities[] = {"session_authorization", "role"};
 
 #define FOR_EACH_ENTRY(entry, text, length) \
 	for (char *entry = (text); entry < (text) + (length); entry += strlen(entry) + 1)
 
-/* A session with more settings is pinned. They are compared after every request. */
+/*
+ * Settings are compared after every request, so a session that exceeds these limits is pinned
+ * instead.
+ */
 #define SETTINGS_MAX 1000
 #define SETTINGS_BYTES_MAX (64 * 1024)
 
 #if PG_VERSION_NUM >= 160000
 /*
- * From version 16 on, get_guc_variables() sorts all settings, which is too slow for every statement.
- * PostgreSQL has two short lists, but exports neither.
+ * Since PostgreSQL 16, get_guc_variables() sorts all settings, which is too slow to do for every
+ * statement. PostgreSQL maintains two short lists that suit us, but exports neither.
  *
- * The list of the settings that differ from their defaults is a ring, and its head is the only link
- * that belongs to no setting. The list of those that the transaction has set begins with the one
- * that was set last, so setting the probe leads there.
+ * The list of non-default settings is circular, so we can find its head as the only link that is
+ * not part of a setting. The list of settings changed in the current transaction starts with the
+ * most recent one, so setting a dummy parameter (the probe) gives us its first element.
  */
 #define PROBE "pg_replica.probe"
 
@@ -141,11 +144,14 @@ value_of(struct config_generic *setting)
 #else
 		value = psprintf("%.17g", *((struct config_real *) setting)->variable);
 #endif
-	/* Any client can ask for the description, and SHOW may refuse it this value. */
+	/* Any client can request the description, so hide values that SHOW might deny it. */
 	return value && !(setting->flags & GUC_SUPERUSER_ONLY) ? value : "";
 }
 
-/* Describes the settings outside a transaction. Returns false if they are too large, or secret. */
+/*
+ * Serializes the settings outside a transaction. Returns false if they are too large or
+ * superuser-only.
+ */
 bool
 describe_settings(StringInfo described)
 {
@@ -160,7 +166,7 @@ describe_settings(StringInfo described)
 		return false;
 	list_sort(settings, compare_names);
 	resetStringInfo(described);
-	/* Roles are found by their names, which others may have by then. */
+	/* Include the OIDs, because roles are restored by name and a name could be reassigned. */
 	appendStringInfo(described, "DIDs=%u %u%c", GetSessionUserId(), GetOuterUserId(), '\0');
 	foreach(cell, settings)
 	{
@@ -184,7 +190,7 @@ differs_from(StringInfo described, struct config_generic *setting)
 	return is_described(setting);
 }
 
-/* Whether the commit that is about to happen leaves other settings than those described. */
+/* Whether the settings will differ from `described` after the upcoming commit. */
 bool
 commit_changes_settings(StringInfo described)
 {
@@ -195,14 +201,14 @@ commit_changes_settings(StringInfo described)
 		CHECK_FOR_INTERRUPTS();
 		if (setting->stack->state == GUC_LOCAL || is_among(setting->name, passing, lengthof(passing)))
 			continue;
-		/* After SET and then SET LOCAL, the value that lasts is hidden. */
+		/* After SET followed by SET LOCAL, the value that will survive the commit is masked. */
 		if (setting->stack->state == GUC_SET_LOCAL || differs_from(described, setting))
 			return true;
 	}
 	return false;
 }
 
-/* Does what SET would do, with the rights of the session. */
+/* Equivalent to SET, including its privilege checks. */
 static void
 restore_entry(const char *entry)
 {
@@ -214,7 +220,7 @@ restore_entry(const char *entry)
 								 GUC_ACTION_SET, true, 0, false);
 }
 
-/* Applies a description, which is given in hexadecimal digits. */
+/* Applies a hex-encoded description. */
 void
 restore_settings(const char *hex)
 {

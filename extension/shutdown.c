@@ -59,12 +59,12 @@ on_authentication(struct Port *port, int status)
 }
 
 /*
- * Lets a shutdown end before the kernel has freed shared_buffers, which takes about a quarter of a
+ * Lets a shutdown finish before the kernel has freed shared_buffers, which takes about a quarter of a
  * second per gigabyte. The kernel frees the memory with its last mapping, so the postmaster maps one
  * page a second time. The memory is then freed late in its exit, when the node already sees the server
  * as stopped.
  *
- * After a crash (code != 0), the postmaster may allocate new memory, so it must free the old.
+ * After a crash (code != 0), the postmaster may allocate new memory, so it must free the old segment.
  */
 static void
 keep_memory_mapped(int code, Datum unused)

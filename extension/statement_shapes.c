@@ -1,14 +1,16 @@
 /*
- * Prepared statements on the next server.
+ * Restores prepared statements after a session has moved to another server.
  *
- * To prepare the text again would make another statement: its tables may have other columns by now,
- * or be found only under a setting that has ended. So the statement is restored without any analysis,
- * and marked as outdated. At its next use PostgreSQL does what it does on one server after ALTER TABLE:
- * it analyses the statement again, and refuses it if the columns of its result differ.
+ * Simply preparing the same text again could yield a different statement, because its tables may
+ * have been altered, or may have been resolved under a setting that no longer applies. Instead, we
+ * restore the statement without parse analysis and mark it invalid. On its next use, PostgreSQL
+ * behaves as it does after ALTER TABLE: it reanalyses the statement, and raises an error if the
+ * result columns have changed.
  *
- * That needs the statement's *shape*: how its text was read, the types of its parameters, and the
- * columns of its result. The router gets it with each ParseComplete. On the next server, the router
- * prepares a comment with shape and text, which is replaced here.
+ * This requires the statement's *shape*, which consists of the settings used to parse it, its
+ * parameter types and its result columns. The router receives the shape with each ParseComplete. On
+ * the new server, it prepares an SQL comment that encodes the shape and the text, and we replace
+ * that comment with the real statement.
  */
 #include "router.h"
 
@@ -28,7 +30,10 @@
 
 #define COMMENT "-- pg_replica restores "
 
-/* The statement that was just prepared. It is the last in a ring whose head PostgreSQL does not export. */
+/*
+ * Returns the most recently prepared statement. This is the tail of a circular list whose head
+ * PostgreSQL does not export, so we locate the head by briefly appending a dummy entry.
+ */
 static CachedPlanSource *
 newest_statement(void)
 {
@@ -115,7 +120,7 @@ fill_in(CachedPlanSource *statement, StringInfo shape)
 
 	statement->num_params = pq_getmsgint(shape, 4);
 	if (!PG_VALID_ENCODING(encoding) || statement->num_params < 0 || statement->num_params > shape->len)
-		elog(ERROR, "invalid shape of a prepared statement");
+		elog(ERROR, "invalid prepared statement shape");
 	statement->param_types = palloc(statement->num_params * sizeof(Oid));
 	for (int i = 0; i < statement->num_params; i++)
 		statement->param_types[i] = read_type(shape);
@@ -129,12 +134,12 @@ fill_in(CachedPlanSource *statement, StringInfo shape)
 	statement->resultDesc = columns;
 	if (!statement->is_valid)
 		return;
-	/* PostgreSQL never analyses the other statements again, such as COMMIT or FETCH. */
+	/* Statements such as COMMIT or FETCH are never reanalysed, so analyse them now. */
 	statement->query_list = list_make1(transformTopLevelStmt(make_parsestate(NULL), parsed));
 	statement->resultDesc = UtilityTupleDescriptor(parsed->stmt);
 	if (columns && statement->resultDesc ? !equalTupleDescs(columns, statement->resultDesc) :
 		columns != statement->resultDesc)
-		elog(ERROR, "a prepared statement refers to a cursor or a statement that is gone");
+		elog(ERROR, "a prepared statement refers to a cursor or statement that no longer exists");
 }
 
 /* Does nothing unless the statement that was just prepared is the router's comment. */
@@ -154,7 +159,7 @@ restore_new_statement(void)
 	hex = statement->query_string + strlen(COMMENT);
 	shape.data = palloc0(strlen(hex) / 2 + 1);
 	shape.len = hex_decode(hex, strlen(hex), shape.data);
-	/* An error must not leave half a statement behind. */
+	/* Work on a copy, so that an error cannot leave a partially restored statement behind. */
 	restored = *statement;
 	fill_in(&restored, &shape);
 	restored.node = statement->node;

@@ -53,7 +53,7 @@ session_flag(void)
 	return &flags[session - ProcGlobal->allProcs];
 }
 
-/* Called at the end of the login. Login triggers do not count, because they run again after a move. */
+/* Called after login. Login triggers are ignored, because they run again when the session moves. */
 void
 watch_unlogged_tables(void)
 {

@@ -39,7 +39,7 @@ assign_name(const char *name, void *extra)
 	usual_name_assignment(name, extra);
 }
 
-/* A walsender without a name must not inherit that of a standby that had the same PGPROC. */
+/* Clears the name, which could be left over from a standby that used the same PGPROC. */
 static void
 on_authentication(struct Port *port, int status)
 {
@@ -90,7 +90,7 @@ define_walsender_setting(void)
 {
 	DefineCustomBoolVariable("pg_replica.never_streams",
 							 "Declares that this replication connection only runs statements.",
-							 "The node sets it.",
+							 "Set automatically by pg_replica.",
 							 &never_streams, false, PGC_BACKEND, GUC_DISALLOW_IN_FILE, NULL, NULL, NULL);
 }
 

@@ -120,7 +120,7 @@ fn check_foreign_schema(cluster: &Cluster) {
          create operator replica.<> (leftarg = oid, rightarg = regrole, function = replica.no)",
     );
     let refused = cluster.try_psql(1, "create extension pg_replica").expect_err("it is refused");
-    assert_contains(&refused, "belongs to somebody else");
+    assert_contains(&refused, "is not owned by a superuser");
     cluster.psql(1, "drop schema replica cascade");
 }
 

@@ -131,7 +131,7 @@ async fn a_pin_ends_with_its_reason() {
     cluster.switch_over().await;
     assert_eq!(join_all(released.iter().map(|it| ask(it, "select 1"))).await, ["1"; 5]);
     assert_ne!(ask(&pinned, "select 1").await, "1");
-    assert_contains(&page, "sessions_pinned{reason=\"listens for notifications\"} 1\n");
+    assert_contains(&page, "sessions_pinned{reason=\"is listening for notifications\"} 1\n");
     assert_contains(&page, "sessions_pinned{reason=\"has temporary tables\"} 0\n");
 }
 
