@@ -1,5 +1,5 @@
-# A primary and a replica, without automatic failover: PostgreSQL's own replication. docs/install/docker.md has the commands,
-# and creates the two secrets.
+# A primary and a replica using plain streaming replication, without automatic failover. See docs/install/docker.md for
+# how to create the two secrets and start the containers.
 name: pg_replica-native
 
 x-server: &server

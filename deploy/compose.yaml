@@ -1,5 +1,5 @@
-# A cluster of three members with automatic failover, on one computer. Against the loss of a host, run each member on a
-# host of its own. docs/install/docker.md has the commands, and creates the two secrets.
+# A three-member cluster with automatic failover on a single machine. To survive a host failure, run each member on a
+# separate host. See docs/install/docker.md for how to create the two secrets and start the containers.
 name: pg_replica
 
 x-member: &member
@@ -10,9 +10,9 @@ x-member: &member
     POSTGRES_PASSWORD_FILE: /run/secrets/password
   secrets: [cluster, password]
   restart: always
-  # A primary hands over to a standby before it stops.
+  # Allows time for a primary to switch over before it stops.
   stop_grace_period: 15m
-  # Busy containers beside it must not keep a primary from renewing its lease. The default is 1024.
+  # Prevents other busy containers from delaying the primary's lease renewals. The default is 1024.
   cpu_shares: 8192
   shm_size: 256m
 
@@ -40,7 +40,7 @@ services:
     healthcheck:
       disable: true
     restart: always
-  # It shares the router's network, and so finds the router at localhost.
+  # The application shares the router's network namespace, so it can connect to localhost.
   app:
     image: ${PG_REPLICA_IMAGE:-pg_replica}
     profiles: [app]

@@ -1,5 +1,5 @@
-# Creates the cluster, or brings it up to date with the inventory and the packages. docs/install/ansible.md describes it.
-- name: Run a cluster of pg_replica
+# Creates the cluster, or updates it to match the inventory and the packages. See docs/install/ansible.md.
+- name: Deploy a pg_replica cluster
   hosts: pg_replica
   become: true
   gather_facts: false

@@ -1,16 +1,16 @@
-# PostgreSQL, pg_replica and pgBackRest. `deploy/build image` builds it, from the Debian packages of pg_replica.
-# docs/install/docker.md describes how to use it.
+# Image with PostgreSQL, pg_replica and pgBackRest, built from our Debian packages by `deploy/build image`. See
+# docs/install/docker.md for usage.
 #
-# It does not begin with the official image of PostgreSQL. That declares a volume at another path, which would hide
-# that a container has no volume for its database.
+# We do not build on the official PostgreSQL image, because it declares a volume at a different path, which would mask a
+# missing data volume.
 ARG BASE_IMAGE=debian:bookworm-slim
 FROM $BASE_IMAGE
-# The version of the programs in the PATH, and a pattern for all versions in the image.
+# The PostgreSQL version to put in PATH, and a glob matching all versions to install.
 ARG POSTGRES
 ARG VERSIONS=$POSTGRES
 
 COPY pg-replica_*.deb postgresql-${VERSIONS}-pg-replica_*.deb /tmp/
-# The user's number and the locale are those of the official image, so that its volumes work here.
+# The UID and locale match the official image, so that its volumes can be reused.
 RUN export DEBIAN_FRONTEND=noninteractive install="apt-get install --yes --no-install-recommends" && \
     groupadd --system --gid 999 postgres && \
     useradd --system --uid 999 --gid postgres --home-dir /var/lib/postgresql --shell /bin/bash postgres && \

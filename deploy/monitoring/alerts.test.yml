@@ -2,7 +2,7 @@
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: a healthy cluster, also during a switchover
+  - name: a healthy cluster, even during a switchover
     interval: 15s
     input_series:
       - series: up{job="pg_replica",instance="10.0.0.1:8008"}
@@ -20,7 +20,7 @@ tests:
       - {eval_time: 10m, alertname: MemberDown}
       - {eval_time: 10m, alertname: NoStandby}
       - {eval_time: 10m, alertname: StandbyBehind}
-  - name: the primary is lost, and nobody takes over
+  - name: the primary is lost, and no standby takes over
     interval: 15s
     input_series:
       - series: patroni_primary{scope="main",name="n1"}
@@ -34,9 +34,9 @@ tests:
           - exp_labels: {job: pg_replica, instance: "10.0.0.1:8008", severity: warning}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-              summary: The node at 10.0.0.1:8008 does not respond.
+              summary: The member at 10.0.0.1:8008 is not responding.
               description: >-
-                The cluster tolerates fewer further failures. Look at the host, and at `journalctl -u pg_replica` there.
+                The cluster has reduced fault tolerance. Check the host, and run `journalctl -u pg_replica` on it.
   - name: no standby follows the primary
     interval: 15s
     input_series:
@@ -51,9 +51,9 @@ tests:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-              summary: No standby of main follows the primary.
+              summary: No standby in main is streaming from the primary.
               description: >-
-                If the primary fails now, nobody can take over. In quorum-sync mode, writes wait already. `pg_replica
+                The cluster cannot fail over. In quorum-sync mode, writes are already blocked. `pg_replica
                 status` shows the state of each standby.
   - name: all members of one cluster are down, and one member of another
     interval: 15s
@@ -72,8 +72,8 @@ tests:
           - exp_labels: {scope: shop, severity: critical}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-              summary: No member of shop responds.
-              description: Start the hosts, or repair the network. If you have removed the cluster, this alert ends after a day.
+              summary: No member of shop is responding.
+              description: Start the hosts or repair the network. If you have removed the cluster, this alert resolves after a day.
   - name: the backups of one of two clusters fail
     interval: 1m
     input_series:
@@ -89,8 +89,8 @@ tests:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-              summary: "main has no backup from the last 36 hours."
-              description: "`pg_replica backup now` makes one, or says why it cannot."
+              summary: "main has not been backed up in the last 36 hours."
+              description: "Run `pg_replica backup now` to take a backup or see why it fails."
   - name: one disk fills up, and another one empties
     interval: 1m
     input_series:
@@ -105,8 +105,8 @@ tests:
           - exp_labels: {scope: main, name: n1, severity: critical}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-              summary: "A disk of n1 (main) will be full in 1h 0m 0s."
-              description: "Enlarge the disk, or free space."
+              summary: "A disk on n1 (main) will be full in 1h 0m 0s."
+              description: "Enlarge the disk or free up space."
   - name: two of three clusters have the same name
     interval: 1m
     input_series:
@@ -123,8 +123,8 @@ tests:
           - exp_labels: {scope: main, severity: warning}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-              summary: "Several clusters are called main, so one can hide the outage of another."
-              description: "Let Prometheus give each its own label `scope`."
+              summary: "Several clusters are named main, so a healthy one could mask an outage in another."
+              description: "Configure Prometheus to give each cluster a unique `scope` label."
   - name: writes stop in one cluster, while the other has a switchover and a member that is cut off
     interval: 15s
     input_series:
@@ -142,7 +142,7 @@ tests:
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
               summary: No member of main reports that clients can write.
-              description: Run `pg_replica status` on any member. It shows the details and the next command.
+              description: Run `pg_replica status` on any member for details and a suggested command.
   - name: each failing check fires one alert, however many members report it
     interval: 1m
     input_series:
@@ -165,29 +165,29 @@ tests:
           - exp_labels: {scope: main, code: CLOCK_SKEW, member: n3, severity: warning}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#clock_skew
-              summary: main fails the check CLOCK_SKEW on n3.
-              description: Run `pg_replica status` on any member. It shows the details and the next command.
+              summary: main is failing the CLOCK_SKEW check on n3.
+              description: Run `pg_replica status` on any member for details and a suggested command.
       - eval_time: 10m
         alertname: DataAtRisk
         exp_alerts:
           - exp_labels: {scope: main, code: ARCHIVE_FAILING, member: n1, severity: critical}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#archive_failing
-              summary: main fails the check ARCHIVE_FAILING on n1.
-              description: Run `pg_replica status` on any member. It shows the details and the next command.
+              summary: main is failing the ARCHIVE_FAILING check on n1.
+              description: Run `pg_replica status` on any member for details and a suggested command.
       - eval_time: 5h
         alertname: MaintenanceDue
         exp_alerts:
           - exp_labels: {scope: main, code: FAILOVER_PAUSED, severity: warning}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#failover_paused
-              summary: main fails the check FAILOVER_PAUSED.
-              description: Run `pg_replica status` on any member. It shows the details and the next command.
+              summary: main is failing the FAILOVER_PAUSED check.
+              description: Run `pg_replica status` on any member for details and a suggested command.
       - eval_time: 1450m
         alertname: Notice
         exp_alerts:
           - exp_labels: {scope: main, code: DATA_RETAINED, member: n2, severity: info}
             exp_annotations:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#data_retained
-              summary: main fails the check DATA_RETAINED on n2.
-              description: Run `pg_replica status` on any member. It shows the details and the next command.
+              summary: main is failing the DATA_RETAINED check on n2.
+              description: Run `pg_replica status` on any member for details and a suggested command.

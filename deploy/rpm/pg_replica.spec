@@ -9,7 +9,7 @@ License: Apache-2.0
 Requires(pre): shadow-utils
 
 %description
-A cluster of PostgreSQL servers with exactly one writable primary. It needs no
+Manages a PostgreSQL cluster with exactly one writable primary, without
 etcd, Consul or Kubernetes.
 
 %install
@@ -24,11 +24,11 @@ getent passwd postgres >/dev/null ||
     useradd --system --uid 26 --non-unique --gid postgres --home-dir /var/lib/pgsql --shell /bin/bash postgres
 
 %post
-# The node is neither started nor restarted: an update has an order, and that is for people to decide.
+# Do not start or restart the service, because the administrator has to update the members in the right order.
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || true
 
 %preun
-# A primary hands over to a standby before it stops.
+# If this member is the primary, stopping the service triggers a switchover.
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl disable --now pg_replica.service pg_replica-router.service
 fi

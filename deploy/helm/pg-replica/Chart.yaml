@@ -1,6 +1,6 @@
 apiVersion: v2
 name: pg-replica
-description: PostgreSQL with automatic failover. It needs no operator, and no access to the Kubernetes API.
+description: PostgreSQL with automatic failover, without an operator or access to the Kubernetes API.
 version: 0.1.0
 appVersion: 0.1.0
 kubeVersion: ">=1.27.0-0"

@@ -1,9 +1,10 @@
-# Alerts for Prometheus. docs/tasks/monitoring.md says how to collect the metrics. `scope` is the name of the cluster, and `name`
-# that of the member.
+# Prometheus alerting rules. See docs/tasks/monitoring.md for the scrape configuration. The `scope` label is the cluster
+# name, and `name` is the member name.
 groups:
   - name: pg_replica
     rules:
-      # Every other critical alert needs a member's metrics. `up` has no `scope`, so it cannot tell clusters apart.
+      # The other critical alerts cannot fire when no member is reporting metrics. We cannot use `up` here, because it
+      # has no `scope` label.
       - alert: ClusterDown
         expr: group by (scope) (last_over_time(patroni_primary[1d])) unless on (scope) patroni_primary
         for: 30s
@@ -11,9 +12,10 @@ groups:
           severity: critical
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: No member of {{ $labels.scope }} responds.
-          description: Start the hosts, or repair the network. If you have removed the cluster, this alert ends after a day.
-      # A member that is cut off says NO WRITES while the others carry on, so this waits until none says otherwise.
+          summary: No member of {{ $labels.scope }} is responding.
+          description: Start the hosts or repair the network. If you have removed the cluster, this alert resolves after a day.
+      # An isolated member reports NO WRITES even if the rest are healthy, so fire only when no member reports
+      # otherwise.
       - alert: NoWrites
         expr: max by (scope) (pg_replica_health{verdict=~"OK|DEGRADED"}) == 0
         for: 30s
@@ -22,7 +24,7 @@ groups:
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
           summary: No member of {{ $labels.scope }} reports that clients can write.
-          description: Run `pg_replica status` on any member. It shows the details and the next command.
+          description: Run `pg_replica status` on any member for details and a suggested command.
       # Each health check belongs to one of the next four alerts.
       - alert: DataAtRisk
         expr: max by (scope, code, member) (pg_replica_health_check{code=~"CLUSTER_SPLIT|DISK_FULL|ARCHIVE_FAILING"})
@@ -31,8 +33,8 @@ groups:
           severity: critical
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#{{ $labels.code | toLower }}
-          summary: "{{ $labels.scope }} fails the check {{ $labels.code }}{{ with $labels.member }} on {{ . }}{{ end }}."
-          description: Run `pg_replica status` on any member. It shows the details and the next command.
+          summary: "{{ $labels.scope }} is failing the {{ $labels.code }} check{{ with $labels.member }} on {{ . }}{{ end }}."
+          description: Run `pg_replica status` on any member for details and a suggested command.
       - alert: Degraded
         expr: max by (scope, code, member) (pg_replica_health_check{severity!="notice", code!~"CLUSTER_SPLIT|DISK_FULL|ARCHIVE_FAILING|FAILOVER_PAUSED|RESTART_PENDING|POSTGRES_OUTDATED|SERVICE_OUTDATED|NO_RECOVERY_WINDOW"})
         for: 2m
@@ -40,8 +42,8 @@ groups:
           severity: warning
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#{{ $labels.code | toLower }}
-          summary: "{{ $labels.scope }} fails the check {{ $labels.code }}{{ with $labels.member }} on {{ . }}{{ end }}."
-          description: Run `pg_replica status` on any member. It shows the details and the next command.
+          summary: "{{ $labels.scope }} is failing the {{ $labels.code }} check{{ with $labels.member }} on {{ . }}{{ end }}."
+          description: Run `pg_replica status` on any member for details and a suggested command.
       - alert: MaintenanceDue
         expr: max by (scope, code, member) (pg_replica_health_check{code=~"FAILOVER_PAUSED|RESTART_PENDING|POSTGRES_OUTDATED|SERVICE_OUTDATED|NO_RECOVERY_WINDOW|BACKUP_WARNING|BACKUPS_DISABLED"})
         for: 4h
@@ -49,8 +51,8 @@ groups:
           severity: warning
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#{{ $labels.code | toLower }}
-          summary: "{{ $labels.scope }} fails the check {{ $labels.code }}{{ with $labels.member }} on {{ . }}{{ end }}."
-          description: Run `pg_replica status` on any member. It shows the details and the next command.
+          summary: "{{ $labels.scope }} is failing the {{ $labels.code }} check{{ with $labels.member }} on {{ . }}{{ end }}."
+          description: Run `pg_replica status` on any member for details and a suggested command.
       - alert: Notice
         expr: max by (scope, code, member) (pg_replica_health_check{severity="notice", code!~"BACKUP_WARNING|BACKUPS_DISABLED"})
         for: 1d
@@ -58,8 +60,8 @@ groups:
           severity: info
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#{{ $labels.code | toLower }}
-          summary: "{{ $labels.scope }} fails the check {{ $labels.code }}{{ with $labels.member }} on {{ . }}{{ end }}."
-          description: Run `pg_replica status` on any member. It shows the details and the next command.
+          summary: "{{ $labels.scope }} is failing the {{ $labels.code }} check{{ with $labels.member }} on {{ . }}{{ end }}."
+          description: Run `pg_replica status` on any member for details and a suggested command.
       # The remaining alerts need a trend, or a view from outside the cluster.
       - alert: SeveralPrimaries
         expr: sum by (scope) (patroni_primary) > 1
@@ -68,10 +70,10 @@ groups:
           severity: critical
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: Several members of {{ $labels.scope }} say that they are the primary.
+          summary: Several members of {{ $labels.scope }} claim to be the primary.
           description: >-
-            Prometheus probably collects the same member twice, or two clusters with the same name. If not, stop all
-            clients, and report this as a defect.
+            Prometheus is probably scraping the same member twice, or two clusters with the same name. If not, stop all
+            clients and report a bug.
       - alert: MemberDown
         expr: up{job="pg_replica"} == 0
         for: 1m
@@ -79,9 +81,9 @@ groups:
           severity: warning
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: The node at {{ $labels.instance }} does not respond.
+          summary: The member at {{ $labels.instance }} is not responding.
           description: >-
-            The cluster tolerates fewer further failures. Look at the host, and at `journalctl -u pg_replica` there.
+            The cluster has reduced fault tolerance. Check the host, and run `journalctl -u pg_replica` on it.
       - alert: NoStandby
         expr: sum by (scope) (patroni_postgres_streaming) == 0 and sum by (scope) (patroni_primary) == 1
         for: 2m
@@ -89,9 +91,9 @@ groups:
           severity: critical
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: No standby of {{ $labels.scope }} follows the primary.
+          summary: No standby in {{ $labels.scope }} is streaming from the primary.
           description: >-
-            If the primary fails now, nobody can take over. In quorum-sync mode, writes wait already. `pg_replica status`
+            The cluster cannot fail over. In quorum-sync mode, writes are already blocked. `pg_replica status`
             shows the state of each standby.
       - alert: StandbyBehind
         expr: pg_replica_replay_lag_bytes > 100e6
@@ -102,8 +104,8 @@ groups:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
           summary: "{{ $labels.name }} of {{ $labels.scope }} is {{ $value | humanize1024 }}B behind the primary."
           description: >-
-            Queries there see old data, and a failover to it takes longer. A long query or a slow disk on that host is the
-            usual reason.
+            Queries on this standby return stale data, and failing over to it would take longer. The usual cause is a
+            long-running query or a slow disk.
       - alert: BackupTooOld
         expr: time() - max by (scope) (pg_replica_last_backup_timestamp_seconds) > 36 * 3600
         for: 1h
@@ -111,8 +113,8 @@ groups:
           severity: critical
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: "{{ $labels.scope }} has no backup from the last 36 hours."
-          description: "`pg_replica backup now` makes one, or says why it cannot."
+          summary: "{{ $labels.scope }} has not been backed up in the last 36 hours."
+          description: "Run `pg_replica backup now` to take a backup or see why it fails."
       - alert: DiskFillsUp
         expr: min by (scope, name) (pg_replica_disk_free_bytes / (-deriv(pg_replica_disk_free_bytes[30m]) > 0)) < 4 * 3600
         for: 15m
@@ -120,8 +122,8 @@ groups:
           severity: critical
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: "A disk of {{ $labels.name }} ({{ $labels.scope }}) will be full in {{ $value | humanizeDuration }}."
-          description: "Enlarge the disk, or free space."
+          summary: "A disk on {{ $labels.name }} ({{ $labels.scope }}) will be full in {{ $value | humanizeDuration }}."
+          description: "Enlarge the disk or free up space."
       - alert: ClustersShareAName
         expr: max by (scope) (pg_replica_cluster_id) != min by (scope) (pg_replica_cluster_id)
         for: 5m
@@ -129,8 +131,8 @@ groups:
           severity: warning
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: "Several clusters are called {{ $labels.scope }}, so one can hide the outage of another."
-          description: "Let Prometheus give each its own label `scope`."
+          summary: "Several clusters are named {{ $labels.scope }}, so a healthy one could mask an outage in another."
+          description: "Configure Prometheus to give each cluster a unique `scope` label."
       - alert: CommitsNotConfirmed
         expr: increase(pg_replica_cancelled_waits_total[1h]) > 0
         labels:
@@ -139,7 +141,7 @@ groups:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
           summary: Clients of {{ $labels.scope }} cancelled commits that were waiting for a standby.
           description: >-
-            A failover could lose these commits until a later one has succeeded. Give the clients a longer time limit.
+            A failover could lose these commits until a later one has succeeded. Increase the client timeouts.
       - alert: Failover
         expr: sum by (scope) (increase(pg_replica_elections_total[10m])) > 0
         labels:
@@ -147,4 +149,4 @@ groups:
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
           summary: "{{ $labels.scope }} elected a new primary."
-          description: "`pg_replica history` says why. If nobody requested it, look at the host of the former primary."
+          description: "Run `pg_replica history` to see why. If the change was unplanned, check the former primary's host."

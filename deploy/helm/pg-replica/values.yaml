@@ -1,60 +1,63 @@
 # docs/install/kubernetes.md describes the chart.
 
-# The image of pg_replica, such as registry.example.org/pg_replica:17. Required.
+# pg_replica container image, such as registry.example.org/pg_replica:17. Required.
 image: ""
 imagePullSecrets: []
 
-# The number of members: 3, 5 or 7. It can grow later.
+# Number of members: 3, 5 or 7. You can increase it later.
 members: 3
-# Allows a lower number of members than before. Remove the last ones from the cluster first.
+# Set to true to allow reducing `members`. Remove the highest-numbered members from the cluster first.
 membersWereRemoved: false
 
-# The settings that all members share. Each `helm upgrade` applies them, and undoes what was changed by hand.
-# quorum-sync: a failover loses no commit. async: commits are faster, and a failover may lose the last ones.
+# Cluster-wide settings. Every `helm upgrade` applies them, overwriting any manual changes.
+#
+# With quorum-sync, a failover loses no commits. With async, commits are faster, but a failover may lose the most recent
+# ones.
 mode: quorum-sync
-# How long a primary may write without hearing from the other members.
+# How long a primary can keep accepting writes after losing contact with the other members.
 leaseMs: 2000
-# PostgreSQL's parameters, such as `shared_buffers: 1GB`.
+# PostgreSQL parameters, such as `shared_buffers: 1GB`.
 parameters: {}
-# Lines of pg_hba.conf. After them comes a line that accepts every client with a password.
+# pg_hba.conf entries. They are followed by a rule that allows password authentication from any address.
 hba: []
-# The settings of docs/tasks/backup.md, such as `repository: s3://bucket/shop`.
+# Backup settings, such as `repository: s3://bucket/shop`. See docs/tasks/backup.md.
 backup: {}
 # Any other settings, such as `max_lag_bytes: 10MB`.
 settings: {}
 
-# The volume of each member. docs/tasks/disks.md says how to change its size.
+# Each member's data volume. To resize it later, see docs/tasks/disks.md.
 storage:
   size: 10Gi
-  # Empty: the default StorageClass.
+  # Leave empty to use the default StorageClass.
   class: ""
-  # A second volume for the WAL, if this is not empty.
+  # Set a size to put WAL on a separate volume.
   walSize: ""
   walClass: ""
 
-# Without a request for processor time, a busy pod on the same node can cause a failover. A limit on it can, too.
+# Without a CPU request, a busy pod on the same node can cause a failover. Throttling by a CPU limit can do the same.
 resources:
   requests:
     cpu: "1"
     memory: 1Gi
 
-# `required`: a member waits for a node or zone that has no other member. `preferred`: it shares one if it has to.
+# With `required`, a pod stays pending until it can have a node or zone to itself. With `preferred`, members share one
+# if necessary.
 spread:
   nodes: required
   zones: preferred
 nodeSelector: {}
 tolerations: []
 
-# A Secret with the keys `cluster` (from `openssl rand -hex 32`) and `password` (of the superuser postgres). The members
-# derive their certificates from the first. Empty: the chart creates one, with the name of the release.
+# Secret with the keys `cluster` (from `openssl rand -hex 32`) and `password` (for the postgres superuser). The members
+# derive their certificates from `cluster`. If empty, the chart creates a Secret named after the release.
 existingSecret: ""
-# A Secret with tls.crt, tls.key and ca.crt, which PostgreSQL shows to its clients instead of its member's certificate.
+# Secret with tls.crt, tls.key and ca.crt. PostgreSQL presents this certificate to clients instead of the member's own.
 serverCertificateSecret: ""
 
-# More environment variables for the members, such as POSTGRES_DB.
+# Additional environment variables for the members, such as POSTGRES_DB.
 env: {}
 
-# The routers behind the Service with the name of the release. With 0 there is no such Service.
+# The routers run behind a Service named after the release. With 0 replicas, that Service is not created.
 router:
   replicas: 2
   resources:
@@ -64,20 +67,20 @@ router:
 
 networkPolicy:
   enabled: true
-  # Who may reach PostgreSQL and the HTTP interface, as in `from` of a NetworkPolicy. Default: this namespace.
+  # Who may connect to PostgreSQL and the HTTP API, in NetworkPolicy `from` syntax. Defaults to this namespace.
   clients:
     - podSelector: {}
 
-# A PodMonitor and the alerts, for the Prometheus Operator.
+# Creates a PodMonitor and alerting rules for the Prometheus Operator.
 monitoring:
   enabled: false
-  # The labels by which your Prometheus selects them.
+  # Labels that your Prometheus uses to select these resources.
   labels: {}
-  # Where your team finds docs/on-call/health-checks.md, for the links in the alerts.
+  # URL of your copy of docs/on-call/health-checks.md, used for the runbook links in alerts.
   runbookUrl: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html
 
-# A Secret with the keys of the repository, as variables of pgBackRest such as PGBACKREST_REPO1_S3_KEY_SECRET.
-# PGBACKREST_REPO1_CIPHER_PASS encrypts the backups. It must be there before the first one, and must not change.
+# Secret with the repository credentials as pgBackRest environment variables, such as PGBACKREST_REPO1_S3_KEY_SECRET. To
+# encrypt backups, set PGBACKREST_REPO1_CIPHER_PASS before the first backup, and never change it.
 backupSecret: ""
 # A PersistentVolumeClaim with the access mode ReadWriteMany, for `repository: /var/lib/pgbackrest`.
 backupClaim: ""
@@ -88,5 +91,5 @@ restore:
   time: ""
   # The stanza to restore, if the repository has backups of several clusters.
   stanza: ""
-  # The new cluster makes no backups itself.
+  # Set to true if the restored cluster should not take backups of its own.
   noBackups: false

@@ -21,7 +21,7 @@ app.kubernetes.io/component: {{ last . }}
 {{ if kindIs "float64" . }}{{ toJson . }}{{ else }}{{ . }}{{ end }}
 {{- end }}
 
-{{/* What all pods have. With the next one, it satisfies the Pod Security level `restricted`. */}}
+{{/* Common pod settings. Together with pg-replica.container, they meet the `restricted` Pod Security Standard. */}}
 {{- define "pg-replica.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -33,14 +33,14 @@ securityContext:
   runAsUser: 999
   runAsGroup: 999
   fsGroup: 999
-  {{- /* Otherwise Kubernetes opens the certificates' keys to the group at every start. */}}
+  {{- /* Otherwise Kubernetes makes the private keys group-readable on every start. */}}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile:
     type: RuntimeDefault
 {{- end }}
 
 {{- define "pg-replica.container" -}}
-image: {{ required "image is missing: name the image of pg_replica, as in --set image=registry.example.org/pg_replica:17" .Values.image | quote }}
+image: {{ required "image is missing: specify the pg_replica image, for example with --set image=registry.example.org/pg_replica:17" .Values.image | quote }}
 imagePullPolicy: IfNotPresent
 securityContext:
   allowPrivilegeEscalation: false
@@ -49,7 +49,7 @@ securityContext:
     drop: [ALL]
 {{- end }}
 
-{{/* A volume of each member: (list "data" size class) */}}
+{{/* A per-member volume claim: (list "data" size class) */}}
 {{- define "pg-replica.claim" -}}
 - metadata:
     name: {{ index . 0 }}

@@ -7,9 +7,9 @@
 {{- end }}
 {{- $before := dig "data" "hosts" "" (lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-members")) | splitList "," | len }}
 {{- if and (lt (int .Values.members) $before) (not .Values.membersWereRemoved) }}
-{{- fail (printf "the cluster has %d members, and would go on counting those that are gone: run `pg_replica members remove` for the last ones, then set membersWereRemoved=true" $before) }}
+{{- fail (printf "the cluster has %d members, and deleted pods would still count towards its quorum: run `pg_replica members remove` for the highest-numbered members, then set membersWereRemoved=true" $before) }}
 {{- end }}
-# The list is in a file, so that the cluster can grow without a restart of its members.
+# The member list is mounted as a file, so that the cluster can grow without restarting existing members.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -26,7 +26,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}-members
   replicas: {{ .Values.members }}
-  # The members need each other to begin.
+  # The pods must start together, because no member can become ready on its own.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- $labels | nindent 6 }}
@@ -37,7 +37,7 @@ spec:
         kubectl.kubernetes.io/default-container: postgres
     spec:
       {{- include "pg-replica.pod" . | nindent 6 }}
-      # A primary hands over to a standby before it stops.
+      # Allows time for a primary to switch over before it stops.
       terminationGracePeriodSeconds: 900
       {{- if eq .Values.spread.nodes "required" }}
       affinity:
@@ -69,8 +69,8 @@ spec:
             - {name: postgres, containerPort: 5432}
             - {name: members, containerPort: 7400}
             - {name: http, containerPort: 8008}
-          # Ready means that the cluster could do without another member. Updates and drains wait for it. There is no
-          # liveness probe: a node that cannot go on ends by itself.
+          # A member is ready once it is safe to stop another one, which paces rolling updates and node drains. There is
+          # no liveness probe, because pg_replica exits if it cannot continue.
           readinessProbe:
             httpGet: {path: /readiness, port: http}
             periodSeconds: 1
@@ -108,9 +108,10 @@ spec:
             {{- end }}
             - {name: CLUSTER_SECRET_FILE, value: /run/secrets/cluster/cluster}
             - {name: POSTGRES_PASSWORD_FILE, value: /run/secrets/cluster/password}
-            # Until settings.yaml has applied leaseMs.
+            # Used until the job in settings.yaml has applied leaseMs.
             - {name: CLUSTER_LEASE_MS, value: "2000"}
-            # Kubernetes updates a pod even if another member is down. The node then waits for that member.
+            # Kubernetes updates a pod even if another member is down, so pg_replica delays its shutdown until that
+            # member is back.
             - {name: PG_REPLICA_STOP_WAIT_MS, value: "840000"}
             {{- if .Values.restore.time }}
             - {name: CLUSTER_RESTORE, value: {{ quote .Values.restore.time }}}
@@ -150,8 +151,9 @@ spec:
     {{- end }}
 {{- range $number := until (int .Values.members) }}
 ---
-# A pod gets a new IP address at each start, and DNS would hand out its old one for up to 30 s. The address of a Service
-# stays. The members have to reach each other before any of them is ready.
+# Each member has its own Service to give it a stable address. A pod's IP address changes on every start, and DNS could
+# return the old one for up to 30 s. Unready addresses are published because members must reach each other to become
+# ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -178,7 +180,7 @@ spec:
     matchLabels: {{- $labels | nindent 6 }}
 {{- if .Values.networkPolicy.enabled }}
 ---
-# Only members reach each other's nodes.
+# Only members may connect to the Raft port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

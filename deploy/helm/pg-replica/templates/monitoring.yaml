@@ -1,6 +1,6 @@
 {{- if .Values.monitoring.enabled }}
 {{- if not (.Capabilities.APIVersions.Has "monitoring.coreos.com/v1") }}
-{{- fail "monitoring.enabled needs the Prometheus Operator: install it, or let Prometheus collect /metrics from port 8008 of the members" }}
+{{- fail "monitoring.enabled needs the Prometheus Operator: install it, or configure Prometheus to scrape /metrics on port 8008 of each member" }}
 {{- end }}
 {{- $scope := print .Release.Namespace "/" .Release.Name }}
 apiVersion: monitoring.coreos.com/v1
@@ -13,7 +13,7 @@ spec:
     matchLabels: {{- include "pg-replica.labels" (list $ "member") | nindent 6 }}
   podMetricsEndpoints:
     - port: http
-      # The alerts expect this job, and a name of its own for each cluster.
+      # The alerts expect this job name and a unique scope for each cluster.
       relabelings:
         - {action: replace, targetLabel: job, replacement: pg_replica}
       metricRelabelings:

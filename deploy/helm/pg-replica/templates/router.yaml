@@ -23,7 +23,7 @@ spec:
           labelSelector:
             matchLabels: {{- $labels | nindent 14 }}
       initContainers:
-        # The router itself gets only the CA's certificate, and not the secret.
+        # Derive the CA certificate here, so that the router container never sees the cluster secret.
         - name: ca
           {{- include "pg-replica.container" . | nindent 10 }}
           command: [sh, -c, pg_replica container --print-ca >/run/ca/ca.crt]
@@ -38,7 +38,7 @@ spec:
           {{- include "pg-replica.container" . | nindent 10 }}
           command: [pg_replica, router]
           args:
-            # It learns the other members from these, so it need not restart when the cluster grows.
+            # The router discovers any other members from these three, so it needs no restart when the cluster grows.
             - --members={{ slice (include "pg-replica.hosts" . | splitList ",") 0 3 | join "," }}
             - --ca=/run/ca/ca.crt
             - --listen=0.0.0.0:5432

@@ -6,7 +6,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- include "pg-replica.labels" (list $ "member") | nindent 4 }}
   annotations:
-    # The volumes outlive the release, and their database has this password.
+    # The volumes outlive the release, and the database on them still uses this password.
     helm.sh/resource-policy: keep
 data:
   cluster: {{ $before.cluster | default (randAlphaNum 64 | b64enc) }}

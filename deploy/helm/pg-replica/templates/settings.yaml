@@ -9,10 +9,10 @@ metadata:
 data:
   settings.json: {{ toJson $settings | b64enc }}
   restore.json: {{ pick .Values "backup" | toJson | b64enc }}
-{{- /* Each has a name, its hooks, and its script. A restore or a new member may take hours. */}}
+{{- /* Each job is a list of name, hooks and script. Restoring or adding a member may take hours. */}}
 {{- $check := list "check" "pre-upgrade" "pg_replica can-stop --wait 20" }}
 {{- $apply := list "apply" "post-install,post-upgrade,post-rollback" "pg_replica can-stop --wait 86400 && pg_replica config apply /run/settings/settings.json --restart" }}
-{{- /* Argo CD never says that this is an upgrade, and would run the check before the first member exists. */}}
+{{- /* Argo CD never sets IsUpgrade. Without this condition, it would run the check before the first member exists. */}}
 {{- range .Release.IsUpgrade | ternary (list $check $apply) (list $apply) }}
 ---
 apiVersion: batch/v1

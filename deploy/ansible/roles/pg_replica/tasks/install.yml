@@ -1,4 +1,4 @@
-- name: Ask for the type of processor
+- name: Detect the CPU architecture
   ansible.builtin.command: dpkg --print-architecture
   register: pg_replica_architecture
   changed_when: false
@@ -18,15 +18,15 @@
   vars:
     pattern: "{{ pg_replica_packages }}/{{ item }}_*_{{ pg_replica_architecture.stdout }}.deb"
     matches: "{{ query('fileglob', pattern) }}"
-    found: "{{ matches if matches | length == 1 else undef('expected one file ' ~ pattern ~ '; correct pg_replica_packages') }}"
+    found: "{{ matches if matches | length == 1 else undef('expected exactly one file matching ' ~ pattern ~ '; check pg_replica_packages') }}"
   loop: [pg-replica, "postgresql-{{ pg_replica_postgres_version }}-pg-replica"]
 
-# pg-replica comes first: it keeps Debian from creating a database of its own.
+# Install pg-replica first, because it stops Debian from creating a default PostgreSQL cluster.
 - name: Install pg_replica
   ansible.builtin.apt:
     deb: /var/cache/pg_replica-packages/pg-replica.deb
 
-- name: Update the lists of packages
+- name: Update the package lists
   ansible.builtin.command: apt-get update
   when: pg_replica_postgres_state == 'latest' or pg_replica_member.number == '' or pg_replica_upgrade | bool or pg_replica_extra_packages | length > 0
   changed_when: false

@@ -1,10 +1,10 @@
-- name: Check the name of the cluster
+- name: Check the cluster name
   ansible.builtin.assert:
     that: pg_replica_cluster | length > 0
-    fail_msg: pg_replica_cluster is missing; give each cluster a name of its own, such as shop.
+    fail_msg: pg_replica_cluster is not set. Give each cluster a unique name, such as shop.
     quiet: true
 
-- name: Look for what each host has
+- name: Inspect the existing installation
   ansible.builtin.shell: |
     echo "number=$(sed -n 's/^member = //p' /etc/pg_replica/pg_replica.toml)"
     sed -n 's/^cluster = "\(.*\)"/cluster=\1/p' /etc/pg_replica/pg_replica.toml
@@ -15,7 +15,7 @@
   changed_when: false
   check_mode: false
 
-- name: Describe each member
+- name: Set the member facts
   ansible.builtin.set_fact:
     pg_replica_member:
       name: "{{ pg_replica_name }}"
@@ -47,25 +47,25 @@
   loop:
     - about: hosts
       holds: "{{ pg_replica_started | length > 0 or (ansible_play_hosts | length == groups[pg_replica_group] | length and pg_replica_voters | length is odd) }}"
-      otherwise: A new cluster needs an odd number of voters, and all hosts at once; add a host, or leave out --limit.
+      otherwise: A new cluster needs an odd number of voters, and must be created on all hosts at once. Add a host, or run without --limit.
     - about: servers
       holds: "{{ pg_replica_servers | length > 0 and (pg_replica_started | length > 0 or pg_replica_voters | first in pg_replica_servers) }}"
-      otherwise: The first voter must store data; list the witness last, or leave out --limit.
+      otherwise: The first voter must store data. List the witness last, or run without --limit.
     - about: name
       holds: "{{ pg_replica_found.stdout_lines | select('match', 'cluster=') | reject('eq', 'cluster=' ~ pg_replica_cluster) | list == [] }}"
-      otherwise: This host belongs to another cluster than pg_replica_cluster; a cluster cannot be renamed.
+      otherwise: The cluster name on this host does not match pg_replica_cluster. A cluster cannot be renamed.
     - about: version
       holds: "{{ not pg_replica_packages or pg_replica_postgres_version | int > 0 }}"
-      otherwise: pg_replica_postgres_version is missing; set it to a major version of PostgreSQL, such as 15.
+      otherwise: pg_replica_postgres_version is not set. Set it to a PostgreSQL major version, such as 15.
     - about: database
       holds: "{{ not pg_replica_packages or pg_replica_upgrade | bool or not pg_replica_has_other_version }}"
-      otherwise: The database has another major version than pg_replica_postgres_version; correct the variable, or see docs/tasks/major-upgrade.md.
+      otherwise: The database's major version does not match pg_replica_postgres_version. Correct the variable, or see docs/tasks/major-upgrade.md.
     - about: secret
       holds: "{{ pg_replica_found.stdout_lines | select('match', 'secret=') | reject('eq', 'secret=' ~ (pg_replica_secret_text | hash('sha256'))[:16]) | list == [] }}"
-      otherwise: This host has another secret than pg_replica_secret; use the content of its file /etc/pg_replica/tls/secret.
+      otherwise: The secret on this host does not match pg_replica_secret. Set the variable to the contents of /etc/pg_replica/tls/secret.
     - about: state
       holds: "{{ pg_replica_member.number != '' or not pg_replica_member.started }}"
-      otherwise: This host has /var/lib/pg_replica, but no configuration; restore that file, or move the directory away to replace the member.
+      otherwise: This host has state in /var/lib/pg_replica, but its configuration file is missing. Restore the file, or rename the directory to replace the member.
 
 - name: Install the packages
   ansible.builtin.import_tasks: install.yml
@@ -74,10 +74,10 @@
 - name: Start the members
   ansible.builtin.import_tasks: start.yml
 
-- name: Restart the members that run with old files
+- name: Restart members whose binaries or configuration have changed
   ansible.builtin.import_tasks: restart.yml
 
-- name: Apply the shared settings
+- name: Apply the cluster-wide settings
   ansible.builtin.import_tasks: settings.yml
 
 - name: Upgrade to the new major version

@@ -1,5 +1,5 @@
-# A node copies its configuration when it starts. So the answer is also right after a run that was interrupted.
-- name: Find files that are newer than the node
+# pg_replica writes last-good.toml at startup. Comparing against that file also catches changes from an interrupted run.
+- name: Find files that have changed since pg_replica started
   ansible.builtin.shell: >-
     find /usr/bin/pg_replica /etc/pg_replica/pg_replica.toml /usr/lib/postgresql /usr/pgsql-*
     -cnewer /var/lib/pg_replica/last-good.toml '(' -name 'pg_replica*' -o -name postgres ')' -type f || true
@@ -7,8 +7,8 @@
   changed_when: false
   check_mode: false
 
-# A primary hands over before it stops. It comes last, so there is only one switchover.
-- name: Restart one member after the other
+# Stopping the primary triggers a switchover. Restart it last, so that only one switchover is needed.
+- name: Restart the members one at a time
   ansible.builtin.include_tasks: restart_one.yml
   vars:
     outdated: "{{ ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, ['pg_replica_newer', 'stdout'])) | selectattr('1') | map('first') | list }}"

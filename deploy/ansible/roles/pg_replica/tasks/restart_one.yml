@@ -1,5 +1,5 @@
-# This also covers the members that --limit has left out.
-- name: Wait until the cluster can do without {{ pg_replica_next }}
+# This check also takes into account members excluded by --limit.
+- name: Wait until it is safe to stop {{ pg_replica_next }}
   ansible.builtin.command: pg_replica can-stop {{ pg_replica_member.name }} --wait 30
   changed_when: false
   when: inventory_hostname == pg_replica_next and not pg_replica_force | bool

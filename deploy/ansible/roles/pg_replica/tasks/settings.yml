@@ -1,4 +1,4 @@
-- name: Make the settings equal to the variables
+- name: Apply the settings from the role variables
   ansible.builtin.command:
     cmd: pg_replica config apply /dev/stdin --json {{ ansible_check_mode | ternary('--dry-run', '') }}
     stdin: "{{ pg_replica_settings | combine(named) | to_json }}"
@@ -14,7 +14,7 @@
   check_mode: false
   changed_when: false
   failed_when: false
-  # The input has the secrets of the repository. The output has none.
+  # The input contains the repository credentials. The output does not, so the next task can show it.
   no_log: true
 
 - name: Show what has changed
@@ -24,7 +24,7 @@
   changed_when: "'->' in pg_replica_applied.stdout"
   failed_when: pg_replica_applied.rc != 0
 
-- name: Restart PostgreSQL where a parameter or an update needs it
+- name: Restart PostgreSQL on members with a pending restart
   ansible.builtin.command: pg_replica restart --pending --yes {{ pg_replica_force | bool | ternary('--force', '') }}
   delegate_to: "{{ pg_replica_servers | first }}"
   run_once: true

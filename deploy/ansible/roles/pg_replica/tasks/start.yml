@@ -8,14 +8,14 @@
   diff: false
   when: not pg_replica_member.witness
 
-- name: Start the hosts that have a configuration
+- name: Start the existing members
   ansible.builtin.systemd: &started
     name: pg_replica
     enabled: true
     state: started
   when: inventory_hostname in pg_replica_started
 
-- name: Ask the cluster for its members
+- name: Fetch the member list
   ansible.builtin.command: pg_replica status --json
   delegate_to: "{{ pg_replica_started | first | default(inventory_hostname) }}"
   run_once: true
@@ -25,7 +25,7 @@
   when: pg_replica_started | length > 0
 
 # A new member needs a number that the cluster has never used.
-- name: Number the members
+- name: Assign member numbers
   ansible.builtin.set_fact:
     pg_replica_status: "{{ status }}"
     pg_replica_number: "{{ pg_replica_member.number or (later if pg_replica_started else groups[pg_replica_group].index(inventory_hostname) + 1) }}"
@@ -34,12 +34,12 @@
     before: "{{ pg_replica_numbers[:ansible_play_hosts.index(inventory_hostname)] | select('eq', 0) | list | length }}"
     later: "{{ [status.next_number, pg_replica_numbers | max + 1] | max + before | int }}"
 
-# With the secret, a witness could issue itself any certificate.
+# Witnesses are not given the secret, because it would let them issue any certificate.
 - name: Give each new witness a certificate
   when: pg_replica_member.witness and pg_replica_member.number == ''
   no_log: true
   block:
-    - name: Issue the certificate on a member with data
+    - name: Issue the certificate on a data member
       ansible.builtin.shell: |
         set -e
         out=$(mktemp -d) && trap 'rm -r $out' EXIT
@@ -56,17 +56,17 @@
         stdin: "{{ pg_replica_issued.stdout }}"
       changed_when: true
 
-- name: Write the configuration of new members
+- name: Write the configuration for new members
   ansible.builtin.template:
     src: pg_replica.toml.j2
     dest: /etc/pg_replica/pg_replica.toml
     owner: root
     mode: "0644"
     force: false
-    # Through a pipe, because the program would become the owner of the temporary file, who cannot read the secret.
+    # Use a pipe, because pg_replica would otherwise switch to the temporary file's owner, who cannot read the secret.
     validate: &check sh -c "cat %s | pg_replica check --config /dev/stdin"
 
-- name: Name the zone
+- name: Set the zone
   ansible.builtin.lineinfile:
     path: /etc/pg_replica/pg_replica.toml
     regexp: ^zone =
@@ -78,7 +78,7 @@
 - name: Restore the backup
   when: pg_replica_restore_time | string | length > 0 and not pg_replica_started and inventory_hostname == pg_replica_voters | first
   block:
-    - name: Write the settings of the repository
+    - name: Write the repository settings
       ansible.builtin.copy:
         content: "{{ {'backup': pg_replica_restore_from} | to_json }}"
         dest: /etc/pg_replica/restore.json
@@ -96,7 +96,7 @@
           {{ '' if pg_replica_restore_from == pg_replica_backup else '--no-backups' }}
         creates: "{{ pg_replica_data_dir }}/pg_replica.timelines"
 
-    - name: Delete the settings of the repository
+    - name: Delete the repository settings
       ansible.builtin.file:
         path: /etc/pg_replica/restore.json
         state: absent
@@ -104,8 +104,8 @@
 - name: Start the new members
   ansible.builtin.systemd: *started
 
-# A new host with the name of a member replaces that member.
-- name: Let the new members join
+# A new host that has the same name as an existing member replaces that member.
+- name: Add the new members to the cluster
   ansible.builtin.command:
     argv: "{{ ['pg_replica', 'members'] + (replace if others else add + kind) + ['--number', pg_replica_number | string] }}"
   vars:
@@ -116,13 +116,13 @@
     add: [add, "{{ pg_replica_member.name }}", --address, "{{ host }}:7400"]
     kind: "{{ ['--witness'] if pg_replica_member.witness else ['--postgres', host ~ ':5432'] + ['--no-vote'] * pg_replica_member.read_replica }}"
     numbers: "{{ pg_replica_status.members | map(attribute='number') | list }}"
-    # It has to be a member with data itself.
+    # The command must run on an existing data member.
     voters: "{{ pg_replica_started | zip(pg_replica_started | map('extract', hostvars, 'pg_replica_number') | map('int')) | selectattr('1', 'in', numbers) | map('first') | list }}"
   delegate_to: "{{ voters | select('in', pg_replica_servers) | first | default(inventory_hostname) }}"
   when: numbers and (others or pg_replica_number | int not in numbers)
   throttle: 1
   changed_when: true
-  # For up to a minute, the members may send packets to the network card of the host that had this address before.
+  # If the address was reused, stale ARP entries can make the new host unreachable for up to a minute.
   register: pg_replica_joined
   until: "'does not respond at' not in pg_replica_joined.stderr | default('')"
   retries: 12

@@ -1,5 +1,5 @@
-# Ansible shows nothing while it repeats a task. So the reason comes before the long wait.
-- name: Wait for half a minute until every member is ready
+# Ansible shows no task output while retrying, so wait briefly and print the status before starting the long wait.
+- name: Wait up to 30 seconds for every member to become ready
   ansible.builtin.uri: &readiness
     url: http://{{ pg_replica_member.host }}:8008/readiness
     use_proxy: false
@@ -12,7 +12,7 @@
 - name: Wait longer
   when: pg_replica_readiness is failed
   block:
-    - name: Ask why the member is not ready
+    - name: Fetch the cluster status
       ansible.builtin.command: pg_replica status
       register: pg_replica_why
       changed_when: false
