@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line interface of `chaos`.
 
 use std::error::Error;
 use std::io;

@@ -1,15 +1,15 @@
-//! The processes world: runs the simulator's scenarios with real `node` programs, real PostgreSQL
-//! and real clients. Nothing is simulated.
+//! The "processes" world, which runs the simulator's scenarios with real `node` processes, real
+//! PostgreSQL and real clients.
 //!
 //! Each member has its own network namespace. The scenarios, the clients, the nemesis and the
-//! oracle are those of the simulator. This crate only adds another world for them to run in, and
+//! oracle are shared with the simulator. This crate only adds another world for them to run in, and
 //! tolerances for a real host (`slack`).
 //!
 //! Reading order: `tests/harness/lab` (the namespaces, the switch, and their removal),
 //! `cluster_under_test`, `unsupported` (what cannot be done on one kernel), `world` (a cluster with
 //! its faults and clients), `verdict` and `slack`. `runner` runs three kinds of experiments in such
-//! worlds: `scenario`, `explore` (random runs with what people and platforms do to real servers)
-//! and `bench` (the comparison with Patroni). `cli` chooses them.
+//! worlds: `scenario`, `explore` (random runs of user and platform actions) and `bench` (the
+//! comparison with Patroni). `cli` selects which to run.
 #![allow(clippy::disallowed_methods, reason = "it uses the real clock and real tasks")]
 
 pub mod bench;

@@ -1,4 +1,4 @@
-//! What a machine needs to run this world, and one sentence for each missing part.
+//! Checks that this machine meets the prerequisites for `chaos`, and reports any that are missing.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,5 +1,5 @@
-//! Runs experiments, some at the same time and each in its own lab. It prints how each one ended,
-//! saves the logs of those that fail, and counts them. It does not know what an experiment does.
+//! A generic runner that executes experiments concurrently, each in its own lab. It prints and
+//! counts their outcomes, and saves the logs of any that fail.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

@@ -1,6 +1,6 @@
-//! A scenario of the simulator as an experiment: the cluster starts, clients write, the plan's
-//! faults happen, all faults are healed, the cluster recovers, all rows are counted, and the
-//! simulator's oracle judges the run.
+//! Runs a simulator scenario on a real cluster. The plan's faults are injected while clients write,
+//! and are then healed. Once the cluster has recovered, the rows are counted and the simulator's
+//! oracle checks the run.
 
 use std::io;
 use std::path::Path;

@@ -1,9 +1,9 @@
-//! Tolerances: how much later things may happen on a real machine than a scenario says.
+//! Timing tolerances for running scenarios on a real machine.
 //!
-//! The times in scenarios were measured in a world where computing takes no time. Here three
-//! PostgreSQL servers, three nodes and all clients share two cores with everything else that runs,
-//! so a client or an election may have to wait for a core. Promises that need no clock (one writer,
-//! nothing lost) get no tolerance.
+//! The time limits in scenarios come from the simulator, where computation is instantaneous. Here,
+//! three PostgreSQL servers, three nodes and all clients share two cores with the rest of the
+//! system, so a client or an election may have to wait for CPU time. There is no tolerance for
+//! guarantees that are independent of timing, such as having a single writer and losing no data.
 
 use std::time::Duration;
 

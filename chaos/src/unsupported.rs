@@ -1,4 +1,5 @@
-//! What this world cannot do, and why. Scenarios that need it are skipped with the reason.
+//! Identifies scenarios that cannot run on real processes, so that they can be skipped with an
+//! explanation.
 
 use sim::scenario::{ClusterRequest, DiskFlaw, Fault, Plan, PostgresFlaw};
 

@@ -1,4 +1,5 @@
-//! The TLS certificates of the simulated members. They are files, so they are made before a run.
+//! TLS certificates for the simulated members. They are stored in real files, so they must be
+//! generated before a run starts.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

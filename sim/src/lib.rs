@@ -1,5 +1,5 @@
-//! The simulator with all of its worlds, and its tools. `sim/core` has the simulation itself: begin
-//! there.
+//! The simulator's additional worlds and tools. The simulation itself is in `sim/core`, which is
+//! the best place to start reading.
 //!
 //! * `world` runs complete nodes over simulated TCP, with the `certificates` that they need.
 //! * `timeline` draws a run as one page, and `shrink` makes a failing plan smaller.

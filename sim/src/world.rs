@@ -1,5 +1,5 @@
-//! Runs a plan in any of the three simulated worlds. Two of them have complete nodes, with the
-//! transport, TLS and HTTP interface of production.
+//! Runs a plan in any of the three simulated worlds. Two of them run complete nodes, including the
+//! production transport, TLS and HTTP API.
 
 use std::sync::Arc;
 use std::time::Duration;

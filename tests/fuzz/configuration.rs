@@ -1,4 +1,4 @@
-//! Any text is a valid configuration file, or is refused with one line.
+//! Any input must either parse as a valid configuration file or be rejected with a one-line error.
 #![no_main]
 
 use pg_replica_cli::config::{Overrides, read};

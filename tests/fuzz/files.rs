@@ -1,5 +1,5 @@
-//! What a node parses on its host: files of the data directory, the output of PostgreSQL's
-//! programs, and the control state in the Raft store. Every parser gets every input.
+//! Fuzzes the parsers for local input: data directory files, the output of PostgreSQL's tools, and
+//! the control state in the Raft store. Every input is fed to every parser.
 #![no_main]
 
 use pg_replica_node::api::fixtures::cluster;

@@ -1,5 +1,5 @@
-//! Any HTTP request gets an answer, and one without credentials changes nothing. An input has a
-//! line with the method and the path, lines with headers, an empty line, and the body.
+//! Every HTTP request must get a response, and unauthenticated requests must not change anything.
+//! An input consists of a line with the method and path, header lines, a blank line and the body.
 #![no_main]
 
 use axum::body::Body;

@@ -1,4 +1,4 @@
-//! What the fuzz targets share. Each target fails by a panic, which includes an overflow.
+//! Shared code for the fuzz targets. A target fails if it panics, including on arithmetic overflow.
 
 /// Writes the inputs that the fuzzer starts from into its directory, `FUZZ_CORPUS`. They come from
 /// the product's own types and documents, so that they stay valid when those change.

@@ -1,5 +1,6 @@
-//! The members' port: any bytes are split into messages, or refused. A message that is admitted
-//! goes on to the control state or to the core of a Raft leader. Raft itself is not run.
+//! Fuzzes the peer port. Arbitrary bytes must either be decoded into messages or be rejected.
+//! Accepted messages are passed to the control state or to a Raft leader's protocol core, without
+//! running Raft itself.
 #![no_main]
 
 use pg_replica_node::api::fixtures::{TestNode, cluster, report, standby};

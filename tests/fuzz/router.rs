@@ -1,4 +1,5 @@
-//! What the router parses: the messages of clients and servers, with a failover at any point.
+//! Fuzzes the router's parsing of client and server messages, with a failover at an arbitrary
+//! point.
 #![no_main]
 
 /// A query, a failover, and the answers of the next server.

@@ -1,4 +1,4 @@
-//! PostgreSQL on this machine: its versions, the account that runs it, and free ports.
+//! Finds the local PostgreSQL versions, the user to run them as, and free ports.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,8 +1,8 @@
-//! PostgreSQL's programs in a directory of each host, some of them behind a wrapper script.
+//! A per-host directory of PostgreSQL binaries, some of which are replaced by a wrapper script.
 //!
-//! The wrapper counts the successful rewinds and base backups, and makes a program fail if the
-//! scenario says so. If there is a script `notes/<program>.next`, the wrapper lets that script
-//! start the program, once. All other programs are links to the installed ones.
+//! The wrapper counts successful rewinds and base backups, and injects failures when the scenario
+//! calls for them. If `notes/<program>.next` exists, the next invocation runs through that script.
+//! The remaining binaries are links to the installed ones.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};

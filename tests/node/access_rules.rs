@@ -1,4 +1,4 @@
-//! Which clients may connect.
+//! Tests the rules that control which clients may connect.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Planned changes on real nodes: a file of settings, restarts, and a drill.
+//! Tests planned changes on a real cluster: applying a settings file, restarting members and
+//! running a drill.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! The example of the event log, while the primary of a real cluster is killed.
+//! Runs the event log example on a real cluster while killing the primary.
 
 use std::time::Duration;
 

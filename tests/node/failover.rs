@@ -1,5 +1,5 @@
-//! Basic faults of hosts, networks and disks. These tests also serve as examples for the harness;
-//! `chaos` explores such faults in depth.
+//! Basic host, network and disk faults. These tests also serve as examples for the harness; `chaos`
+//! explores such faults in depth.
 
 use harness::{Cluster, Condition, Ledger};
 

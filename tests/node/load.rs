@@ -3,7 +3,7 @@
 //! These tests need the machine to themselves, and an optimised binary in `CI_PROGRAM`.
 //!
 //! * `LOAD_SECONDS=120`: how long the load lasts before the switchover.
-//! * `LOAD_LEADER_DEATHS=50`: how often at most the Raft leader is killed in that time.
+//! * `LOAD_LEADER_DEATHS=50`: the maximum number of Raft leader kills in that time.
 
 use std::process::Command;
 use std::thread::sleep;

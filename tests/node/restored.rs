@@ -1,5 +1,6 @@
-//! Real nodes whose hosts are copied, or put back to a snapshot. Two members are witnesses, because
-//! this is about the nodes; `chaos/plans/` has the same faults with clients and standbys.
+//! Tests real nodes whose hosts are cloned or restored from a snapshot. Two members are witnesses,
+//! since only the nodes are under test. `chaos/plans/` covers the same faults with clients and
+//! standbys.
 
 use std::fs;
 

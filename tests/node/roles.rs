@@ -1,4 +1,4 @@
-//! What roles of the database cannot do with the names, keys and locks that they may choose.
+//! Tests that database roles cannot do harm through their choice of names, keys or locks.
 
 use harness::{Cluster, assert_contains, printed};
 use pg_replica_protocol::control::Mode;

@@ -1,4 +1,4 @@
-//! The script that provides PostgreSQL in a checkout uses only a directory that is its own.
+//! The script that provides PostgreSQL for a checkout must only use a directory that it owns.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

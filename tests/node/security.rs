@@ -1,5 +1,5 @@
-//! Attacks on real nodes, and new credentials while a client writes. The CA also signs for others,
-//! as that of a company does.
+//! Tests attacks on real nodes, and credential rotation while a client is writing. Like a corporate
+//! CA, the test CA also signs unrelated certificates.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -1,7 +1,7 @@
 //! Supervision costs almost nothing, and no client can disturb it.
 //!
 //! The costs are counted in wake-ups and system calls, which a busy machine does not inflate.
-//! `measure::supervision` measures them in time.
+//! `measure::supervision` measures the time overhead.
 
 use std::fs;
 use std::thread::sleep;

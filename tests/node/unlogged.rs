@@ -1,4 +1,4 @@
-//! Commands that will empty unlogged tables say so before they ask for confirmation.
+//! Commands that will empty unlogged tables print a warning before they ask for confirmation.
 
 use harness::{Cluster, Condition, LIMIT, assert_contains, outcome, printed, within};
 

@@ -1,5 +1,5 @@
 //! Rolling updates of `pg_replica` itself; see `docs/tasks/minor-update.md`. Throughout each test,
-//! clients write through a router of the old release, and the command line stays old as well.
+//! clients write through a router from the old release, and commands are run with the old binary.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The checks of what clients need, and what holds up the replay of a standby.
+//! Tests the checks that a server can serve clients, and the detection of blocked replay on a
+//! standby.
 
 use std::fs;
 use std::time::Duration;

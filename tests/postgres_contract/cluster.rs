@@ -1,5 +1,5 @@
-//! What a test case can do with a cluster besides the operations of the contract, and the steps
-//! that many cases begin with.
+//! Cluster helpers beyond the operations in the contract, and setup steps shared by many test
+//! cases.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The commit fence: a primary acknowledges commits only while it has a lease of its epoch.
+//! The commit fence: a primary acknowledges commits only while it holds a lease for its epoch.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Tools that stop halfway, damaged files, parameters that prevent a start, and a disk that fills.
+//! Tests interrupted tools, corrupt files, parameters that prevent startup, and full disks.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! The event log: the contract of `record_history`, and what only a real server can show.
+//! Tests the `record_history` contract, and event log behaviour that requires a real server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The commit fence on a real server that freezes past its lease: how many commits does it
 //! acknowledge after it thaws?
 //!
-//! `FREEZES=300` repeats the freeze so often; `ci/release-check` does that on two versions of
-//! PostgreSQL.
+//! `FREEZES=300` sets the number of freezes. `ci/release-check` runs this on two PostgreSQL
+//! versions.
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,8 +1,8 @@
-//! The contract of the trait `Postgres`: every case runs against the simulated server and
-//! against a real one, so that the simulation behaves like PostgreSQL.
+//! Contract tests for the `Postgres` trait. Every case runs against both the simulated server and a
+//! real one, to verify that the model behaves like PostgreSQL.
 //!
-//! The tests with a real server need PostgreSQL's programs. If these are not installed, the tests
-//! fail, unless `WITHOUT_POSTGRES=1` is set.
+//! Tests that use a real server fail if the PostgreSQL binaries are not installed, unless
+//! `WITHOUT_POSTGRES=1` is set.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 #![allow(clippy::disallowed_methods, reason = "a real server runs in real time")]
 

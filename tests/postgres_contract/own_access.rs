@@ -1,4 +1,4 @@
-//! Neither users with SQL nor strangers without a password can keep the node from its server.
+//! Neither SQL users nor unauthenticated clients can lock the node out of its server.
 
 use std::time::Duration;
 

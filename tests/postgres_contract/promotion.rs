@@ -1,4 +1,4 @@
-//! Promotions, also if they are interrupted.
+//! Tests promotions, including interrupted ones.
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, Timeline};

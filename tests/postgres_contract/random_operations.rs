@@ -1,8 +1,8 @@
 //! Random sequences of operations, which reach states that no other case does.
 //!
-//! There are two hosts, and at most one primary. After each step, both servers have to be in the
-//! state that the steps lead to. At the end they form one cluster again, in which both have every
-//! row of the last primary.
+//! There are two hosts, and at most one primary. After each step, both servers must be in the
+//! expected state. At the end they form one cluster again, in which both have every row of the last
+//! primary.
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;

@@ -1,4 +1,4 @@
-//! Tests of what the simulated server does not have: versions, configuration files, processes.
+//! Tests aspects that the simulator does not model: versions, configuration files and processes.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};

@@ -1,4 +1,5 @@
-//! Standbys that know a newer timeline, but have no WAL of it, or only a part of its first file.
+//! Tests standbys that have the history of a newer timeline, but either none of its WAL or only
+//! part of its first segment.
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;

@@ -1,4 +1,5 @@
-//! A subscription into the cluster. The simulated server has no logical replication.
+//! Tests the cluster as a logical replication subscriber, which the simulated server does not
+//! model.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Synchronous standbys: a change has settled only when commits really wait for them.
+//! A change of synchronous standbys is complete only once commits actually wait for the new set.
 
 use std::collections::BTreeMap;
 

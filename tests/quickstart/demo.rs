@@ -1,4 +1,4 @@
-//! `pg_replica demo` with real PostgreSQL: what the README's first command shows.
+//! Tests the README's first command, `pg_replica demo`, with real PostgreSQL.
 
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -1,6 +1,6 @@
-//! The simulator as a test: every scenario, every plan of the corpus, and random scenarios of
-//! partitions, pauses and crashes. Every run is checked against all invariants. The few scenarios
-//! that need sockets are tests of the crate `sim`.
+//! Runs the simulator under `cargo test` on every scenario, every plan in the corpus, and random
+//! scenarios of partitions, pauses and crashes. Every run is checked against all invariants. The
+//! few scenarios that need sockets are tested in the `sim` crate.
 //!
 //! ```text
 //! cargo test --features sim partitioned                  the tests with this word in their names

@@ -1,4 +1,4 @@
-//! Tests of Raft with several members in one process: proposals, leadership, changes of the voters,
+//! Tests of Raft with several members in one process: proposals, leadership, membership changes,
 //! partitions and failing disks.
 
 use std::collections::{BTreeMap, BTreeSet};

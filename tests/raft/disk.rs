@@ -1,4 +1,4 @@
-//! A disk in memory, which tests can read, damage, and make fail.
+//! An in-memory disk that tests can inspect, corrupt and inject failures into.
 
 use std::io;
 use std::sync::{Arc, Mutex};

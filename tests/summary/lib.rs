@@ -1,8 +1,9 @@
 //! The last line of `cargo test`: what was simulated, and how many tests were skipped.
 //!
-//! Cargo stops at the first test program that fails. So the simulator runs early, where a broken
-//! protocol fails with a seed that replays it, and its result would scroll out of sight. Test
-//! programs therefore leave notes in a file, and the program `last_line` prints them at the end.
+//! Cargo stops at the first failing test binary. The simulator therefore runs early, so that a
+//! protocol bug is reported with a reproducible seed, but this means that its result scrolls out of
+//! view. To keep it visible, test binaries write notes to a file, which `last_line` prints at the
+//! end.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;

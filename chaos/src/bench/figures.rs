@@ -1,5 +1,6 @@
-//! The figures of a trial. They use only what clients were told, so they are the same for every
-//! kind of cluster. Only the phases of a failover come from the Raft log of pg_replica.
+//! Computes the metrics for a trial. They are based on what clients observed, so they are
+//! comparable across cluster types. The exception is the breakdown of a failover into phases, which
+//! comes from pg_replica's Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

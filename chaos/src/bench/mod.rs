@@ -1,10 +1,10 @@
-//! The benchmark `chaos bench`: compares pg_replica with Patroni under the same faults, clients and
-//! settings, in the same kind of lab.
+//! The `chaos bench` benchmark, which compares pg_replica with Patroni using the same faults,
+//! clients, settings and lab setup.
 //!
-//! A trial is one fault on one kind of cluster. Trials run one after the other, because clusters
-//! that share the processor slow each other down, and not by the same amount. Each result is a line
-//! in a file. Results that exist are not measured again, so a benchmark can be interrupted and
-//! continued. The table is made from that file alone.
+//! A trial injects one fault into one type of cluster. Trials run sequentially, because clusters
+//! that compete for CPU slow each other down unevenly. Each result is appended to a file, from
+//! which the table is generated. Trials that already have a result are skipped, so an interrupted
+//! benchmark can be resumed.
 
 mod figures;
 mod results;

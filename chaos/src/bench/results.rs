@@ -1,4 +1,4 @@
-//! The directory with the results of a benchmark: one line for each trial, and their table.
+//! The benchmark's results directory, which holds one line per trial and the summary table.
 
 use std::collections::BTreeSet;
 use std::fs;

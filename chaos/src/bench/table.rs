@@ -1,4 +1,4 @@
-//! The table of a benchmark, made from its results alone.
+//! Generates the benchmark's summary table from the saved results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

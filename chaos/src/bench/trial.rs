@@ -1,6 +1,6 @@
-//! One trial of the benchmark: a scenario with one fault, and a measurement instead of a verdict.
-//! The fault is healed once another server accepts writes. Then the cluster recovers, and the rows
-//! are counted.
+//! A benchmark trial, which runs a single-fault scenario and produces measurements rather than a
+//! verdict. The fault is healed as soon as another server accepts writes, and the rows are counted
+//! once the cluster has recovered.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,4 +1,4 @@
-//! The program `chaos`.
+//! Entry point of the `chaos` binary.
 
 use std::process::ExitCode;
 

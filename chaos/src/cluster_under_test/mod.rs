@@ -1,7 +1,7 @@
-//! The interface to the cluster under test: how it is started, broken and asked.
+//! The interface for starting, breaking and querying the cluster under test.
 //!
-//! Everything that differs between kinds of clusters is behind [`ClusterUnderTest`]. The faults of
-//! a run, and how the run is judged, are the same for all.
+//! [`ClusterUnderTest`] hides the differences between cluster types, so that they can all share the
+//! same fault injection and checks.
 
 pub mod node;
 mod patroni;

@@ -1,6 +1,7 @@
-//! Actions: what a person, a program or the platform does to a cluster, as a few lines of data.
+//! Declarative definitions of actions, the things that a user, a program or the platform can do to
+//! a cluster.
 //!
-//! `docs/internals/real-servers.md` is the reference for those who write one.
+//! See `docs/internals/real-servers.md` for how to write an action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

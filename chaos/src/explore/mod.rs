@@ -1,11 +1,12 @@
 //! Seeded random runs on real servers (`docs/internals/real-servers.md`).
 //!
-//! The simulator cannot find what its model of PostgreSQL lacks. So a seed draws a layout, a mode,
-//! one to three actions and a fault of the primary, and a real cluster has to keep eight rules.
+//! The simulator cannot find bugs that depend on behaviour missing from its PostgreSQL model. To
+//! cover that gap, each seed selects a layout, a mode, one to three actions and a primary failure,
+//! and a real cluster is then checked against the rules in `rules`.
 //!
-//! Reading order: `action` (what can happen), `plan` (what happens in one run), `run`
-//! (the run), `record` (what was observed), `rules` (the checks). This file makes an experiment of
-//! a plan, and says how its run ended.
+//! Reading order: `action` (what can happen), `plan` (what happens in one run), `run` (the run),
+//! `record` (what was observed), `rules` (the checks). This file turns a plan into an experiment
+//! and reports the outcome.
 
 pub mod action;
 pub mod plan;

@@ -1,4 +1,4 @@
-//! The plan of one run: drawn from a seed, or read from a file.
+//! The plan for one run, either generated from a seed or read from a file.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,6 +1,6 @@
-//! What was observed in a run. The rules judge this record and look at nothing else.
+//! The observations collected during a run. This record is the only input to the rules.
 //!
-//! All times count from the moment at which the lab was built.
+//! All times are relative to the creation of the lab.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

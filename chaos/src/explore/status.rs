@@ -1,5 +1,5 @@
-//! Reads `GET /status` as an operator would: what it promises, what it complains about, and which
-//! commands it names.
+//! Extracts what an operator would look for in `GET /status`: the failover forecast, the reported
+//! problems and the suggested commands.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! When the leases of a run ended. That cannot be seen from outside, so it is derived.
+//! Infers when each lease expired, since this cannot be observed externally.
 //!
-//! If the next election waited for the end of the lease, or for proof that the primary had stopped,
-//! the lease ended with that election. If the election needed no clock, the lease ended one lease
-//! later at most. If the primary's host was frozen and the primary lost its epoch meanwhile, the
-//! lease ended one lease after the freeze began.
+//! If the next election waited for the lease to expire, or for proof that the primary had stopped,
+//! the lease is taken to end at that election. If the election did not rely on clocks, the lease
+//! expired at most one lease period later. If the primary lost its epoch while its host was frozen,
+//! the lease expired one lease period after the freeze started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

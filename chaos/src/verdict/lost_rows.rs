@@ -1,6 +1,6 @@
-//! I7, checked from outside: an acknowledged row that does not exist in the end must still be in
-//! the WAL on the host that acknowledged it. That WAL is either in use, or was retained after
-//! the operator was told.
+//! A black-box check of I7. If an acknowledged row is missing at the end of a run, it must still be
+//! in the WAL on the host that acknowledged it. That WAL must either be in use, or have been
+//! retained after notifying the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

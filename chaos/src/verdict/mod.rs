@@ -1,10 +1,10 @@
-//! Judges a run after its end: gives the collected evidence to the simulator's oracle, in the order
-//! of its times.
+//! Checks a finished run by feeding the collected evidence to the simulator's oracle in
+//! chronological order.
 //!
-//! The oracle gets the same facts as in the simulator, from other sources. The members' Raft logs
-//! say what they agreed on. The side writers and the clients say who became primary with which
-//! rows, and what was acknowledged (`primaries`). Leases cannot be seen from outside; `leases`
-//! derives when they ended.
+//! The oracle receives the same facts as in a simulation, but from different sources. The Raft logs
+//! provide the cluster's decisions. The clients and side writers reveal which member became
+//! primary, which rows it had, and which commits were acknowledged (`primaries`). Lease expiry
+//! cannot be observed externally, so `leases` infers it.
 
 mod leases;
 mod lost_rows;

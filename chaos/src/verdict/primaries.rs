@@ -1,4 +1,5 @@
-//! Who was primary in which epoch and with which rows, and to which epoch each commit belongs.
+//! Determines each epoch's primary and the rows it started with, and assigns every commit to an
+//! epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The simulator's clients over real connections, and the side writers: one writer at the private
-//! socket of every server, which no network fault affects.
+//! Runs the simulator's clients over real connections. Each server also gets a *side writer*, which
+//! connects through the server's private socket and is therefore immune to network faults.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The evidence that was collected during a run, with its true times.
+//! The timestamped evidence collected during a run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,8 @@
 //! A real cluster in a lab: its hosts and their faults, its clients and its operator.
 //!
-//! Every kind of run begins with [`run`]. It happens in real time, and is judged afterwards by its
-//! `evidence`. Two sources that no fault cuts off see more than any client: a writer at the private
-//! socket of every server, and the files on disk.
+//! [`run`] is the entry point for every kind of run. A run executes in real time, and its
+//! `evidence` is checked afterwards. In addition to the clients, there are two sources of evidence
+//! that no fault can cut off: a writer on each server's private socket, and the files on disk.
 
 pub(crate) mod clients;
 pub(crate) mod evidence;

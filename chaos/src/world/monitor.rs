@@ -1,5 +1,5 @@
-//! Monitors all members during a run: each member's own view of the cluster, asked from within its
-//! namespace, and the standbys that stream from the primary.
+//! Polls each member during a run, from inside its namespace, for its view of the cluster. Also
+//! tracks which standbys are streaming from the primary.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

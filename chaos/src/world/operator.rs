@@ -1,4 +1,4 @@
-//! How the operator's requests reach real nodes: through any member that answers.
+//! Sends operator requests to a real cluster through any member that responds.
 
 use std::sync::Mutex;
 use std::time::Duration;

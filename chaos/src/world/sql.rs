@@ -1,4 +1,4 @@
-//! SQL sessions with a server: over the lab's network, or through its private socket.
+//! SQL sessions, either over the lab network or through a server's private socket.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -3,15 +3,15 @@
 //!
 //! Suggested reading order:
 //!
-//! * The checks: `invariants`, `workload` (clients, and what they observed) and `record` (what a
-//!   run writes down).
-//! * A run: `scenario` (the plan), `nemesis` (injects the faults), `world` (everything together),
-//!   `report` (the result) and `runs` (seeds and threads).
+//! * The checks: `invariants`, `workload` (clients, and what they observed) and `record` (traces
+//!   and recordings).
+//! * A run: `scenario` (the plan), `nemesis` (injects the faults), `world` (ties everything
+//!   together), `report` (the result) and `runs` (seeds and threads).
 //! * What a node runs on: `env` (the simulated host), `postgres` (the model of PostgreSQL),
-//!   `sockets` (TCP for the product's own transport) and `streams` (random numbers).
+//!   `sockets` (TCP for the production transport) and `streams` (random numbers).
 //!
 //! The node and its Raft library are compiled once for each kind of network. This crate compiles
-//! them only for simulated messages. The crate `sim` adds the other networks, and the tools.
+//! them only for simulated messages. The `sim` crate adds the other networks and the tools.
 
 #[cfg(not(madsim))]
 compile_error!(

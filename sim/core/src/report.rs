@@ -1,7 +1,7 @@
-//! The result of a run, and the comparison with what its plan expects.
+//! The result of a run, and its comparison with the plan's expectations.
 //!
-//! The world measures; this file compares. It does not judge invariants: those hold in every run,
-//! whatever the plan expects, and the oracle reports their violations.
+//! Invariants are not checked here. They must hold in every run regardless of the plan's
+//! expectations, and the oracle reports any violations.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};

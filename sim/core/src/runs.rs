@@ -1,4 +1,4 @@
-//! What is needed around a run: its seed, the world that can run its plan, and a thread of its own.
+//! Sets up a run with a seed, a world that supports its plan, and a dedicated thread.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{fmt, thread};

@@ -1,8 +1,8 @@
 //! Independent random streams, one for each purpose.
 //!
-//! All random numbers of the simulated world come from here; only the scheduler of madsim draws its
-//! own. Each purpose has a separate stream, so that one more draw in the product does not change
-//! the faults, and one more fault does not change the workload.
+//! All randomness in a simulation comes from here, except in madsim's scheduler. Separate streams
+//! ensure that an extra random draw in the production code does not change the faults, and that an
+//! extra fault does not change the workload.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! What a member does over time, in a few words that need no knowledge of the project.
+//! Summarises a member's activity over time, using short labels that a newcomer can understand.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

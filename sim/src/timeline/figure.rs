@@ -1,5 +1,5 @@
-//! A detailed figure of a span of a run, drawn to scale: the faults, the clients' commits, and a
-//! lane for each member.
+//! A detailed figure of part of a run, drawn to scale. It shows the faults, the clients' commits
+//! and one lane per member.
 //!
 //! It consists of two drawings of equal height: the captions, which always stay visible, and the
 //! chart, which scrolls.

@@ -1,5 +1,5 @@
-//! The lane of one member in a detailed figure: the role of its node, its lease by two clocks, the
-//! phase of its server, the commits that the server acknowledged, and its flush LSN.
+//! One member's lane in a detailed figure. It shows the node's role, its lease as measured by two
+//! clocks, and the server's phase, acknowledged commits and flush LSN.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The moments of a run that the overview explains, in the order of their times.
+//! The key moments that the overview annotates, in chronological order.
 
 use std::collections::BTreeMap;
 

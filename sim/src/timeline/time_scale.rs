@@ -1,4 +1,4 @@
-//! A time axis that leaves out quiet spans, so that short events stay visible in a long run.
+//! A time axis that leaves out idle periods, so that short events stay visible in a long run.
 
 /// A span without events that is longer than this is cut out. In seconds.
 const QUIET_MAX: f64 = 3.0;

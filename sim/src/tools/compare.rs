@@ -1,13 +1,13 @@
 //! `compare`: runs plans in two worlds and compares the results: messages and sockets, or sockets
 //! and turmoil.
 //!
-//! The worlds use random numbers differently, so traces and exact numbers cannot be equal. Only
-//! classes are compared, for example whether rows were lost. With one seed, async mode may lose a
-//! row in one world and not in the other. A plan whose classes differ is therefore run with more
-//! seeds, until each class was equal at least once. If that never happens, the plan counts as
-//! different: the real transport has an effect, or one of the worlds is wrong. A violation that
-//! only one world has with a seed always counts as a difference. Expectations apply to the file's
-//! own seed only.
+//! The worlds consume random numbers differently, so their traces and exact figures never match. We
+//! compare only classes of outcome, such as whether any rows were lost. Even these can differ by
+//! chance, since async mode may lose a row in one world but not the other. Such a plan is rerun
+//! with more seeds until each class has matched at least once. If that never happens, either the
+//! real transport affects the outcome or one of the worlds has a bug, and a difference is reported.
+//! A violation that occurs in only one world is always reported. Expectations are checked only for
+//! the file's own seed.
 //!
 //! The command does not compare frequencies; sweeps do.
 

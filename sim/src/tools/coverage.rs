@@ -1,8 +1,8 @@
-//! The cluster states that a sweep has reached. With them a sweep can stop when it finds nothing
-//! new, and it can derive plans from those that found new states.
+//! Tracks the cluster states that a sweep has reached, so that it can stop when it finds nothing
+//! new, and mutate the plans that did find new states.
 //!
-//! The seeds of a sweep are divided into blocks. The states of a block count when the whole block
-//! has finished, in the order of its seeds, so the result does not depend on the number of jobs.
+//! Seeds are divided into blocks. A block's states are merged in seed order once the whole block
+//! has finished, so the result does not depend on the number of jobs.
 
 use std::collections::BTreeSet;
 

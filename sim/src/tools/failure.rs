@@ -1,4 +1,5 @@
-//! What is saved and printed for a failed run: the plan, its trace, a smaller plan and a timeline.
+//! Saves and reports the artifacts of a failed run: the plan, its trace, a shrunk plan and a
+//! timeline.
 
 use std::collections::BTreeMap;
 use std::fs;

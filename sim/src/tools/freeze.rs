@@ -1,7 +1,8 @@
-//! `sim freeze`: saves samples of the formats, which every later release has to pass.
+//! `sim freeze`: saves format samples that every later release must remain compatible with.
 //!
-//! A message is kept if it has a field or a variant that no earlier one had. The Raft log of a run
-//! is kept up to the last entry that changes a field which no command of its kind had changed.
+//! A message is saved if it contains a field or variant that has not been seen before. A run's Raft
+//! log is saved up to the last entry that adds coverage, meaning that it changes a field which no
+//! earlier command of the same kind changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -1,8 +1,7 @@
-//! The commands of the program `sim`. They read files, run plans and print the results.
+//! The `sim` subcommands, which read files, run plans and print the results.
 //!
-//! Only this module uses the real clock, threads and processes. Nothing inside a run does. Each run
-//! has a thread of its own, because thread-local data could otherwise carry something from one run
-//! to the next.
+//! Only this module uses real clocks, threads and processes. Each run gets a fresh thread, so that
+//! thread-local state cannot leak into the next run.
 //!
 //! Exit codes: 0 without violations, 1 with violations, 2 for invalid input.
 

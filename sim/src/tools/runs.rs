@@ -1,4 +1,4 @@
-//! The commands `run`, `replay` and `list`.
+//! The `run`, `replay` and `list` commands.
 
 use std::fs;
 

@@ -1,7 +1,8 @@
 //! The failure of a mutant, shrunk to a smaller plan and drawn as a timeline.
 //!
-//! This shows that a real defect would be found, reduced and drawn without a person's help. Plans
-//! of scenarios written for a mutant are small from the start; the table marks them as `written`.
+//! This demonstrates that a real bug would be found, minimised and visualised automatically.
+//! Scenarios written specifically for a mutant are already small, so the table marks them as
+//! `written`.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;

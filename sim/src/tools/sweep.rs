@@ -1,7 +1,7 @@
 //! `sweep`: runs many seeds and summarises the results.
 //!
-//! With several jobs, runs finish in any order. Their results are used in the order of their seeds,
-//! so a sweep stops at the lowest failing seed and reports the same for any number of jobs.
+//! Parallel runs can finish in any order, but their results are processed in seed order. A sweep
+//! therefore stops at the lowest failing seed, and produces the same report for any number of jobs.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

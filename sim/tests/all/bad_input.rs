@@ -1,5 +1,5 @@
-//! Invalid input ends the program `sim` with one sentence, the position of the error and exit code
-//! 2. Nothing is run and no file is written.
+//! On invalid input, `sim` exits with code 2 and prints a one-sentence error with its location. It
+//! does not run anything or write any files.
 
 use std::fs;
 use std::path::Path;

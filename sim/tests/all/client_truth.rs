@@ -1,4 +1,4 @@
-//! The answers to clients alone, without a look at the servers, are enough to detect some mutants.
+//! Some mutants can be detected from client responses alone, without inspecting the servers.
 
 use sim::report::{RunOptions, RunReport};
 use sim::scenario::mutant_named;

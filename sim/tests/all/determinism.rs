@@ -1,4 +1,5 @@
-//! A seed always gives the same trace, whatever ran before it. The comparison is tested too.
+//! A seed always produces the same trace, regardless of what ran before it. These tests also cover
+//! the trace comparison itself.
 
 use std::thread;
 

@@ -1,4 +1,4 @@
-//! What the tests share: the files of the project, runs, and the program `sim`.
+//! Shared test helpers for locating project files, running plans and invoking the `sim` binary.
 
 use std::path::Path;
 use std::process::{Command, Output};

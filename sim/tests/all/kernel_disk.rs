@@ -1,4 +1,4 @@
-//! What survives on a simulated disk, and what deliberately does not.
+//! Tests which writes survive a crash on a simulated disk, and which are deliberately lost.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The tests of the simulator. They are one program, because each program links all dependencies.
+//! The simulator's integration tests. They share one binary, so that the dependencies are linked
+//! only once.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! The output of the program `sim`: JSON for other programs, and files with plans and timelines.
+//! Tests the output of `sim`: JSON, saved plans and timelines.
 
 use serde_json::json;
 use std::process::Stdio;

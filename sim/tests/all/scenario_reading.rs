@@ -1,4 +1,4 @@
-//! Scenarios and profiles are read strictly, and every error has a line and a column.
+//! Scenarios and profiles are parsed strictly, and every error has a line and a column.
 
 use std::time::Duration;
 

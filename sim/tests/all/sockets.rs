@@ -1,4 +1,4 @@
-//! The sockets world is deterministic too, and shows more than the messages world.
+//! The sockets world is also deterministic, and exposes behaviour that the messages world cannot.
 
 use sim::report::{RunOptions, TraceDetail, WorldKind};
 use sim::scenario::{files_of, read_file};

@@ -1,7 +1,7 @@
-//! Snapshots of the important events in typical runs, as `sim run --trace` prints them. A change of
+//! Snapshots of the important events in typical runs, as `sim run --trace` prints them. A change in
 //! pg_replica's behaviour or messages appears here as a diff.
 //!
-//! `INSTA_UPDATE=always cargo test -p sim --test all traces` accepts the present events.
+//! `INSTA_UPDATE=always cargo test -p sim --test all traces` updates the snapshots.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! Complete nodes on the network of turmoil, a simulator that others wrote.
+//! Runs complete nodes on turmoil, a third-party network simulator.
 
 use sim::report::{RunOptions, RunReport, WorldKind};
 

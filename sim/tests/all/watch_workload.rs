@@ -1,4 +1,4 @@
-//! The simulated clients with two fake servers, without PostgreSQL and without a cluster.
+//! Tests the simulated clients in isolation, against two fake servers.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Talking to a cluster: through the command line, with `psql`, and through a router.
+//! Helpers for accessing a cluster through the command line, `psql` or a router.
 
 use std::fs;
 use std::os::unix::process::CommandExt;

@@ -1,4 +1,4 @@
-//! What the members say about the cluster, and the states that a test can wait for.
+//! Queries the members' status, and defines the conditions that a test can wait for.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -1,8 +1,8 @@
 //! A cluster whose hosts are all on this machine.
 //!
-//! Hosts have numbers: member n1 runs on host 1, and so on, and host 0 has the clients and the
-//! router. This file has the hosts and their configuration. `builder` creates them, `processes`
-//! starts and breaks them, `conditions` waits for them, and `clients` talks to them.
+//! Host 0 runs the clients and the router, host 1 runs member n1, and so on. This file defines the
+//! hosts and their configuration. `builder` creates them, `processes` starts and breaks them,
+//! `conditions` waits for them, and `clients` talks to them.
 
 mod builder;
 mod clients;

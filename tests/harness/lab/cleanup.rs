@@ -1,10 +1,10 @@
-//! Removes a lab when the program cannot do it.
+//! Cleans up a lab even if the test process is killed.
 //!
-//! Beside every lab runs a process, the reaper, that only reads from a pipe. The pipe ends with the
-//! program, however the program ends. Then the reaper kills everything in the lab's namespaces, and
-//! removes the namespaces and the directory. A process that the killed program had just started may
-//! appear after that, so the reaper checks again for a second. If the reaper is killed as well, the
-//! next start of the program finds the abandoned lab by its name.
+//! Each lab has a reaper process that blocks on a pipe, which closes when the test process exits
+//! for any reason. The reaper then kills everything in the lab's namespaces, and removes the
+//! namespaces and the directory. It keeps checking for another second, to catch processes that were
+//! still being spawned. If the reaper is also killed, the next test run finds the abandoned lab by
+//! name.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

@@ -1,7 +1,7 @@
-//! A control group that gives a host a small share of the machine's processors.
+//! A cgroup that limits a host to a small share of the machine's CPU time.
 //!
-//! This needs the controller `cpu` of cgroup v1. In v2, a group that has processes cannot have such
-//! subgroups, so all hosts stay in the group of this program.
+//! This requires the cgroup v1 `cpu` controller. In v2, a group that contains processes cannot have
+//! such subgroups, so all hosts stay in the test process's group.
 
 use std::fs;
 use std::path::PathBuf;

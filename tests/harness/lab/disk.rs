@@ -1,10 +1,9 @@
-//! Disks that can be full, slow or stalled. Each host gets two of its own if the scenario breaks
-//! disks.
+//! Disks that can be full, slow or stalled. Each host gets two of them if the scenario includes
+//! disk faults.
 //!
-//! A disk is a file in the lab's directory, with a file system that is mounted through a loop
-//! device. To fill it, another file takes all the space that is left. To stall it, the file system
-//! is frozen: a process that writes to it waits in the kernel and cannot even be killed. A slow
-//! disk is frozen again and again, with short breaks.
+//! Each disk is a loop-mounted image file in the lab's directory. To fill a disk, we create a file
+//! that uses up the remaining space. To stall it, we freeze the file system, which puts any writer
+//! into uninterruptible sleep. A slow disk is frozen repeatedly, with short breaks in between.
 
 use std::fs::{self, File};
 use std::io;

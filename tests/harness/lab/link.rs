@@ -1,6 +1,6 @@
-//! Links that delay packets. If a scenario needs that, everything that a host sends goes through
-//! this program. It delays each packet as its direction demands, so that some packets overtake
-//! others, and sends some of them twice. The switch behind the link handles cuts and packet loss.
+//! Links that delay, reorder and duplicate packets. When a scenario needs this, all outgoing
+//! traffic from a host passes through the test process, which applies the delay configured for each
+//! direction. Partitions and packet loss are handled by the switch.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,9 +1,9 @@
 //! A lab: network namespaces on one machine, and the switch between them.
 //!
-//! Every run has a lab with a name of its own, and all labs use the same addresses. The switch is
-//! in a namespace as well, so nothing in the lab can be reached from outside. If a scenario breaks
-//! disks or delays packets, the hosts get special disks (`disk`) and links (`link`). However the
-//! program ends, the reaper (`cleanup`) removes the lab.
+//! Every run gets a uniquely named lab, and all labs use the same IP addresses. The switch has its
+//! own namespace, so the lab is unreachable from outside. Scenarios with disk faults or packet
+//! delays use special disks (`disk`) and links (`link`). The reaper (`cleanup`) removes the lab no
+//! matter how the test process exits.
 
 mod cleanup;
 mod cpu_group;

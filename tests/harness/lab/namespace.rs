@@ -1,6 +1,6 @@
-//! A network namespace, and a thread that lives in it: everything that the thread opens or starts
-//! is in the namespace. Each host also has its own shared memory, which disappears with the host's
-//! last process.
+//! A network namespace with a dedicated thread, whose sockets and child processes belong to that
+//! namespace. Each host also has its own shared memory, which is released when its last process
+//! exits.
 
 use std::fs::File;
 use std::io;

@@ -1,8 +1,8 @@
 //! The switch: a bridge in a namespace of its own, with nftables rules that drop packets.
 //!
-//! All network cuts are made here, and not on the hosts. One nftables transaction defines who
-//! cannot reach whom, so a partition of any shape begins and ends for all hosts at the same
-//! instant. The hosts notice nothing except missing packets, as with a broken link.
+//! Partitions are implemented here rather than on the hosts. The rules are replaced in a single
+//! nftables transaction, so any partition starts and ends atomically for all hosts. As with a real
+//! link failure, the hosts see only missing packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,9 +1,8 @@
-//! Random runs with backups, and their rule, R9: a restore to any time inside the window that
-//! `status` shows contains every row that the primary of that time had acknowledged, and no later
-//! row.
+//! Randomised backup tests for rule R9. A restore to any point in the recovery window shown by
+//! `status` must contain every row that the primary had acknowledged by then, and no later rows.
 //!
-//! * `BACKUP_SEEDS=1..31`: the seeds. Each one draws the replication mode, the encryption and the
-//!   faults. The timing is real, so a failure may need several attempts to appear again.
+//! * `BACKUP_SEEDS=1..31`: the seeds. Each one selects the replication mode, the encryption and the
+//!   faults. The timing is real, so a failure may need several attempts to reproduce.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! When the repository goes bad, `status` says so, and the cluster repairs what it can.
+//! When the backup repository is damaged, `status` reports the problem and the cluster repairs what
+//! it can.
 
 use std::fs;
 use std::os::unix::fs::FileExt;

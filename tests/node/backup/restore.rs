@@ -1,4 +1,4 @@
-//! A restore returns what was asked for, or refuses and says what to do.
+//! A restore either reaches the requested target, or fails with advice on what to do.
 
 use std::fs;
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Where the tests keep their repository, and the faults of that storage.
+//! Storage for the test repositories, with fault injection.
 
 use std::fs;
 use std::path::Path;

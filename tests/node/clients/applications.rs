@@ -1,4 +1,5 @@
-//! Runs the applications in `tests/drivers`, and compares what each was told with the database.
+//! Runs the applications in `tests/drivers`, and compares the outcomes they saw with the database
+//! contents.
 //!
 //! An application prints one line for each transaction: the time in milliseconds, the number of its
 //! row, and `ok`, an SQLSTATE or `closed`.

@@ -1,5 +1,5 @@
-//! Drivers, frameworks and pgbench write through the router while the primary changes again and
-//! again. A switchover must cause no error, and the other faults only `40001`.
+//! Drivers, frameworks and pgbench write through the router while the primary changes repeatedly. A
+//! switchover must not cause any errors, and other faults may cause only SQLSTATE `40001`.
 //!
 //! `ROUTER_FAULTS=10` is the number of faults in each test.
 

@@ -1,4 +1,4 @@
-//! Clients that do not use the router find the next primary too: through HAProxy, or with libpq's
+//! Clients that bypass the router can find the new primary through HAProxy or libpq's
 //! `target_session_attrs`.
 
 use std::thread::scope;

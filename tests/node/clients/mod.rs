@@ -1,5 +1,5 @@
-//! Software that others wrote, run unchanged against a cluster: drivers, frameworks, proxies and
-//! monitoring. The tests install what they need.
+//! Runs unmodified third-party drivers, frameworks, proxies and monitoring tools against a cluster.
+//! The tests install their own dependencies.
 
 pub(crate) mod applications;
 mod drivers;

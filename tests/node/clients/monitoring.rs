@@ -1,4 +1,4 @@
-//! The alerts and the dashboard in `deploy/monitoring`, with a real Prometheus.
+//! Tests the alerts and dashboard in `deploy/monitoring` against a real Prometheus.
 
 use std::fs;
 use std::process::Command;

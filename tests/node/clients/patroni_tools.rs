@@ -1,5 +1,5 @@
-//! Tools that were written for Patroni: every check of `check_patroni`, a callback script, and the
-//! requests that scripts send to Patroni.
+//! Tests compatibility with Patroni tooling: every `check_patroni` check, a callback script, and
+//! the API requests that scripts send to Patroni.
 
 use std::collections::BTreeSet;
 use std::fs;

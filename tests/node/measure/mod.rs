@@ -1,8 +1,7 @@
 //! The measurements behind `docs/promises/numbers.md`. `ci/measure` runs them one at a time, with
 //! the release binary. They print their figures, and fail only if they cannot measure.
 //!
-//! `MEASURE_ROUNDS=10` is how often each figure is measured, or for how many periods of two
-//! seconds.
+//! `MEASURE_ROUNDS=10` sets the number of samples, or of two-second periods, for each figure.
 
 mod by_hand;
 mod overhead;

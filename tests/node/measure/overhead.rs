@@ -1,4 +1,4 @@
-//! The memory of an idle cluster, and the cost of the commit fence.
+//! Measures an idle cluster's memory usage and the overhead of the commit fence.
 
 use std::thread::sleep;
 

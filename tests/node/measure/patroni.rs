@@ -1,7 +1,7 @@
-//! What the applications of `clients::drivers` see with Patroni behind HAProxy, under the same
-//! faults. Patroni is synchronous, with the fastest settings that it accepts, and HAProxy has our
-//! health checks, which are faster than those of Patroni's template. No fault touches etcd or
-//! HAProxy.
+//! Runs the applications from `clients::drivers` against Patroni behind HAProxy, with the same
+//! faults. Patroni runs in synchronous mode with the fastest settings it accepts. HAProxy uses our
+//! health checks, which are faster than those in Patroni's template. No faults are injected into
+//! etcd or HAProxy.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! How long things take: a major upgrade, and the return of a former primary.
+//! Measures how long a major upgrade takes, and how long a former primary takes to rejoin.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! What the router costs.
+//! Measures the router's overhead.
 
 use std::thread::sleep;
 use std::time::Duration;

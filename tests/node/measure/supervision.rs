@@ -1,6 +1,8 @@
-//! What supervision costs, as ratios within one run: `ci/measure supervision`.
+//! Measures supervision overhead relative to a baseline from the same run. Use `ci/measure
+//! supervision` to run it.
 //!
-//! Only one cluster runs at a time. Otherwise its idle work would also slow its baseline.
+//! Only one cluster runs at a time, because an idle cluster's background work would slow down the
+//! baseline.
 
 use std::thread::sleep;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! What the extension has to share with other releases: commit markers, and the description of
-//! settings. See `docs/internals/formats.md`.
+//! Tests the extension formats that must stay compatible across releases: commit markers and
+//! serialised settings. See `docs/internals/formats.md`.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -1,5 +1,6 @@
-//! An application is never worse off with the router: cancels, time limits, pins, a query that
-//! crashes the server, and the router's own limits and shutdown.
+//! Tests that the router never leaves an application worse off. Covers query cancellation,
+//! timeouts, pinned sessions, a query that crashes the server, and the router's own limits and
+//! shutdown.
 
 use std::time::{Duration, Instant};
 

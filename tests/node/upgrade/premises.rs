@@ -1,4 +1,4 @@
-//! What an upgrade must not take for granted: that the standbys' files equal the primary's, that
+//! What an upgrade must not take for granted: that the standbys' files match the primary's, that
 //! the configuration files exist, and that the schema is harmless.
 
 use std::fs;

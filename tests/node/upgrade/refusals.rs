@@ -1,4 +1,4 @@
-//! What `upgrade --check` must find, without disturbing any client.
+//! Problems that `upgrade --check` must detect without disturbing clients.
 
 use std::fs;
 use std::path::Path;

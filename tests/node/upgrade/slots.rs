@@ -1,5 +1,5 @@
-//! Replication slots in an upgrade. A logical slot survives from PostgreSQL 17 on, and any slot
-//! that would be lost stops the upgrade.
+//! Replication slots in an upgrade. A logical slot survives an upgrade from PostgreSQL 17 or later,
+//! and any slot that would be lost blocks the upgrade.
 
 use std::path::Path;
 

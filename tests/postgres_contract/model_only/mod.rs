@@ -1,4 +1,4 @@
-//! Tests of what only the simulated server has: its faults, its mutants and the facts that it
+//! Tests features specific to the simulated server: its faults, its mutants and the facts that it
 //! reports to the invariants.
 
 mod commit;

@@ -1,4 +1,4 @@
-//! Requests to a node's HTTP API: its status, and requests.
+//! A client for a node's HTTP API, used to fetch the status and submit operator requests.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

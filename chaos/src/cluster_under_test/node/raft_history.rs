@@ -1,5 +1,5 @@
-//! What the members agreed on, read from their Raft stores after all of them have ended. Their logs
-//! say when each entry was applied.
+//! Reconstructs the committed Raft history from the members' stores after all nodes have exited.
+//! The time at which each entry was applied comes from their log files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;

@@ -1,5 +1,5 @@
-//! The rules R1 to R8 and R10, one file each. They read the record of a run and observe nothing.
-//! R9 is about backups, and has its own runs in `tests/node/backup/random.rs`.
+//! Rules R1 to R8 and R10, one per file. They examine only the record of a run, never the live
+//! cluster. R9 concerns backups, and is tested separately in `tests/node/backup/random.rs`.
 
 mod r10_verdict_is_true;
 mod r1_promise_kept;

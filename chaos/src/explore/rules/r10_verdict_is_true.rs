@@ -1,9 +1,9 @@
 //! **R10 the verdict matches what a client experiences.** Within 10 s, `status` shows NO WRITES if
 //! and only if no client can commit, and OK implies that a failover would succeed.
 //!
-//! OK has to come with the promise that R1 then tests. A run also executes the suggested commands,
-//! after which R3 counts the rows. While new sessions fail and open ones commit, the verdict may
-//! side with either, or be UNKNOWN, but it must not be OK.
+//! An OK verdict must be accompanied by the failover forecast that R1 verifies. The run also
+//! executes any suggested commands, after which R3 checks for lost rows. If new connections fail
+//! while existing sessions can still commit, any verdict except OK is acceptable.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! **R1 the promise is kept.** If `status` said that writes would go on, they do, within 5 s (plus
-//! `unresponsive_ms` if the primary only hangs). If it named a time, a failover takes at most twice
-//! that, plus 2 s. If it said no, it named the cause.
+//! **R1 the promise is kept.** If `status` predicted that writes would continue, they resume within
+//! 5 s (plus `unresponsive_ms` if the primary merely hangs). If it gave a time estimate, the
+//! failover takes at most twice that long plus 2 s. If it predicted that writes would stop, it must
+//! have given the reason.
 
 use std::time::Duration;
 

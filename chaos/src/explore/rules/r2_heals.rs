@@ -1,5 +1,5 @@
-//! **R2 it heals.** The cluster heals by itself, or `status` names a command, and that command
-//! heals it.
+//! **R2 it heals.** Either the cluster recovers automatically, or `status` suggests a command that
+//! repairs it.
 
 use crate::explore::record::Record;
 

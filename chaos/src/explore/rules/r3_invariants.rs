@@ -1,5 +1,6 @@
-//! **R3 the invariants hold**: one writer, no acknowledged row lost in `quorum-sync` mode, nothing
-//! destroyed. The simulator's oracle checks them, as in a scenario (`verdict`).
+//! **R3 the invariants hold.** There is only one writer, no acknowledged row is lost in
+//! `quorum-sync` mode, and no data is destroyed. The simulator's oracle checks this, just as it
+//! does for scenarios (see `verdict`).
 
 use crate::explore::action::Effect;
 use crate::explore::record::Record;

@@ -1,6 +1,6 @@
-//! **R4 others do no harm.** An ordinary role, a stranger on the network or another user of the
-//! host causes no kill and no failover, and delays none. Nor does a DBA or the platform cause a
-//! kill or a failover with an action that does not list it in `may`.
+//! **R4 others do no harm.** An unprivileged role, an unauthenticated network client or another
+//! user on the host cannot cause or delay a kill or a failover. An action by a DBA or the platform
+//! may cause one only if the action declares that in `may`.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! **R5 it stays flat.** The node's sessions, files, threads, memory and log stay flat, however
 //! long a fault lasts. Its guard stays almost idle.
 //!
-//! A failover itself opens sessions and writes lines, so growth is judged only in a fault or a
-//! series of rounds that lasts a minute. Something has grown if its lowest value in the last
-//! quarter is well above its highest value in the first quarter.
+//! A failover legitimately opens sessions and writes log lines, so growth is checked only when a
+//! fault or a series of rounds lasts at least a minute. A resource is considered to be leaking if
+//! its minimum in the last quarter of that period is well above its maximum in the first quarter.
 
 use std::time::Duration;
 

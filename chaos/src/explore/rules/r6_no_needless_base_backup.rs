@@ -1,6 +1,7 @@
-//! **R6 no needless base backup.** No base backup is taken where following or a rewind would do.
-//! That is so unless an action or a fault destroys data, and says so in `may`. A rewind that
-//! loses its source halfway destroys a data directory, too.
+//! **R6 no needless base backup.** A member never takes a base backup when streaming or a rewind
+//! would be enough. The exceptions are actions or faults that destroy data and declare that in
+//! `may`, and a rewind that loses its source partway through, which leaves the data directory
+//! unusable.
 
 use crate::explore::record::Record;
 

@@ -1,10 +1,10 @@
 //! **R7 the history is true.** `history` reports the outage that the clients saw, within 0.5 s.
 //!
-//! Each round is judged from its fault until the cluster has healed, in both directions: the
-//! history has every outage of the clients, and the clients had every outage of the history. While
-//! open sessions commit and new ones fail, the history may side with either. The same holds if the
-//! primary keeps its role and a client on its own host still commits: to the cluster, a blocked
-//! port then looks like a broken link between its members.
+//! Each round is checked from the start of the fault until the cluster has recovered. Every outage
+//! seen by clients must appear in the history, and vice versa. Recording an outage is optional if
+//! new connections fail while existing sessions can still commit. It is also optional if the
+//! primary keeps its role and a local client can still commit, because the cluster cannot
+//! distinguish a blocked port from a broken link between members.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! **R8 no worse than one server.** If one server without `pg_replica` would go on serving after
-//! the actions, so does the cluster. A warning in `status` is no excuse.
+//! **R8 no worse than one server.** If a standalone PostgreSQL server would remain available after
+//! the actions, the cluster must remain available too. Showing a warning in `status` is not enough.
 //!
-//! Such a server would, unless an action says otherwise in `may`. It would also outlive a reload,
-//! and an operator's switchover or restart may be refused, but must not end the service.
+//! A standalone server is assumed to survive a reload, and any action that does not declare
+//! otherwise in `may`. An operator's switchover or restart may be refused, but must not leave the
+//! cluster unavailable.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! A second copy of a member's host: the same files under another address, and a client that tries
-//! to write to it. The copy is no host of the world, so no fault strikes it and nobody asks it.
+//! Runs a clone of a member's host, with the same files but a different address, and a client that
+//! tries to write to it. The clone is not registered with the world, so it is neither monitored nor
+//! affected by faults.
 
 use std::io;
 use std::sync::Arc;

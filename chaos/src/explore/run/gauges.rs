@@ -1,5 +1,5 @@
-//! What is measured all the time: when clients can write, what `status` says about that, when the
-//! machine stands still, and what the nodes use.
+//! Continuous measurements of write availability, the `status` verdict, stalls of the test machine,
+//! and the nodes' resource usage.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

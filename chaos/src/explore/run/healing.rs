@@ -1,4 +1,5 @@
-//! The end of a fault: undoes it, runs the commands that `status` names, and waits for health.
+//! Reverts a fault, runs the commands that `status` suggests, and waits for the cluster to become
+//! healthy.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! One run of `chaos explore`: the cluster starts, the actions are done, the primary fails, all of
-//! that is undone, and the cluster heals. It only observes; `explore/rules` judges the record.
+//! A single run of `chaos explore`. It starts the cluster, performs the actions, makes the primary
+//! fail, reverts everything, and waits for recovery. This module only records observations, which
+//! `explore/rules` then checks.
 
 mod copies;
 mod gauges;

@@ -1,5 +1,5 @@
-//! The key `says` of a plan: `status` and the member's own log have to tell what has happened. A
-//! member may heal within seconds, so `status` is watched all the time.
+//! Implements a plan's `says` key, which requires both `status` and the member's log to report what
+//! happened. `status` is polled continuously, because a member may recover within seconds.
 
 use std::fs;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Runs the scripts of actions: on the host, under the account and with the variables that their
-//! actor has.
+//! Runs an action's scripts with the host, user and environment of its actor.
 
 use std::fs::{self, File};
 use std::io;

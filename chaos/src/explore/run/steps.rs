@@ -1,4 +1,4 @@
-//! Does an action or a fault to its members, checks it, and undoes it.
+//! Applies an action or fault to its target members, verifies the effect, and reverts it.
 
 use std::fs;
 

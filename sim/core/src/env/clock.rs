@@ -1,8 +1,8 @@
 //! True time, and the clocks of the simulated hosts.
 //!
-//! True time is the virtual time of the engine. A [`HostClock`] is a piecewise linear function of
-//! it: it has its own origin, it drifts, and it stops while a hypervisor suspends the host together
-//! with its clock. Pausing processes does not stop a clock.
+//! True time is the engine's virtual time. A [`HostClock`] is a piecewise linear function of true
+//! time, with its own origin and drift. It stops while a hypervisor suspends the host together with
+//! its clock, but not when processes are merely paused.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,8 +1,8 @@
-//! Disks that lose what was not synced.
+//! Simulated disks, which can lose unsynced writes on power failure.
 //!
-//! Each file has two contents: what processes read (the page cache) and what survives a power loss.
-//! A journal between the two holds writes and barriers; a barrier is a sync that was issued and is
-//! not finished yet.
+//! Each file has two versions: the page cache, which processes read, and the durable contents,
+//! which survive a power failure. A journal records the writes and barriers that separate the two.
+//! A barrier is a sync that has been issued but has not yet completed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;

@@ -1,4 +1,4 @@
-//! The ends of a network link.
+//! The endpoints of a network link.
 
 use std::fmt;
 

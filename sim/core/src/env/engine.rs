@@ -1,8 +1,8 @@
-//! The engine that runs a simulation: it provides time, tasks and processes.
+//! The simulation engine, which provides time, tasks and processes.
 //!
-//! Usually this is madsim. In the turmoil world it is tokio with a paused clock: each node runs on
-//! a turmoil host of its own, with the runtime that it has in production. Everything else
-//! (PostgreSQL, the guards, clients, faults and checks) runs on one more host, the operator's.
+//! The default engine is madsim. The turmoil world uses tokio with a paused clock instead, and runs
+//! each node on its own turmoil host with the production runtime. Everything else (PostgreSQL,
+//! guards, clients, faults and checks) runs on the operator's host.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

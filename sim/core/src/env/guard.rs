@@ -1,7 +1,7 @@
-//! The simulated guard. It survives the death of the node, and it freezes together with its host.
+//! The simulated guard, which survives a node crash but freezes along with its host.
 //!
-//! [`SimGuard::serve`] is the guard's process. The rest is the node's side of the pipe to it. The
-//! process holds one deadline and kills PostgreSQL when the deadline passes.
+//! [`SimGuard::serve`] is the guard process, which holds a single deadline and kills PostgreSQL
+//! when it passes. The rest of this module is the node's end of the pipe to the guard.
 
 use std::fmt;
 use std::future::{Future, poll_fn};

@@ -1,7 +1,7 @@
-//! A simulated host: the processes of the node, PostgreSQL and the guard, and a disk.
+//! A simulated host, consisting of a disk and three processes: the node, PostgreSQL and the guard.
 //!
-//! Each process can be killed or paused alone; a host can do both to all its processes at once. The
-//! code that starts a process also spawns its tasks.
+//! Processes can be killed or paused individually or all at once. The code that starts a process
+//! also spawns its tasks.
 
 use std::fmt;
 use std::future::Future;

@@ -1,8 +1,9 @@
-//! The simulated host: what a node gets instead of a real computer.
+//! The simulated environment that a node runs in.
 //!
-//! `engine` has time and processes, from madsim or turmoil, and [`rt`] offers them to the product.
-//! [`fabric`] is the network between [`endpoint`]s, and [`transport`] the members' messages on it.
-//! [`host`] puts these together with a [`clock`], a [`disk`] and a [`guard`].
+//! `engine` provides time and processes using madsim or turmoil, and [`rt`] exposes them to the
+//! production code. [`fabric`] is the network between [`endpoint`]s, over which [`transport`]
+//! carries the members' messages. [`host`] combines these with a [`clock`], a [`disk`] and a
+//! [`guard`].
 
 pub mod clock;
 pub mod disk;

@@ -1,8 +1,8 @@
 //! The async runtime for openraft, on top of madsim.
 //!
-//! Openraft asks for time and random numbers through static functions. A thread-local table
+//! Openraft obtains the time and random numbers through static functions. A thread-local table
 //! therefore maps each madsim node to the clock and the random stream of its host. A task belongs
-//! to the madsim node that spawned it and ends with it.
+//! to the madsim node that spawned it and is killed with it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

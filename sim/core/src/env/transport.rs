@@ -1,8 +1,8 @@
 //! Requests between members over the simulated network.
 //!
-//! Messages are moved, never serialised. Refusals travel back over the network too, so a caller
-//! behind a broken link only sees its own deadline expire. A process that does not listen refuses
-//! requests; one that listens but does not read them lets its callers time out.
+//! Messages are passed as values, without serialisation. Connection refusals also travel over the
+//! network, so a caller behind a broken link sees only a timeout. Requests are refused if the
+//! process is not listening, and time out if it is listening but not reading.
 
 use std::collections::BTreeMap;
 use std::fmt;

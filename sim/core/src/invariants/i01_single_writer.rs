@@ -2,22 +2,22 @@
 //! after the first acknowledged commit of an epoch no commit of an earlier epoch is acknowledged.
 //!
 //! **Check.** Every acknowledged commit must come from the only writer of its epoch, and no later
-//! epoch may have acknowledged a commit before. In addition, at most one server may be able to
+//! epoch may have acknowledged a commit before it. In addition, at most one server may be able to
 //! acknowledge a commit. This is checked ten times a second, and whenever a server becomes primary
-//! or stops, a host is frozen or continues, or a lease ends.
+//! or stops, a host is frozen or thawed, or a lease expires.
 //!
-//! **One late acknowledgement is allowed.** Enough standbys may have confirmed a commit before they
-//! detached for an election, while the old primary was frozen or the confirmations were still on
-//! their way. The old primary then acknowledges the commit late. This is not a second writer: every
-//! later primary started with the row, and for the client it looks like a slow network. No protocol
-//! without clocks can prevent it. It is allowed only if the commit waited for standbys and *every*
-//! later primary started with the row, and it is counted as a rare state.
+//! **One kind of late acknowledgement is allowed.** Enough standbys may have confirmed a commit
+//! before they detached for an election, while the old primary was frozen or the confirmations were
+//! still in flight. The old primary then acknowledges the commit late. This is not a second writer,
+//! because every later primary started with the row, and to the client it just looks like a slow
+//! network. No protocol without clocks can prevent it. It is allowed only if the commit waited for
+//! standbys and *every* later primary started with the row, and it is counted as a rare state.
 //!
-//! **Assumptions.** Where the guarantee does not cover a fault (see `Exemption`), commits of the
-//! older primary that waited for no standby are counted, and the time during which two servers
-//! could acknowledge is measured.
+//! **Assumptions.** If the guarantee does not cover a fault (see `Exemption`), no violation is
+//! raised. Instead, we count the old primary's asynchronous commits, and measure how long two
+//! servers were able to acknowledge commits.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I1 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I1 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

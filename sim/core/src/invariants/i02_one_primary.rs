@@ -1,22 +1,22 @@
-//! **I2 one primary per epoch.** Every epoch has at most one elected primary, every election adds
-//! one to the epoch, and every timeline is written by one server only.
+//! **I2 one primary per epoch.** Every epoch has at most one elected primary, every election
+//! increments the epoch, and every timeline is written by only one server.
 //!
-//! **Check.** In all control states that any member has, an epoch has the same elected primary, and
-//! the epoch grows by no more than the number of elections between two states. Only the elected
-//! primary of an epoch acknowledges commits in it. A timeline number is used in one epoch only, and
-//! that timeline has one creator, one start and one history. It is not created again once it has
-//! commits. No timeline in a history begins before its parent: PostgreSQL would use and send WAL
-//! that is not in that history.
+//! **Check.** All control states on all members must agree on each epoch's primary, and between two
+//! states the epoch must not advance by more than the number of elections. Only an epoch's elected
+//! primary may acknowledge commits in that epoch. Each timeline ID belongs to a single epoch, has a
+//! single creator, switch point and history, and is never recreated once it contains commits. No
+//! timeline may start before its parent, because PostgreSQL would then use and send WAL that is not
+//! part of that history.
 //!
-//! **Databases.** Once the cluster has recorded the system identifier of its database, no server
-//! becomes primary with another database, and none acknowledges commits with another one in any
-//! epoch. Only the decision for a major upgrade records another one.
+//! **Databases.** Once the cluster has recorded its system identifier, no server with a different
+//! identifier may become primary or acknowledge commits in any epoch. The recorded identifier
+//! changes only when a major upgrade is committed.
 //!
-//! **Assumptions.** A member may freeze during the bootstrap before its database was recorded, and
-//! later continue as primary with a database of its own. This is allowed: no client ever had access
-//! to it, and it is retained.
+//! **Assumptions.** A member may freeze during bootstrap, before its system identifier is recorded,
+//! and later resume as the primary of a separate database. This is allowed because no client has
+//! ever had access to that database, and its data directory is retained.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I2 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I2 in `docs/internals/proof.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

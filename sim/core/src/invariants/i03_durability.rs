@@ -2,20 +2,21 @@
 //! later primary.
 //!
 //! **Check.** Whenever a server becomes primary, and at the end of the run, its history must
-//! contain every commit that waited for standbys or had to, and every row that a client has read
-//! from a primary under the same condition. Every acknowledged commit must have waited for as many
-//! standbys as the mode and the members require. No copy of a member's host may stream under the
-//! member's name: no election would ask it for what it has confirmed.
+//! contain every commit that was, or should have been, synchronous. The same applies to rows that
+//! clients have read from a primary. Every acknowledged commit must have waited for as many
+//! standbys as the mode and membership require. A clone of a member's host must never stream under
+//! that member's name, because elections would overlook the WAL that the clone had confirmed.
 //!
-//! **The required number** is computed here, from the mode that the operator chose and from the
-//! members that vote, have the data and may become primary. The synchronous standbys in the control
-//! state only tell when a change has taken effect. At the end of the run every change must have
-//! taken effect. Until then, each witness may stand in for one standby, but never for the last one.
+//! **The required number of standbys** is computed independently here, from the configured mode and
+//! the voting data members that are eligible to become primary. The synchronous standbys in the
+//! control state are used only to determine when a change has taken effect, which must happen by
+//! the end of the run. Until then, each witness may substitute for one standby, but at least one
+//! real standby is always required.
 //!
-//! **Assumptions.** Rows that an operator gave up by a forced failover or a recovery may be lost.
-//! After a change to `async` mode the earlier commits are covered by I4 instead.
+//! **Assumptions.** Rows may be lost if an operator accepted the loss by forcing a failover or a
+//! quorum. After a switch to `async` mode, earlier commits are covered by I4 instead.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I3 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I3 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,16 +1,16 @@
-//! **I4 bounded loss.** In `async` mode a failover elects the most advanced standby that reported,
-//! and loses at most `max_lag_bytes` of the WAL that the old primary had reported.
+//! **I4 bounded loss.** In `async` mode a failover elects the most advanced standby that reported
+//! its position, and loses at most `max_lag_bytes` of the WAL that the old primary had reported.
 //!
-//! **Check.** No electable member in the reports of an election had more WAL than the elected one.
-//! When a server becomes primary, the acknowledged commits that its history lacks are measured from
-//! the point where its history diverged from theirs. If one of them was acknowledged in `async`
-//! mode, the control state has to admit a loss (`last_lossy_epoch`), because routers rely on that.
+//! **Check.** No eligible member may have reported more WAL in an election than the winner. When a
+//! server becomes primary, any acknowledged commits missing from its history are measured from the
+//! point of divergence. If any of them was acknowledged in `async` mode, the control state must
+//! record the loss in `last_lossy_epoch`, because routers depend on that field.
 //!
-//! **Assumptions.** Nobody can know what the old primary acknowledged after its last WAL position
-//! that reached the others; that can be as much as it writes during one lease. This part is
-//! measured, but it is not a violation. A forced failover or a recovery may lose more.
+//! **Assumptions.** The other members cannot tell what the old primary acknowledged after its last
+//! position report, which can amount to one lease period of writes. This part of the loss is
+//! measured, but is not a violation. A forced failover or a forced quorum may lose more.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I4 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I4 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

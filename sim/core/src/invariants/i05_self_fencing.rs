@@ -1,17 +1,17 @@
-//! **I5 self-fencing.** A primary acknowledges no commit after its lease has ended.
+//! **I5 self-fencing.** A primary never acknowledges a commit after its lease has expired.
 //!
-//! **Check.** A server that acknowledges a commit, or could acknowledge one, must have a lease for
-//! its epoch that has not ended in true time. No tolerance is added. All servers are checked right
-//! after the end of each lease, among other times.
+//! **Check.** A server that acknowledges a commit, or is able to, must hold a lease for its epoch
+//! that is still valid in true time, with no tolerance. In addition to the regular checks, all
+//! servers are checked immediately after each lease expires.
 //!
-//! **How a lease is measured.** It begins when the simulated world saw the request for renewal
-//! leave the node, and lasts for the configured time on the clock of that node. What the product
-//! itself believes is not used.
+//! **How a lease is measured.** A lease starts when the simulator sees the renewal request leave
+//! the node, and lasts for the configured duration on that node's clock. The node's own calculation
+//! is ignored.
 //!
 //! **Assumptions.** Where the guarantee does not cover a fault (see `Exemption`), for example a
 //! frozen host without a commit fence, late commits are counted instead.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I5 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I5 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

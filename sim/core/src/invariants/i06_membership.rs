@@ -1,14 +1,14 @@
 //! **I6 membership.** Raft voters change one at a time, and a removed member never becomes primary.
 //!
-//! **Check.** The voters that a Raft leader shows differ from the previous ones by at most one
-//! member, also across a change of the leader. One command adds or removes at most one member, the
-//! ID of a removed member is never used again, and the elected primary is a data member.
+//! **Check.** Successive voter sets on the Raft leader differ by at most one member, even across a
+//! leader change. Each command adds or removes at most one member, a removed member's ID is never
+//! reused, and the elected primary is a data member.
 //!
-//! **Assumptions.** A removed member may acknowledge commits until the end of a lease that it got
-//! before. After that it may only acknowledge the late commits that I1 allows. A recovery begins a
-//! new Raft group, whose first voters are not compared with those of the old one.
+//! **Assumptions.** A removed member may keep acknowledging commits until its existing lease
+//! expires. After that, only the late acknowledgements permitted by I1 are allowed. A forced quorum
+//! starts a new Raft group, whose initial voters are not compared with the old group's.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I6 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I6 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

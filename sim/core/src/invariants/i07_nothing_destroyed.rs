@@ -1,13 +1,14 @@
-//! **I7 nothing destroyed.** A data directory with commits that its replacement lacks is moved
-//! aside, never deleted, and the operator is told first which WAL is affected.
+//! **I7 nothing destroyed.** If a data directory contains commits that are missing from its
+//! replacement, it is retained rather than deleted, and the operator is first told which WAL is
+//! affected.
 //!
-//! **Check.** When a data directory is replaced or removed and rows are lost by that, the old
-//! directory (or the WAL that a rewind removes) must have been retained. Before that, the
-//! node's log must have named a range of WAL that contains all of these rows.
+//! **Check.** When replacing or removing a data directory loses rows, the old directory (or the WAL
+//! that a rewind removes) must have been retained. Before that, the node must have logged a WAL
+//! range that contains all of these rows.
 //!
-//! **Assumptions.** A directory without rows of its own may be deleted.
+//! **Assumptions.** A directory that contains no unique rows may be deleted.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I7 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I7 in `docs/internals/proof.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,18 +1,18 @@
-//! **I8 Raft.** Every term has at most one leader, members never go back in their terms and states,
+//! **I8 Raft.** Every term has at most one leader, a member's term and state never move backwards,
 //! and all members apply the same commands with the same results.
 //!
-//! **Check.** No two members are leaders in one term, and the term and the version of the control
-//! state of a member never decrease, not even after a restart. The same version is the same control
-//! state on every member, and the same log index holds the same command with the same result. This
-//! follows from the properties of Raft: election safety, log matching, leader completeness and
-//! state machine safety.
+//! **Check.** No two members are leaders in the same term. A member's term and control state
+//! version never decrease, even across a restart. A given version identifies the same control state
+//! on every member, and a given log index holds the same command with the same result. This follows
+//! from the properties of Raft: election safety, log matching, leader completeness and state
+//! machine safety.
 //!
-//! **Assumptions.** A member whose store was lost has forgotten its votes and what it had
-//! acknowledged, so it may start again at zero. It must never take part in Raft with its old ID
-//! again. A member whose host was put back to a snapshot may begin again with the term and the
-//! control state of that snapshot, once. Everything else holds for it as for any other.
+//! **Assumptions.** A member that loses its store also loses its votes and acknowledged entries, so
+//! it may restart from zero, but must never participate in Raft under its old ID. A member whose
+//! host was restored from a snapshot may revert, once, to that snapshot's term and control state.
+//! All other rules still apply to it.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I8 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I8 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

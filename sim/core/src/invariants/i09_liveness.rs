@@ -1,19 +1,20 @@
-//! **I9 liveness.** After the faults have ended, the cluster recovers within a limited time: one
+//! **I9 liveness.** After the faults have ended, the cluster recovers within a bounded time: one
 //! primary accepts writes, all other members stream from it, and none of them lags behind.
 //!
-//! **Check.** The simulated world says which members have recovered from faults, since when, and
-//! how long the cluster may take. At the end of this time exactly one of them can acknowledge
-//! commits. Each has the decisions that Raft had made when the faults ended. All others run, stream
-//! from it on its timeline, have the cluster's parameters, and had no lag at least once since this
-//! primary exists; the clients do not have to pause for that. The Raft leader is another member
-//! than the primary, so that the next failure of a host affects only one of them.
+//! **Check.** The simulator reports which members are free of faults, since when, and how long
+//! recovery may take. By that deadline, exactly one of them must be able to acknowledge commits,
+//! and each must have applied everything that Raft had committed when the faults ended. The others
+//! must be streaming from the primary on its timeline, with the cluster's parameters. Each must
+//! have caught up completely at least once under this primary, even though clients keep writing.
+//! The Raft leader and the primary must be different members, so that the next host failure affects
+//! only one of them.
 //!
 //! In addition, no member starts more than [`OPERATIONS_MAX`] PostgreSQL operations within a
-//! second, whatever the faults are: failed operations are not repeated without a pause.
+//! second, regardless of faults. This catches failed operations being retried in a tight loop.
 //!
 //! **Assumptions.** Members that are still affected by faults do not have to recover.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I9 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I9 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,16 +1,17 @@
 //! **I10 answers.** An operator's request is carried out at most once, is never lost without an
 //! answer, and is reported as done only if it was done.
 //!
-//! **Check.** In the control state a final outcome never changes. The switchover that a request
-//! asks for starts at most once, and never after the request was refused. It is done only if the
-//! requested member, or another one than before if none was named, became primary. At the end of a
-//! run every request has an answer, which agrees with the control state, and none is still pending.
+//! **Check.** A final outcome in the control state never changes. A requested switchover starts at
+//! most once, and never after the request was refused. It is reported as done only if the target
+//! became primary or, when no target was given, if the primary changed. At the end of a run, no
+//! request is pending, and every request has received a response that matches the control state.
 //!
-//! **Assumptions.** The answer "unknown" is allowed. But if the operator kept asking for
-//! [`RECORDED_WITHIN`] after all faults had ended, the request must be in the control state.
-//! A recovery forgets what only the lost members knew of a request, so that request may run again.
+//! **Assumptions.** A response of "unknown" is allowed, but if the operator kept retrying for
+//! [`RECORDED_WITHIN`] after all faults ended, the request must be in the control state. A forced
+//! quorum discards any progress that only the lost members had recorded, so an affected request may
+//! run again.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I10 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I10 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

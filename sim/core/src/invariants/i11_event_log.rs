@@ -1,16 +1,16 @@
-//! **I11 event log.** Every event of the cluster's history is in the event log of the primary, once
-//! and in order, and what is derived from the log agrees with what the members decided.
+//! **I11 event log.** Every event in the cluster's history appears in the primary's event log
+//! exactly once and in order, and the tables derived from the log match the cluster's decisions.
 //!
-//! **Check.** No server becomes primary with an event twice, or out of order. At the end of a run,
-//! the last primary has every event that any member ever had in its control state. The tables that
-//! the product derives from these events name the primary of every epoch, and no outage is open.
+//! **Check.** No server becomes primary with duplicate or out-of-order events. At the end of a run,
+//! the final primary has every event that was ever in any member's control state. The derived
+//! tables list the primary of every epoch, and show no ongoing outage.
 //!
-//! **Assumptions.** In `async` mode a failover can lose the end of the log. The new primary then
-//! writes it again, so the check at the end also holds in this mode. A recovery loses the events
-//! that only the lost members knew, unless they are in the log already. So does a history that is
-//! full, with its oldest events.
+//! **Assumptions.** In `async` mode, a failover can lose the tail of the log, but the new primary
+//! rewrites it, so the final check still applies. Events that have not yet reached the log can be
+//! lost in two ways: a forced quorum discards those that only the lost members had, and a full
+//! history drops its oldest entries.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I11 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I11 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,13 +1,14 @@
 //! **I12 routed commits.** What a router tells its client about a commit is true, and no request
 //! commits twice.
 //!
-//! **Check.** The last primary has no row twice. It has each row whose client heard of its commit,
-//! and no row whose client heard that nothing was committed.
+//! **Check.** The final primary has no duplicate rows. It has every row that was reported to a
+//! client as committed, and none that was reported as not committed.
 //!
-//! **Assumptions.** A failover in `async` mode, or with accepted data loss, may undo what was true.
-//! But no session goes on after that: none of its later rows is there if an earlier one is lost.
+//! **Assumptions.** A failover in `async` mode, or one with accepted data loss, may lose an
+//! acknowledged commit. The affected session must not continue in that case, so if one of its rows
+//! is lost, none of its later rows may exist.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I12 in `docs/internals/proof.md`.
+//! **Tested by** the unit tests below and the mutants for I12 in `docs/internals/proof.md`.
 
 use std::collections::BTreeSet;
 

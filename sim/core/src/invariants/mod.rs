@@ -1,11 +1,10 @@
 //! The invariants I1 to I12, one file each, and the oracle that passes facts to them.
 //!
-//! The simulated world reports each fact to the [`Oracle`] at the true time at which it happens.
-//! About ten times a second, and whenever something happens to a server, it also shows the oracle
-//! the state of all servers. Each check is a struct that keeps what it needs and adds a sentence to
-//! the [`Findings`] when its invariant is violated. A check never stops a run and never draws a
-//! random number. It uses only what the product has already made visible, never the product's own
-//! conclusions.
+//! The simulator reports each fact to the [`Oracle`] as it happens, in true time. It also passes in
+//! the state of all servers about ten times a second, and whenever a server changes. Each check is
+//! a struct that keeps its own state, and adds a message to the [`Findings`] when its invariant is
+//! violated. Checks never stop a run or consume random numbers. They rely only on pg_replica's
+//! observable behaviour, never on its own conclusions.
 //!
 //! Some faults are outside of the guarantee (`docs/internals/proof.md`), for example a host that is
 //! frozen together with its clock in `async` mode. For these, the effect is measured instead of

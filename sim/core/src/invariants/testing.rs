@@ -1,4 +1,4 @@
-//! Helpers for the tests of the checks.
+//! Helpers for unit-testing the invariant checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

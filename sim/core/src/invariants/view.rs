@@ -1,5 +1,5 @@
-//! What the simulated world shows the oracle besides facts: the state of all servers, and what the
-//! guarantee covers.
+//! The oracle's inputs other than facts: the current state of all servers, and the scope of the
+//! guarantee.
 
 use std::collections::BTreeSet;
 use std::fmt;

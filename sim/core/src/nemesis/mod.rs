@@ -1,8 +1,8 @@
-//! Executes a plan: applies and heals its faults at their times.
+//! Executes a plan by injecting and healing its faults on schedule.
 //!
-//! The nemesis knows when a fault happens and which members it hits. How a host crashes or a link
-//! is cut is up to the world, through [`FaultInjector`]. Faults may overlap: what two faults have
-//! broken heals when the last of them ends.
+//! The nemesis decides when a fault occurs and which members it affects. Each world implements the
+//! faults themselves, such as crashing a host or cutting a link, through [`FaultInjector`]. If
+//! overlapping faults break the same thing, it stays broken until the last of them ends.
 
 mod cuts;
 pub mod operator;

@@ -1,5 +1,5 @@
-//! The operator: gives the requests of a plan, replaces lost members, and notes how each request
-//! ended.
+//! The simulated operator, which submits a plan's requests, replaces lost members, and records each
+//! request's outcome.
 //!
 //! How a request reaches the cluster is up to the world, through [`RequestChannel`].
 

@@ -1,4 +1,5 @@
-//! Client sessions, and the steps of a commit: WAL, disk, standbys, commit fence, answer.
+//! Client sessions and the commit path: write WAL, flush it, wait for standbys, check the commit
+//! fence, and respond.
 
 use std::time::Duration;
 

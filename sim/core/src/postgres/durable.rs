@@ -1,9 +1,9 @@
 //! The contents of a data directory: the WAL, the timelines and the control file.
 //!
-//! It is a plain value without time, processes or network. All rules about which WAL can continue
-//! which are here. They are those of PostgreSQL, which compares timelines by number and switch
-//! point. The epoch that created a timeline is stored for the checks, and the model never decides
-//! by it.
+//! The directory is a plain value, independent of time, processes and the network. This module
+//! contains all the rules for whether one WAL history can continue another. Like PostgreSQL, it
+//! compares timelines by ID and switch point. The epoch that created a timeline is stored only for
+//! the invariant checks, and never influences the model.
 
 use std::collections::BTreeMap;
 

@@ -1,28 +1,28 @@
 //! A model of PostgreSQL.
 //!
-//! It behaves like the real server wherever a difference could affect the cluster's safety, and
-//! models nothing else. Its WAL is a list of records; each may commit one row.
+//! The model behaves like the real server wherever a difference could affect the cluster's safety,
+//! and models nothing else. Its WAL is a list of records; each may commit one row.
 //!
-//! **A commit** appends its record and waits for the disk. Then it waits until enough synchronous
-//! standbys have confirmed the record; only standbys count that are connected under a name with the
-//! epoch of `synchronous_standby_names`. Then it passes the commit fence, if that is loaded, and
-//! the client is answered. Other sessions see the row only after the wait for standbys. A crash, a
-//! restart or a promotion makes everything in the WAL visible, confirmed or not.
+//! **A commit** appends its record, flushes it, and waits for enough synchronous standbys to
+//! confirm it. A standby qualifies only if its connection name carries the epoch used in
+//! `synchronous_standby_names`. The commit then passes the commit fence, if loaded, and is
+//! acknowledged to the client. Other sessions see the row only after the wait for standbys. A
+//! crash, restart or promotion makes everything in the WAL visible, whether confirmed or not.
 //!
 //! **Streaming**: a primary sends WAL as soon as it is on the primary's disk. A standby connects
 //! with its timeline number and the end of its WAL. The upstream compares both with its own history
 //! as PostgreSQL does, by timeline number and switch point. Two timelines with the same number look
-//! the same to it, even if they were created in different epochs. Telling them apart is the task of
+//! the same to it, even if they were created in different epochs. Telling them apart is up to
 //! `pg_replica`, which records the epoch of each timeline.
 //!
-//! **A process** is one task (`process`) that works on a data directory (`durable`). Commands of
+//! **A process** is one task (`process`) that works on a data directory (`durable`). Commands from
 //! the node, clients and other servers reach it through its inbox, which a frozen process does not
 //! read. When the process is killed, its flushed WAL survives and possibly some of the rest; after
 //! a power loss only the flushed WAL does.
 //!
 //! Suggested reading order: `durable`, `state`, `process`, `commit`, `walsender`, `receiver`,
 //! `wire` and `session` (connections), `operations`, `upstream` and `tools` (what the node does),
-//! `server` (what the simulated world does, and what it can see).
+//! `server` (fault injection and inspection).
 
 mod commit;
 mod control;

@@ -1,7 +1,7 @@
 //! The PostgreSQL process: one task that handles messages and timers in order.
 //!
-//! Only this task changes a running server. A frozen host therefore changes nothing, and neither
-//! does a killed process.
+//! Only this task modifies a running server, so the server's state cannot change while its host is
+//! frozen or after the process is killed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

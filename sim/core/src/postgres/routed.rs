@@ -1,9 +1,9 @@
-//! The extension's part in a routed session: reports, commit markers, and the drain.
+//! Models the extension's support for routed sessions: state reports, commit markers and draining.
 //!
-//! The model's connections carry no bytes. So the server process of a session has two halves:
-//! [`RoutedBackend`] speaks PostgreSQL's protocol with the router, and asks the server for
-//! whatever other sessions can notice. It knows `begin`, `insert N`, `commit`, `rollback`, and the
-//! router's commands.
+//! The model's connections carry typed messages rather than bytes, so a session's backend is split
+//! in two. [`RoutedBackend`] speaks the PostgreSQL wire protocol with the router, and delegates
+//! anything visible to other sessions to the server. It supports `begin`, `insert N`, `commit`,
+//! `rollback` and the router's commands.
 
 use std::time::Duration;
 

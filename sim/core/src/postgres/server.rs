@@ -1,6 +1,6 @@
-//! A server as the simulated world sees it: how to create it, inject faults, and inspect it.
+//! The simulator's interface for creating a server, injecting faults into it and inspecting it.
 //!
-//! The operations of the node are in `operations`.
+//! The node's interface is in `operations`.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,8 @@
 //! The client's end of a session.
 //!
-//! It has no timeouts: a client that stops waiting drops the session, and the outcome of its commit
-//! is unknown. A session stays open during a partition and continues when the link is open again.
+//! Sessions have no timeouts. A client that gives up simply drops the session, leaving the outcome
+//! of its commit unknown. A session stays open during a partition, and resumes when the link is
+//! restored.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! The state of a server: what survives its process, and what ends with it.
+//! A server's persistent and in-memory state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

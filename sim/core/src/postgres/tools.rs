@@ -1,7 +1,8 @@
 //! `initdb`, `pg_basebackup` and `pg_rewind`: tools that work on the directory of a stopped server.
 //!
-//! A stop, or the end of the node, can interrupt a tool wherever it takes time. It then leaves no
-//! directory, the old one, or one that is marked as broken, as the trait `env::Postgres` requires.
+//! A stop request or a node crash can interrupt a tool during any step that takes time. As the
+//! `env::Postgres` trait requires, the data directory is then either absent, unchanged or marked as
+//! broken.
 
 use std::collections::BTreeSet;
 use std::pin::pin;

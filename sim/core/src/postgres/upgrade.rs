@@ -1,5 +1,5 @@
-//! The steps of a major upgrade. The model has no version numbers, so it can upgrade again and
-//! again. What a standby of the new version has is what its own table files had.
+//! The steps of a major upgrade. The model has no version numbers, so it can be upgraded any number
+//! of times. An upgraded standby keeps the contents of its own table files.
 
 use std::time::Duration;
 

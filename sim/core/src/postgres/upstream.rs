@@ -1,9 +1,9 @@
 //! The handshake with an upstream before streaming: connection, TLS, password, and two queries
 //! about its WAL.
 //!
-//! It runs in its own task of the node process. An operation waits for it only as long as
-//! `OBSERVE_TIMEOUT`; the next operation with the same upstream continues to wait for the same
-//! handshake.
+//! The handshake runs as a separate task in the node process. An operation waits at most
+//! `OBSERVE_TIMEOUT` for it, and the next operation on the same upstream resumes waiting for the
+//! same handshake.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

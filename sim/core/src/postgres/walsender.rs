@@ -1,4 +1,4 @@
-//! The sending side of replication, on a primary or a cascading standby: it accepts standbys, sends
+//! The sending side of replication, on a primary or a cascading standby. It accepts standbys, sends
 //! them the flushed WAL and receives their confirmations.
 //!
 //! Each standby has one replication slot. While a walsender serves an old connection, the slot is

@@ -1,9 +1,9 @@
-//! Numbers the different states that a cluster passes through.
+//! Assigns an ID to each distinct state that a cluster passes through.
 //!
-//! A cluster's state consists of the role, lease and PostgreSQL server of each member, and of how
-//! far each is behind the newest epoch and term. It does not contain names of members, epoch
-//! numbers or times: runs that do the same to different members reach the same states. A sweep
-//! counts the states and notices when it finds no new ones.
+//! A cluster state consists of each member's role, lease and server state, and how far it lags
+//! behind the latest epoch and term. Member names, epoch numbers and times are left out, so that
+//! runs which differ only in the members affected reach the same states. A sweep counts the states
+//! to detect when it has stopped finding new ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Facts that the simulated world reports to its observers, mainly to the oracle.
 //!
-//! The model of PostgreSQL reports each fact at the true time at which it becomes true. It sees all
-//! servers at once, which nothing in the product can.
+//! The PostgreSQL model reports each fact the moment it occurs, in true time. Unlike the production
+//! code, it has a global view of all servers.
 
 use std::fmt;
 use std::time::Duration;

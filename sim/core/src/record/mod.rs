@@ -1,8 +1,9 @@
-//! What a run writes down.
+//! The data recorded during a run.
 //!
-//! The checks read the [`facts`]. People read the [`trace`], with the [`member_state`] beside each
-//! line, or a timeline that is drawn from a [`recording`]. [`coverage`] and [`sometimes`] count the
-//! states that a run reached. [`plan_time`] is the time as a plan counts it.
+//! The invariant checks consume the [`facts`]. For debugging, there is the [`trace`], which shows
+//! the [`member_state`] next to each line, and a timeline drawn from a [`recording`]. [`coverage`]
+//! and [`sometimes`] count the states that a run reached. [`plan_time`] expresses times relative to
+//! the start of the plan.
 
 pub mod coverage;
 pub mod facts;

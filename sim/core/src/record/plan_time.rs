@@ -1,5 +1,5 @@
-//! Times of a run, counted from the start of its clients. The cluster is bootstrapped before that,
-//! so violations during the bootstrap have negative times.
+//! Times relative to the moment when the clients start. The cluster is bootstrapped before that, so
+//! violations during the bootstrap have negative times.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! The recording of a run, from which a timeline is drawn.
 //!
-//! It contains observations without interpretation. Times are true time since the world began.
+//! A recording contains only raw observations, stamped with the true time since the simulation
+//! started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

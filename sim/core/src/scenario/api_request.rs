@@ -1,4 +1,5 @@
-//! A plan's request as a request to the HTTP interface, for simulated and for real nodes.
+//! Converts an operator request in a plan to an HTTP API request, for both simulated and real
+//! nodes.
 
 use std::time::Duration;
 

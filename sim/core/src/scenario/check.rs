@@ -1,5 +1,5 @@
-//! What a plan must satisfy besides the types of its fields. A fault that silently had no effect
-//! would prove nothing, so whatever can never happen is an error.
+//! Semantic validation of plans. Any event that can never occur is rejected, because a fault that
+//! silently has no effect would prove nothing.
 
 use std::collections::BTreeSet;
 use std::path::Path;

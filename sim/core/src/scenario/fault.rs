@@ -1,7 +1,7 @@
 //! All faults that a scenario can contain.
 //!
-//! A fault says what happens. The plan says when, and the world knows how. The names of the
-//! variants and their fields are those in a file: `format` has the rules.
+//! A fault describes only what happens. The plan schedules it, and the world implements it. Variant
+//! and field names are also used in scenario files, following the rules in `format`.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! The cells of the guarantee in `docs/internals/proof.md` that promise nothing.
+//! The fault combinations that the guarantee table in `docs/internals/proof.md` excludes.
 //!
-//! Under nearly every fault, the guarantee is one writer at a time. A random plan never contains
-//! the few combinations of faults that it excludes, and a scenario with one must say so.
+//! The single-writer guarantee holds under almost every fault. Random plans never contain the few
+//! excluded combinations, and a scenario that uses one must declare it.
 
 use std::time::Duration;
 

@@ -1,13 +1,13 @@
 //! Scenarios, profiles and plans: what happens in a run.
 //!
 //! A *scenario* is a file with timed events and the claim that it proves. A *profile* is a file
-//! with a `[swarm]`, from which random plans are generated. Both become a [`Plan`], in which only
-//! the choices that follow from the seed are open. A plan can be written as a scenario again; the
+//! with a `[swarm]`, from which random plans are generated. Both become a [`Plan`], which fixes
+//! everything except the choices made by the seed. A plan can be saved back to a scenario file; the
 //! corpus, `replay` and `shrink` use such files. `docs/internals/scenarios.md` is the reference for
 //! users.
 //!
-//! Reading is strict: unknown, unused or impossible input is an error with a line and a column. A
-//! fault that silently had no effect would prove nothing.
+//! Parsing is strict, because a fault that silently has no effect would prove nothing. Unknown,
+//! unused or impossible input is reported with its line and column.
 
 mod api_request;
 mod check;

@@ -1,9 +1,9 @@
-//! Profiles: budgets from which random plans are generated. A budget says which faults may happen,
-//! how likely, how often and for how long.
+//! Generates random plans from a profile's budgets. A budget specifies which faults may occur,
+//! along with their probability, frequency and duration.
 //!
-//! A fault in a profile has the parameters of an event, but each of them may be a list or a range
-//! to choose from. A generated event is read by the code that reads written ones, so both always
-//! mean the same.
+//! A fault in a profile takes the same parameters as an event, except that each may be a list or
+//! range to choose from. Generated and hand-written events go through the same parser, so they
+//! always have the same meaning.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Derives a plan from a known one, so that a sweep can explore what is near an interesting plan.
+//! Mutates an existing plan, so that a sweep can explore variations of an interesting one.
 //!
-//! The new plan depends only on the known plan and on its own seed. Like every generated plan it
-//! can be written to a file, and the guarantee covers it.
+//! The new plan depends only on the original and on its own seed. Like every generated plan it can
+//! be written to a file, and the guarantee covers it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! One TCP connection: two ends, and a channel in each direction.
 //!
-//! Acknowledgements and window updates need no packets here: each end knows at once what the other
-//! has read. Everything else travels over the network.
+//! Acknowledgements and window updates are not modelled as packets, so each end sees immediately
+//! how much the other has read. Everything else travels over the simulated network.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

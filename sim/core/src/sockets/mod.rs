@@ -1,10 +1,10 @@
-//! Simulated TCP connections. In the sockets world the product's own transport and HTTP interface
-//! run on them.
+//! Simulated TCP connections, which carry the production transport and HTTP API in the sockets
+//! world.
 //!
-//! A connection consists of two [`Channel`]s, so lost packets arrive late and blocked ones wait.
-//! The connections behave as TCP does when something fails: a process that ends closes its
-//! connections, a host that crashes tells nobody, a restarted host answers unknown connections with
-//! a reset, and a frozen host receives nothing until it continues.
+//! A connection consists of two [`Channel`]s, so packet loss and blocked links only delay data.
+//! Failures behave as in real TCP: an exiting process closes its connections, a crashed host goes
+//! silent, a restarted host resets unknown connections, and a frozen host receives nothing until it
+//! resumes.
 
 mod connection;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The TCP connections of turmoil, for the product's transport and HTTP interface.
+//! Adapts turmoil's TCP connections to the production transport and HTTP API.
 
 use std::future::poll_fn;
 use std::io;

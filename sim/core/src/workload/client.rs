@@ -1,6 +1,6 @@
-//! The loop of one client.
+//! A client's main loop.
 //!
-//! It knows the members by their IDs, and nothing about roles or epochs.
+//! A client has only the list of member IDs, and no information about roles or epochs.
 
 use std::future::Future;
 use std::pin::pin;

@@ -1,7 +1,8 @@
 //! The history of all writes as the clients observed them, with true times.
 //!
-//! The oracle sees what servers answered; this history contains what arrived at the clients.
-//! Outages are measured here, because an outage is what clients notice.
+//! The oracle sees the responses that servers sent, whereas this history contains those that
+//! clients received. Outages are measured here because they are defined from the client's point of
+//! view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

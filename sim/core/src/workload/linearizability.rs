@@ -1,15 +1,15 @@
-//! Checks what the clients observed, without any knowledge of the servers: could a single server
-//! that never fails have given these answers?
+//! A black-box check of whether a single server that never fails could have produced the responses
+//! that the clients observed.
 //!
-//! All writers share one register. A write stores its row there and returns the row that was in it
-//! before (a swap). No row is written twice, so each acknowledged write names its predecessor, and
-//! the writes form chains. Whether they can be put into one order that also agrees with the times
-//! of requests and answers is then decided without a search. This is linearizability of exactly
-//! this history.
+//! All writers share one register. Each write is a swap, which stores a new row and returns the
+//! previous one. Since rows are unique, each acknowledged write identifies its predecessor, and the
+//! writes form chains. The history is linearizable if the writes have a total order that is
+//! consistent with the request and response times, and the chains let us decide that without a
+//! search.
 //!
-//! A chain begins where a write found a row whose own client got no answer. In any valid order each
-//! chain is contiguous. So the check only has to find a request of the chains in which no chain
-//! comes before another one that had ended before it began.
+//! A new chain starts wherever a write returns a row whose writer never received a response. Each
+//! chain must be contiguous in any valid order. The check therefore only has to order the chains so
+//! that none precedes a chain that finished before it started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

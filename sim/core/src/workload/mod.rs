@@ -1,12 +1,12 @@
 //! Simulated clients, and the record of what they did and observed.
 //!
 //! A client has its own host on the network and knows only the list of members. It searches for a
-//! server that takes writes, beginning with the last one that it used, and keeps the connection
+//! server that accepts writes, starting with the last one that it used, and keeps the connection
 //! while it is open. A patient client keeps it even during a network partition, which shows whether
-//! a former primary still answers. Every row is written once. If a write gets no answer, its
+//! a former primary still responds. Every row is written once. If a write gets no response, its
 //! outcome stays unknown.
 //!
-//! The clients use two small traits, so that they can also work with other servers than the model.
+//! The clients use two small traits, so that they can also work with servers other than the model.
 
 mod client;
 mod history;

@@ -1,4 +1,4 @@
-//! True randomness on purpose, which the check of determinism has to notice.
+//! Deliberately injects real randomness, to verify that the determinism check detects it.
 
 /// A number that no seed controls, to test the check of determinism: derived from a memory address
 /// and the process ID.

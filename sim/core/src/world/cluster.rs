@@ -1,4 +1,4 @@
-//! The simulated hosts of a cluster, and what can be read from all of them at once.
+//! A cluster's simulated hosts, and queries that span all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

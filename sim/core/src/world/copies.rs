@@ -1,5 +1,5 @@
-//! Copies of hosts: a second host boots from a snapshot of a member's disks, under an address that
-//! no member knows.
+//! Cloned hosts, which boot from a snapshot of a member's disks at an address unknown to the
+//! cluster.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,7 +1,7 @@
 //! The important events of a run, which `sim run --trace` prints and snapshot tests compare.
 //!
-//! The full trace has a line for every change that any member notices, so most of its lines repeat
-//! others. This log has the faults, the decisions, the operations on PostgreSQL and their failures.
+//! The full trace is very repetitive, because every member logs each change that it observes. This
+//! log contains only faults, decisions, and PostgreSQL operations and their failures.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;

@@ -1,12 +1,12 @@
-//! **R1 the promise is kept.** If the forecast of `status` said that writes would go on after a
-//! failure of the primary's host, they do, within 5 s.
+//! **R1 the promise is kept.** If `status` predicted that writes would continue after the primary's
+//! host fails, they resume within 5 s.
 //!
 //! **Check.** The forecast is made from the reports that the Raft leader has just before the
-//! failure. If it says yes, a server has to be able to acknowledge commits in time.
+//! failure. If it is positive, some server must be able to acknowledge commits in time.
 //!
-//! **Assumptions.** Nothing else is wrong that the forecast cannot know of: it sees no Raft disk,
-//! no lost packet and nothing of the future. So a run is checked only if the plan's other events
-//! come later, or are among those of [`is_visible`]. `chaos explore` checks R1 on real servers.
+//! **Assumptions.** The forecast cannot account for Raft disk faults, packet loss or future faults.
+//! A run is therefore checked only if the plan's other events either occur later or satisfy
+//! [`is_visible`]. `chaos explore` checks R1 on real servers.
 
 use std::time::Duration;
 

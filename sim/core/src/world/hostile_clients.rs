@@ -1,4 +1,4 @@
-//! Simulates hostile clients: connections that say nothing, and connections that send garbage.
+//! Simulates hostile clients, which connect and then send either nothing or garbage.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Runs the node of a host over simulated messages, and says what the other worlds have to provide.
+//! Runs a node over the simulated message transport, and defines the interface that the other
+//! worlds implement.
 
 use std::pin::pin;
 use std::sync::Arc;

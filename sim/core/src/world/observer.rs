@@ -1,4 +1,4 @@
-//! Reports what the members' nodes do to the trace and to the oracle.
+//! Forwards node activity to the trace and the oracle.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

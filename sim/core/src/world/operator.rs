@@ -1,4 +1,4 @@
-//! How the operator's requests reach the simulated cluster: as messages, or over HTTP.
+//! Delivers operator requests to the simulated cluster, either as messages or over HTTP.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

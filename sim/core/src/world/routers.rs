@@ -1,5 +1,5 @@
-//! Applications behind routers. The product chooses the primary, and decides about each session.
-//! Only the sockets and timers of `src/router/shell` are replaced.
+//! Applications that connect through routers. The production code selects the primary and manages
+//! each session. Only the sockets and timers in `src/router/shell` are simulated.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

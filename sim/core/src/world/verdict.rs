@@ -4,11 +4,12 @@
 //!
 //! **Check.** Once a second, the health checks run on the reports of a Raft leader that has a
 //! majority, which is the view that `pg_replica status` looks for. If there is no such leader, they
-//! run on the stale view of each member. No contradiction with the servers may last for 10 s.
-//! R1 (`forecast`) checks that the failover which OK promises really succeeds.
+//! run on the stale view of each member. The verdict must never contradict the servers' actual
+//! state for as long as 10 s. R1 (`forecast`) checks that the failover which OK promises really
+//! succeeds.
 //!
-//! **Assumptions.** UNKNOWN contradicts nothing while a server runs as primary. `chaos explore`
-//! checks R10 on real servers, where it also runs the suggested commands.
+//! **Assumptions.** UNKNOWN is acceptable as long as a server is running as primary. `chaos
+//! explore` checks R10 on real servers, where it also runs the suggested commands.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

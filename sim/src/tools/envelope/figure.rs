@@ -1,5 +1,5 @@
-//! The measurements as a picture: a small heat map for each mode and kind of freeze. A cell is
-//! darker the longer two servers could acknowledge writes. It uses greys only, for printing.
+//! Draws the measurements as one heat map per mode and freeze type. The longer two servers could
+//! both acknowledge writes, the darker the cell. The figure is greyscale so that it prints well.
 
 use std::fmt::Write as _;
 use std::time::Duration;

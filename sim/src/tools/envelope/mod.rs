@@ -1,11 +1,10 @@
-//! `envelope`: measures how far the guarantee carries.
+//! `envelope`: measures the limits of the single-writer guarantee.
 //!
-//! It partitions the same cluster again and again, with clocks that drift more and more and with
-//! longer and longer freezes, in each mode. It reports where two servers first overlap, and for how
-//! long. Each cell of a table is one pair of drift and freeze, run several times with the freeze
-//! beginning at different phases of the lease; the cell shows the worst run. A cell that the
-//! guarantee covers must have no overlap, otherwise the command fails. The others are measured
-//! only.
+//! In each mode, the command repeatedly partitions the same cluster with increasing clock drift and
+//! freeze duration, and reports when two writers first overlap and for how long. Each table cell
+//! represents one combination of drift and freeze. It shows the worst of several runs, which start
+//! the freeze at different points in the lease period. The command fails if there is any overlap in
+//! a cell that the guarantee covers. The other cells are informational.
 
 mod figure;
 mod table;

@@ -1,4 +1,4 @@
-//! Random sessions, from all messages of the protocol and all transaction commands.
+//! Generates random sessions using all protocol messages and transaction commands.
 
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};

@@ -1,9 +1,9 @@
 //! After a move, a session behaves exactly as it would have on one server, or it gets an error.
 //!
-//! A generated session runs through the router's `ClientSession` on a real server, and loses its
-//! server process at one message. Then it runs again without the router. Wherever the router has
-//! made a statement fail, that statement fails in the second run, too. All replies and the rows
-//! have to be equal.
+//! A generated session runs against a real server through the router's `ClientSession`, and loses
+//! its backend at a chosen message. The session is then replayed without the router, forcing an
+//! error wherever the router made a statement fail. Both runs must produce identical replies and
+//! rows.
 //!
 //! * `SESSIONS=0..10000`: the seeds.
 //! * `CHANGE_EVERY=50`: try only every 50th message of each session.

@@ -1,4 +1,4 @@
-//! A client that sends single messages, either to a server or to the router's session.
+//! A client that sends individual protocol messages, either to a server or to the router's session.
 
 use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};

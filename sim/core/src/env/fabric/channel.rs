@@ -1,7 +1,8 @@
-//! One direction of a TCP connection: requested, lossless, and waiting while its link is blocked.
+//! One direction of a TCP connection. Delivery is ordered and lossless, and stalls while the link
+//! is blocked.
 //!
 //! TCP acknowledgements are not modelled, so a channel delivers even if the opposite direction is
-//! blocked. As with TCP, the users need their own deadlines to notice a silent peer.
+//! blocked. As with TCP, callers need their own timeouts to detect an unresponsive peer.
 
 use std::collections::VecDeque;
 use std::fmt;

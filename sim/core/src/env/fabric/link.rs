@@ -1,4 +1,5 @@
-//! One direction between two hosts: its blocks, its fault, and the channels that wait for it.
+//! A one-way link between two hosts, with its active blocks and fault, and the channels waiting for
+//! it to reopen.
 
 use std::time::Duration;
 

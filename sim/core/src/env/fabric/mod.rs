@@ -1,10 +1,9 @@
 //! The simulated network, with faults for each link and direction.
 //!
-//! One task delivers everything, ordered by time, and by the order of sending where times are
-//! equal. Datagrams are lost if their link is blocked when they are sent or when they would arrive.
-//! A [`Channel`] is one direction of a TCP connection: its data waits until the link is open again.
-//! The network does not know what it carries: a delivery is a closure that enqueues something and
-//! returns.
+//! A single task delivers all packets in time order, breaking ties by send order. A datagram is
+//! dropped if its link is blocked either when it is sent or when it would arrive. A [`Channel`]
+//! models one direction of a TCP connection, so its data is held until the link reopens. Payloads
+//! are opaque to the network, because each delivery is just a closure that enqueues something.
 
 mod channel;
 mod deliveries;

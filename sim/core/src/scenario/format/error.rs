@@ -1,5 +1,5 @@
-//! Errors in files. Code that finds an error names the path of the value, and this file turns the
-//! path into a line and a column.
+//! Errors in scenario files. Validation code reports the path of the offending value, which this
+//! module converts to a line and column.
 
 use std::fmt;
 

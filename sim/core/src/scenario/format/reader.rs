@@ -1,5 +1,5 @@
-//! Hands a TOML table to serde by the rules of this directory. A key that no field asks for is an
-//! error, and every error has the path of its value.
+//! Deserialises a TOML table using the parent module's rules. Unknown keys are rejected, and every
+//! error includes the path of the offending value.
 //!
 //! The generic functions are compiled once for each type that is read, so they are kept small.
 

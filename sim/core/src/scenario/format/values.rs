@@ -1,4 +1,4 @@
-//! The values that look different in a file than serde would derive.
+//! Values whose file representation differs from what serde would derive.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -1,5 +1,5 @@
-//! Writes a value as a TOML table by the rules of this directory: serde nests the tables, and this
-//! file flattens them.
+//! Serialises a value as TOML, flattening serde's nested tables according to the parent module's
+//! rules.
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "all other values stay as they are")]
 
