@@ -10,6 +10,7 @@
 //! its faults and clients), `verdict` and `slack`. `runner` runs three kinds of experiments in such
 //! worlds: `scenario`, `explore` (random runs of user and platform actions) and `bench` (the
 //! comparison with Patroni). `cli` selects which to run.
+#![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 #![allow(clippy::disallowed_methods, reason = "it uses the real clock and real tasks")]
 
 pub mod bench;

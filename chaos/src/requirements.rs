@@ -85,7 +85,6 @@ pub(crate) fn missing_for_disks() -> Option<String> {
     DISKS.clone()
 }
 
-/// What is missing for this plan in particular.
 #[must_use]
 pub fn missing_for_plan(plan: &Plan) -> Option<String> {
     let disks = needs_disks(plan).then(|| DISKS.clone()).flatten();
@@ -96,7 +95,6 @@ pub fn missing_for_plan(plan: &Plan) -> Option<String> {
 /// Where `ci/install-patroni` installs Patroni. PostgreSQL's account needs access to it.
 pub const PATRONI: &str = "/var/tmp/pg_replica-patroni/bin/patroni";
 
-/// What is missing for Patroni clusters.
 #[must_use]
 pub fn missing_for_patroni(program: &Path) -> Vec<String> {
     let mut missing = Vec::new();

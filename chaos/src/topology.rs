@@ -28,7 +28,6 @@ pub(crate) fn link_fault(fault: LinkFault) -> lab::LinkFault {
     lab::LinkFault { loss, extra, jitter, duplicate }
 }
 
-/// The kind of links that a plan needs.
 pub(crate) fn link_kind(plan: &Plan) -> LinkKind {
     let loses = |flaw: &LinkFlaw| matches!(flaw, LinkFlaw::Loss { .. });
     let delays = |fault: &Fault| matches!(fault, Fault::Link { flaw, .. } if !loses(flaw));

@@ -4,6 +4,7 @@
 //! * `world` runs complete nodes over simulated TCP, with the `certificates` that they need.
 //! * `timeline` draws a run as one page, and `shrink` makes a failing plan smaller.
 //! * `tools` is the command line.
+#![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 
 mod certificates;
 pub mod shrink;

@@ -95,7 +95,6 @@ impl Background {
         }
     }
 
-    /// Its process ID.
     #[must_use]
     pub fn pid(&self) -> Pid {
         Pid::from_child(&self.child)
@@ -112,7 +111,6 @@ impl Background {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Sends it a signal.
     #[track_caller]
     pub fn signal(&mut self, signal: Signal) {
         assert!(self.is_running(), "the process has exited: {}", self.output());

@@ -18,7 +18,6 @@ const CLUSTER_BYTES: u64 = 1 << 30;
 pub struct Directory(PathBuf);
 
 impl Directory {
-    /// A directory on the machine's disk.
     #[must_use]
     pub fn on_disk() -> Self {
         Self::inside(&std::env::temp_dir())
@@ -46,7 +45,6 @@ impl Directory {
         Self(path)
     }
 
-    /// Its path.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.0

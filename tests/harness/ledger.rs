@@ -194,7 +194,6 @@ impl Written {
     }
 }
 
-/// One client.
 struct Writer {
     url: String,
     client: i32,

@@ -8,6 +8,7 @@
 //! [`Builder::in_namespaces`], each host gets its own network, mounts and disks in a [`lab`].
 //! `chaos` runs its scenario files in the same labs, and starts members with the same
 //! [`Launcher`].
+#![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 #![allow(clippy::disallowed_methods, reason = "real processes run in real time")]
 
 mod cluster;
@@ -51,7 +52,6 @@ pub fn option<T: std::str::FromStr>(variable: &str, default: T) -> T {
     text.parse().unwrap_or_else(|_| panic!("{variable} has the invalid value `{text}`"))
 }
 
-/// A path in the source tree.
 #[must_use]
 pub fn source_path(path: &str) -> std::path::PathBuf {
     let harness = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));

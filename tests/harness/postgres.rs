@@ -65,13 +65,11 @@ impl Postgres {
         Self::at(&Path::new(&copy).join("bin"))
     }
 
-    /// The major version.
     #[must_use]
     pub fn major(&self) -> u32 {
         self.0.major()
     }
 
-    /// The path of one of its binaries.
     #[must_use]
     pub fn program(&self, name: &str) -> PathBuf {
         self.0.program(name)

@@ -36,7 +36,6 @@ fn install(script: &str, packages: &[&str]) -> Option<String> {
     }
 }
 
-/// The machine's pgBackRest.
 #[derive(Clone, Copy, Debug)]
 pub struct PgBackRest {
     /// The 45 in 2.45.

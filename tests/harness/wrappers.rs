@@ -10,19 +10,14 @@ use std::{fs, io};
 
 use pg_replica_host::postgres::Installation;
 
-/// A program with a wrapper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WrappedProgram {
-    /// `pg_rewind`.
     Rewind,
-    /// `pg_basebackup`.
     BaseBackup,
-    /// `initdb`.
     Initdb,
 }
 
 impl WrappedProgram {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Rewind, Self::BaseBackup, Self::Initdb];
 
     fn file_name(self) -> &'static str {

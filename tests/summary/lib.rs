@@ -4,6 +4,7 @@
 //! protocol bug is reported with a reproducible seed, but this means that its result scrolls out of
 //! view. To keep it visible, test binaries write notes to a file, which `last_line` prints at the
 //! end.
+#![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;

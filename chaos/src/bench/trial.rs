@@ -39,9 +39,7 @@ const IDLE: Duration = Duration::from_secs(30);
 /// A trial, with Patroni's program.
 #[derive(Debug)]
 pub struct TrialRun<'a> {
-    /// The trial.
     pub trial: Trial,
-    /// Patroni's program.
     pub patroni: &'a Path,
 }
 

@@ -27,7 +27,6 @@ pub use patroni::PatroniTiming;
 
 /// The port of a member's HTTP interface.
 const API: u16 = 8008;
-/// The port of PostgreSQL.
 pub const POSTGRES: u16 = 5432;
 
 /// The answer of a member. `None`: it does not answer.
@@ -36,20 +35,16 @@ pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>;
 /// A database role and its password.
 #[derive(Clone, Debug)]
 pub struct Credentials {
-    /// The role's name.
     pub role: String,
-    /// Its password.
     pub password: String,
 }
 
-/// A member's view of its cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
     /// The epoch. Of two views the one with the higher epoch is newer.
     pub epoch: u64,
     /// Whether the member cannot reach the Raft leader.
     pub raft_leader_unreachable: bool,
-    /// The primary.
     pub primary: Option<NodeId>,
     /// The Raft term and its leader.
     pub leader: Option<(u64, NodeId)>,
@@ -69,9 +64,7 @@ pub struct ClusterView {
 /// What every kind of cluster is built from.
 #[derive(Debug)]
 pub struct ClusterSetup {
-    /// The plan.
     pub plan: Plan,
-    /// The directory of the lab.
     pub directory: PathBuf,
     /// The clients' role. Their database has the same name.
     pub writer: Credentials,
@@ -93,7 +86,6 @@ pub trait ClusterUnderTest: Send + Sync {
     fn socket(&self, node: NodeId) -> PathBuf;
     /// The data directory of a host. Its parent belongs to the same server.
     fn data_dir(&self, node: NodeId) -> PathBuf;
-    /// What the cluster was built from.
     fn setup(&self) -> &ClusterSetup;
     /// The directory with all files of a host.
     fn directory(&self, node: NodeId) -> PathBuf {
@@ -144,7 +136,6 @@ pub enum ClusterKind {
     Patroni(PathBuf, PatroniTiming),
 }
 
-/// Builds the cluster that a plan asks for.
 pub fn build(directory: PathBuf, kind: ClusterKind, plan: Plan) -> Arc<dyn ClusterUnderTest> {
     let login = |role: &str| Credentials { role: role.into(), password: secret() };
     // The superuser is not the node's role, so that a run can break the node's login and still look

@@ -29,9 +29,7 @@ use super::{
 
 /// The ports of etcd, for clients and for its other members.
 const ETCD: (u16, u16) = (2379, 2380);
-/// The timeout for a GET request.
 const GET_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for a switchover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings that determine how fast Patroni reacts, in seconds.
@@ -46,13 +44,11 @@ pub struct PatroniTiming {
 }
 
 impl PatroniTiming {
-    /// Patroni's defaults.
     pub const DEFAULT: Self = Self { ttl: 30, loop_wait: 10, retry_timeout: 10 };
     /// The smallest values that Patroni's own validation accepts.
     pub const FASTEST: Self = Self { ttl: 20, loop_wait: 1, retry_timeout: 3 };
 }
 
-/// The cluster of a plan.
 #[derive(Debug)]
 pub(super) struct PatroniCluster {
     pub(super) program: PathBuf,

@@ -68,18 +68,15 @@ impl Actor {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Place {
-    /// The primary.
     #[default]
     Primary,
     /// One standby.
     Standby,
     /// One standby that is not the Raft leader, if there is one.
     Follower,
-    /// Every standby.
     Standbys,
     /// Every member that has a PostgreSQL.
     Servers,
-    /// The witness.
     Witness,
 }
 
@@ -139,7 +136,6 @@ pub enum Injection {
     NodeFrozen,
     /// The guard dies and stays down.
     GuardKilled,
-    /// The postmaster dies.
     PostgresKilled,
     /// All processes of PostgreSQL stop.
     PostgresFrozen,
@@ -211,7 +207,6 @@ pub struct Action {
 }
 
 impl Action {
-    /// The places to choose from in this layout.
     #[must_use]
     pub fn places(&self, layout: Layout) -> Vec<Place> {
         let all = match &self.on[..] {
@@ -261,7 +256,6 @@ impl Action {
 /// Everything in the directory of the actions.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// The actions by name.
     pub actions: BTreeMap<String, Action>,
     /// The faults of the primary by name.
     pub faults: BTreeMap<String, Action>,
@@ -272,7 +266,6 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Reads the directory.
     pub fn read(directory: &Path) -> Result<Self, BadInput> {
         let path = |name: &str| directory.join(name).display().to_string();
         let mut catalog = Self { helpers: read_text(&path(HELPERS))?, ..Self::default() };

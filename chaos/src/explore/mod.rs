@@ -36,9 +36,7 @@ pub const ACTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/actions");
 /// A plan, with the actions that it names.
 #[derive(Debug)]
 pub struct PlannedRun<'a> {
-    /// The plan.
     pub plan: Exploration,
-    /// The actions.
     pub catalog: &'a Catalog,
 }
 

@@ -16,17 +16,13 @@ use super::status::Promise;
 /// connect every 100 ms.
 pub const RESOLUTION: Duration = Duration::from_millis(200);
 
-/// A span of time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span {
-    /// Its beginning.
     pub from: Duration,
-    /// Its end.
     pub to: Duration,
 }
 
 impl Span {
-    /// How long it is.
     #[must_use]
     pub fn length(self) -> Duration {
         self.to.saturating_sub(self.from)
@@ -60,9 +56,7 @@ pub struct Prelude {
 /// One fault of the primary.
 #[derive(Clone, Debug, Default)]
 pub struct Round {
-    /// The name of the fault.
     pub fault: String,
-    /// Its kind.
     pub kind: FaultKind,
     /// The members whose PostgreSQL ended while it lasted.
     pub ended_servers: Vec<NodeId>,
@@ -92,19 +86,15 @@ pub struct FailedCheck {
 /// What one node uses at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The moment.
     pub at: Duration,
     /// The sessions of all nodes on its PostgreSQL.
     pub sessions: u64,
-    /// Its open files and sockets.
     pub open_files: u64,
-    /// Its threads.
     pub threads: u64,
     /// The CPU time of its guard so far.
     pub guard_cpu: Duration,
     /// The files in its state directory and beside its data directory.
     pub stored_files: u64,
-    /// Its resident memory.
     pub memory_bytes: u64,
     /// The lines in its log, without those of the level `debug`.
     pub log_lines: u64,
@@ -135,13 +125,11 @@ pub struct Record {
     pub impossible: Vec<String>,
     /// What happened before the first fault.
     pub prelude: Prelude,
-    /// The faults.
     pub rounds: Vec<Round>,
     /// The commands that `status` named, and that were run.
     pub commands: Vec<String>,
     /// What was still wrong when the cluster was given up; `None` if it healed.
     pub unhealed: Option<String>,
-    /// The checks of actions that failed.
     pub failed_checks: Vec<FailedCheck>,
     /// What the simulator's oracle found.
     pub invariants: Vec<Violation>,

@@ -13,7 +13,6 @@ const HARMLESS: [&str; 4] = ["status", "explain", "history", "can-stop"];
 /// What `status` says about a failure of the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Promise {
-    /// The verdict.
     pub verdict: Verdict,
     /// Whether writes would go on.
     pub writes_continue: bool,

@@ -30,7 +30,6 @@ const BEHIND: usize = 4 * (PAGE as usize);
 /// All WAL segments on a host, wherever they are.
 struct WalFiles {
     node: NodeId,
-    /// The data directory.
     data_dir: PathBuf,
     /// The segments by name.
     files: BTreeMap<String, Vec<PathBuf>>,

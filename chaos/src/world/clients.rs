@@ -23,7 +23,6 @@ use crate::topology::link_kind;
 
 /// Clients with this number or a higher one are side writers; the plan's clients have low numbers.
 pub(crate) const SIDE_WRITERS: u32 = 1_000;
-/// How often a side writer writes.
 const SIDE_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a side writer waits for a session, or for the answer to a query.
 const SIDE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +43,6 @@ pub(crate) enum Purpose {
 #[derive(Clone)]
 struct Network(Arc<World>, Purpose);
 
-/// A client's session.
 struct ClientSession {
     network: Network,
     server: NodeId,

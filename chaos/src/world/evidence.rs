@@ -78,7 +78,6 @@ pub(crate) struct TimelineStart {
     pub(crate) lsn: Option<Lsn>,
 }
 
-/// The final primary, with all its rows.
 #[derive(Clone, Debug)]
 pub(crate) struct FinalRows {
     pub(crate) node: NodeId,
@@ -96,7 +95,6 @@ pub(crate) struct SentClusterRequest {
     pub(crate) answer: RequestAnswer,
 }
 
-/// All evidence of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Evidence {
     /// In the order in which they were acknowledged.

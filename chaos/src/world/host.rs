@@ -38,13 +38,11 @@ impl Service {
 /// The memory and processor time that a process uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResourceUse {
-    /// Resident memory in bytes.
     pub(crate) resident_bytes: u64,
     /// Processor time since its start.
     pub(crate) cpu_time: Duration,
 }
 
-/// A host.
 pub(crate) struct Host {
     node: NodeId,
     pub(crate) namespace: Namespace,
@@ -254,7 +252,6 @@ impl Host {
         processes_in(self.namespace.inode).into_iter().map(with_kind).collect()
     }
 
-    /// Whether `pg_rewind` runs on this host.
     pub(crate) fn runs_rewind(&self) -> bool {
         let is_rewind = |line: Vec<u8>| {
             line.split(|byte| *byte == 0).next().is_some_and(|it| it.ends_with(b"/pg_rewind"))

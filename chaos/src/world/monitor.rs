@@ -25,7 +25,6 @@ const ACK_VALID_FOR: Duration = Duration::from_millis(800);
 pub(crate) struct MonitorState {
     views: BTreeMap<NodeId, (Duration, ClusterView)>,
     replication: Option<(Duration, Replication)>,
-    /// Monitoring has ended.
     stopped: bool,
     side_writers_paused: bool,
 }
@@ -177,7 +176,6 @@ impl World {
         newest.map(|ack| ack.server).or_else(|| self.view().primary)
     }
 
-    /// The Raft leader.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let leaders = self.recent_views().filter_map(|(at, view)| Some((view.leader?, at)));
         leaders.max_by_key(|((term, _), at)| (*term, *at)).map(|((_, leader), _)| leader)

@@ -63,7 +63,6 @@ pub(crate) struct CommitInfo {
 #[derive(Clone, Debug)]
 pub(crate) struct NewestRows {
     pub(crate) timeline: Timeline,
-    /// The current synchronous standbys.
     pub(crate) sync: SyncStandbys,
     /// The newest rows, and whether the commit of each one waited for a standby.
     pub(crate) rows: Vec<UnacknowledgedRow>,
@@ -72,9 +71,7 @@ pub(crate) struct NewestRows {
 /// Why a commit was not acknowledged.
 #[derive(Clone, Debug)]
 pub(crate) enum WriteError {
-    /// The server refused the write.
     Refused,
-    /// The outcome is unknown.
     Unknown,
 }
 
@@ -126,7 +123,6 @@ impl PostgresSession {
         self.client.is_closed()
     }
 
-    /// Commits a row.
     pub(crate) async fn write(&self, row: Row) -> Result<CommitInfo, WriteError> {
         self.commit("", row).await
     }

@@ -12,6 +12,7 @@
 //!
 //! The node and its Raft library are compiled once for each kind of network. This crate compiles
 //! them only for simulated messages. The `sim` crate adds the other networks and the tools.
+#![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 
 #[cfg(not(madsim))]
 compile_error!(

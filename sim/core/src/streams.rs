@@ -42,7 +42,6 @@ pub enum Concern {
     Strangers,
 }
 
-/// All streams of one run.
 #[derive(Clone)]
 pub struct Streams {
     seed: u64,
@@ -54,13 +53,11 @@ pub struct Streams {
 pub struct Stream(Arc<Mutex<ChaCha8Rng>>);
 
 impl Streams {
-    /// The streams of `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self { seed, streams: Arc::default() }
     }
 
-    /// The seed of the run.
     #[must_use]
     pub fn seed(&self) -> u64 {
         self.seed

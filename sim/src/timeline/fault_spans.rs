@@ -25,7 +25,6 @@ pub(super) struct Affected {
 /// such as a crash loop, has one span.
 pub(super) struct FaultSpan {
     event: usize,
-    /// The fault.
     pub(super) fault: Fault,
     /// When it began.
     pub(super) from: Duration,
@@ -33,7 +32,6 @@ pub(super) struct FaultSpan {
     pub(super) healed: Option<Duration>,
     /// How often it hit these members.
     pub(super) times: usize,
-    /// The affected members.
     pub(super) affected: Affected,
 }
 

@@ -18,7 +18,6 @@ use super::fault_spans::{fault_spans, is_instant};
 use super::lane::{LABEL_EVERY, LANE_HEIGHT, LETTER};
 use super::svg::{Anchor, Area, Svg};
 
-/// Width of the captions.
 const CAPTIONS: f64 = 78.0;
 const AXIS_HEIGHT: f64 = 34.0;
 const TRACK_HEIGHT: f64 = 19.0;

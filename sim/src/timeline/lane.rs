@@ -25,7 +25,6 @@ const COMMITS_HEIGHT: f64 = 10.0;
 const WAL_HEIGHT: f64 = 20.0;
 const GAP: f64 = 3.0;
 
-/// Height of a whole lane.
 pub(super) const LANE_HEIGHT: f64 = ROLE_HEIGHT
     + 2.0 * LEASE_HEIGHT
     + SERVER_HEIGHT

@@ -44,7 +44,6 @@ const BOOTSTRAP: f64 = 4.0;
 const EVENTS_BEFORE: usize = 60;
 const EVENTS_AFTER: usize = 5;
 
-/// The HTML page of a recorded run.
 #[must_use]
 pub fn page(plan: &Plan, report: &RunReport, recording: &Recording) -> String {
     let first = report.violations.first();

@@ -21,9 +21,7 @@ const MOMENTS_MAX: usize = 10;
 pub(super) enum MarkedRow {
     /// At the fault with this index.
     Fault(usize),
-    /// At the clients' commits.
     Clients,
-    /// In the lane of a member.
     Member(NodeId),
 }
 

@@ -14,7 +14,6 @@ pub(super) enum Anchor {
     End,
 }
 
-/// A rectangle.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Area {
     pub(super) x: f64,
@@ -34,7 +33,6 @@ impl Svg {
         ));
     }
 
-    /// A straight line.
     pub(super) fn line(&mut self, class: &str, from: (f64, f64), to: (f64, f64)) {
         let ((x1, y1), (x2, y2)) = (from, to);
         self.put(format_args!(
@@ -70,7 +68,6 @@ impl Svg {
         ));
     }
 
-    /// A line of text.
     pub(super) fn text(&mut self, class: &str, at: (f64, f64), anchor: Anchor, text: &str) {
         let anchor = match anchor {
             Anchor::Start => "start",
@@ -99,7 +96,6 @@ impl Svg {
     }
 }
 
-/// Escapes text for HTML and SVG.
 pub(super) fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for letter in text.chars() {

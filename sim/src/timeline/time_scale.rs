@@ -64,7 +64,6 @@ impl TimeScale {
         self.parts.iter().any(|part| (part.from..=part.until).contains(&at))
     }
 
-    /// The positions of the cuts.
     pub(super) fn cuts(&self) -> impl Iterator<Item = f64> + '_ {
         self.parts.iter().skip(1).map(|part| part.x - CUT_WIDTH / 2.0)
     }

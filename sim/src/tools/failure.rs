@@ -26,7 +26,6 @@ const LOCK_FILE: &[u8] = include_bytes!("../../../Cargo.lock");
 pub(super) struct Failures(BTreeMap<String, (Plan, WorldKind)>);
 
 impl Failures {
-    /// Notes that a run of this plan failed.
     pub(super) fn note(&mut self, plan: &Plan, report: &RunReport, options: &RunOptions) {
         if let Some(first) = report.violations.first() {
             self.0
@@ -89,7 +88,6 @@ pub(super) fn save_shrunk(
     Ok(page)
 }
 
-/// The plan with the mutant that the run used.
 fn with_mutant(plan: &Plan, options: &RunOptions) -> Plan {
     Plan { mutant: options.mutant.or(plan.mutant), ..plan.clone() }
 }

@@ -31,7 +31,6 @@ pub(super) struct ShrunkFailure {
     pub(super) after: usize,
     /// Number of plans that were tried.
     pub(super) tried: u64,
-    /// File with the shrunk plan.
     pub(super) plan: PathBuf,
     /// File with the timeline of its run.
     pub(super) page: PathBuf,
@@ -57,7 +56,6 @@ pub(super) fn shrink_failure(
     })
 }
 
-/// All shrunk failures as a Markdown table.
 pub(super) fn table(results: &[MutantResult]) -> String {
     let mut out = String::from(
         "| mutant | detected by | seeds | scenario | events left | timeline |\n\

@@ -16,7 +16,6 @@ impl<R> InOrder<R> {
         Self { next: 0, waiting: BTreeMap::new() }
     }
 
-    /// Adds the result with this number.
     pub(super) fn add(&mut self, number: usize, result: R) {
         self.waiting.insert(number, result);
     }

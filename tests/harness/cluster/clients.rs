@@ -90,7 +90,6 @@ impl Cluster {
         Ok(rows.trim().to_owned())
     }
 
-    /// The superuser's connection string for a database on a host.
     #[must_use]
     pub fn superuser_url(&self, host: usize, database: &str) -> String {
         format!("postgresql://postgres@{}/{database}", self.hosts[host].postgres)

@@ -25,7 +25,6 @@ pub enum Condition {
     Healthy,
     /// `status` shows this verdict.
     Verdict(Verdict),
-    /// This health check is failing.
     Failing(HealthCode),
     /// A member other than this one is the primary, and accepts clients.
     PrimaryOtherThan(usize),

@@ -35,7 +35,6 @@ const HOSTS: usize = 6;
 pub struct Addresses {
     /// The node, for other members.
     pub peers: SocketAddr,
-    /// PostgreSQL.
     pub postgres: SocketAddr,
     /// The node's HTTP interface.
     pub api: SocketAddr,
@@ -74,7 +73,6 @@ impl Cluster {
         self.directory.path(&format!("n{host}/{name}"))
     }
 
-    /// The data directory of a host.
     #[must_use]
     pub fn data_dir(&self, host: usize) -> String {
         // A data directory must not be a mount point.

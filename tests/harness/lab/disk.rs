@@ -25,12 +25,10 @@ const BALLAST: &str = "ballast";
 /// How long a slow disk works between two freezes: long enough for a small file and its sync.
 const THAWED_FOR: Duration = Duration::from_millis(10);
 
-/// The disks of one host.
 #[derive(Debug)]
 pub struct Disks {
     /// The disk with the node's state.
     pub store: Disk,
-    /// The disk with the data directory.
     pub data: Disk,
 }
 
@@ -62,7 +60,6 @@ pub enum DiskSpeed {
     Stalled,
 }
 
-/// One disk.
 #[derive(Debug)]
 pub struct Disk {
     at: PathBuf,
@@ -103,7 +100,6 @@ impl Disk {
         self.speed == DiskSpeed::Stalled
     }
 
-    /// Whether the disk is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.full

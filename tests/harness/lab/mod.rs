@@ -31,7 +31,6 @@ pub use switch::{NetworkFaults, Port, Switch};
 
 /// The prefix of all labs' names.
 const PREFIX: &str = "pgc";
-/// The namespace of the switch.
 const SWITCH: &str = "sw";
 /// The namespace of clients and operators.
 const CLIENTS: &str = "out";
@@ -50,7 +49,6 @@ impl LabName {
         Self { process: std::process::id(), number: NEXT.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// The name of one of its namespaces.
     fn namespace(&self, part: &str) -> String {
         format!("{}-{part}", self.stem())
     }
@@ -75,7 +73,6 @@ impl LabName {
 /// The IP address of the operator. All addresses are the same in every lab.
 pub const OPERATOR_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 2, 1);
 
-/// The IP address of a member.
 #[must_use]
 pub fn host_address(node: NodeId) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, u8::try_from(node.0).expect("there are at most 255 members"))
@@ -104,7 +101,6 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Builds a lab with this kind of links.
     pub fn build(clients: u32, link_kind: LinkKind, keep: bool) -> io::Result<Self> {
         let name = LabName::unused();
         let reaper = cleanup::Reaper::start(&name, keep)?;
@@ -133,7 +129,6 @@ impl Lab {
         self.switch.connect(&self.name.namespace(&part), &part, [host_address(node)])
     }
 
-    /// The directory with all files of the lab.
     #[must_use]
     pub fn directory(&self) -> PathBuf {
         self.name.directory()

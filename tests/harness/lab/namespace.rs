@@ -95,7 +95,6 @@ impl Namespace {
         Ok(Visit { origin })
     }
 
-    /// Runs a task in the namespace.
     pub fn spawn<F>(&self, task: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -114,7 +113,6 @@ impl Namespace {
         cpu_group::create(&self.name);
     }
 
-    /// Starts a program in the namespace.
     pub fn start(&self, mut program: Command) -> io::Result<Child> {
         let (sender, receiver) = mpsc::channel();
         // The program inherits the network of the thread that starts it.

@@ -19,7 +19,6 @@ use super::{host_address, run, run_with_input};
 
 /// The ports of the nodes, for other nodes and for operators.
 const NODE_PORTS: &str = "{ 7400, 8008 }";
-/// The port of PostgreSQL.
 const POSTGRES_PORTS: &str = "{ 5432 }";
 
 /// The rules that never change. Each direction is cut separately. The packets of a connection flow
@@ -63,7 +62,6 @@ pub enum Port {
     Postgres,
 }
 
-/// The active faults of the network.
 #[derive(Debug, Default)]
 pub struct NetworkFaults {
     /// Hosts that can neither send nor receive.
@@ -101,7 +99,6 @@ impl NetworkFaults {
     }
 }
 
-/// The switch of a lab.
 #[derive(Debug)]
 pub struct Switch {
     /// The faults. Cuts and packet loss take effect with `apply_faults`, delays at once.

@@ -19,7 +19,6 @@ use crate::cluster_under_test::{ClusterView, api, secret};
 /// The admin's token. Without it, `status` would hide what PostgreSQL has said about a failure.
 pub(super) static TOKEN: LazyLock<String> = LazyLock::new(secret);
 
-/// The timeout for a status page.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for a page that is asked for once, and may need a query.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,7 +62,6 @@ async fn get<T: DeserializeOwned>(node: NodeId, path: &str, timeout: Duration) -
     serde_json::from_slice(&request.send(&api(node), None, timeout).await.ok()?.body).ok()
 }
 
-/// Sends a request to a member.
 pub(super) async fn send_request(
     to: NodeId,
     id: CommandId,

@@ -36,7 +36,6 @@ const OWN_FILES: [(&str, &str); 4] = [
     ("boot_id", "/proc/sys/kernel/random/boot_id"),
 ];
 
-/// The cluster of a plan.
 #[derive(Debug)]
 pub(super) struct NodeCluster {
     pub(super) program: PathBuf,

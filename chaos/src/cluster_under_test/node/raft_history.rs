@@ -41,13 +41,10 @@ pub struct RaftHistory {
 pub struct AppliedEntry {
     /// When it was applied, since the run began.
     pub at: Duration,
-    /// The member.
     pub node: NodeId,
     /// The index in the Raft log.
     pub index: u64,
-    /// The command.
     pub command: Command,
-    /// The result of applying it.
     pub applied: Applied,
     /// The control state after it.
     pub state: Arc<ControlState>,

@@ -21,7 +21,6 @@ use super::record::Record;
 pub use r1_promise_kept::limit;
 pub use r4_others_do_no_harm::spoilt_by_busy_machine;
 
-/// A rule that a run broke.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Display)]
 #[display("{rule}: {what}")]
 pub struct BrokenRule {

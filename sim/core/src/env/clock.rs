@@ -29,12 +29,10 @@ pub fn true_now() -> Duration {
     engine::elapsed().expect("only a simulation has virtual time")
 }
 
-/// Sleeps for `span` of true time.
 pub fn sleep(span: Duration) -> TrueSleep {
     sleep_until_true(true_now() + span)
 }
 
-/// Sleeps until the true time `deadline`.
 pub fn sleep_until_true(deadline: Duration) -> TrueSleep {
     TrueSleep { deadline, slot: Arc::default(), started: false, tokio: None }
 }
@@ -49,7 +47,6 @@ pub struct TrueSleep {
     deadline: Duration,
     slot: Arc<WakerSlot>,
     started: bool,
-    /// The timer on turmoil.
     tokio: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
@@ -147,13 +144,11 @@ impl HostClock {
         Self::at(origin)
     }
 
-    /// A clock that now shows `shown`.
     #[must_use]
     pub fn at(shown: Duration) -> Self {
         Self::new_piece(true_now(), shown)
     }
 
-    /// A clock that shows the true time.
     #[must_use]
     pub fn of_true_time() -> Self {
         Self::new_piece(Duration::ZERO, Duration::ZERO)

@@ -91,7 +91,6 @@ enum Entry {
 }
 
 impl SimDisk {
-    /// An empty disk.
     #[must_use]
     pub fn new(stream: Stream) -> Self {
         let faults = Faults {

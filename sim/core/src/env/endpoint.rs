@@ -7,9 +7,7 @@ use pg_replica_protocol::ids::NodeId;
 /// One end of a network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Endpoint {
-    /// The host of a member.
     Host(NodeId),
-    /// The host of a client.
     Client(u32),
     /// The host from which an operator sends requests.
     Operator,

@@ -46,7 +46,6 @@ thread_local! {
 struct Turmoil {
     /// The runtime of the operator's host.
     runtime: Option<tokio::runtime::Handle>,
-    /// The hosts of all nodes.
     nodes: BTreeMap<NodeId, NodeHost>,
     /// Whether packets on a blocked link arrive when it opens, or are lost.
     keeps_packets: bool,
@@ -70,9 +69,7 @@ struct NodeHost {
 /// A process that can be killed alone.
 #[derive(Clone)]
 pub(crate) enum Process {
-    /// A madsim node.
     Madsim(MadsimNode),
-    /// A node's turmoil host.
     Host(NodeId),
     /// Tasks on the operator's turmoil host.
     Tasks(Arc<Mutex<Tasks>>),

@@ -41,7 +41,6 @@ enum GuardRequest {
     GetArmed(oneshot::Sender<Option<GuardDeadline>>),
 }
 
-/// The state of the guard process.
 struct GuardProcess {
     requests: mpsc::Receiver<GuardRequest>,
     armed: Option<GuardDeadline>,

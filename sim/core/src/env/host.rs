@@ -21,14 +21,10 @@ use crate::env::rt::SimRt;
 use crate::env::transport::{Exchange, SimNetwork};
 use crate::streams::{Concern, Stream, Streams, lock};
 
-/// A process of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProcessKind {
-    /// The `pg_replica` node.
     Node,
-    /// PostgreSQL.
     Postgres,
-    /// The guard.
     Guard,
 }
 
@@ -39,19 +35,15 @@ pub struct Host(Arc<Inner>);
 /// The environment of a node on a simulated host.
 #[derive(Debug)]
 pub struct SimEnv<P, N = SimNetwork, R = SimRt> {
-    /// The clocks of the host.
     pub clock: HostClock,
     /// The network to the other members.
     pub network: N,
-    /// The disk of the host.
     pub disk: SimDisk,
     /// PostgreSQL; `None` for a test that runs only Raft.
     pub postgres: Option<P>,
-    /// The guard.
     pub guard: SimGuard,
     /// Random numbers.
     pub entropy: Stream,
-    /// The async runtime.
     pub runtime: PhantomData<fn() -> R>,
 }
 
@@ -95,7 +87,6 @@ struct Process {
 }
 
 impl ProcessKind {
-    /// All processes of a host.
     pub const ALL: [Self; 3] = [Self::Node, Self::Postgres, Self::Guard];
 }
 
@@ -145,13 +136,11 @@ impl Host {
         self.0.node
     }
 
-    /// The clocks of the host.
     #[must_use]
     pub fn clock(&self) -> &HostClock {
         &self.0.clock
     }
 
-    /// The disk of the host.
     #[must_use]
     pub fn disk(&self) -> &SimDisk {
         &self.0.disk
@@ -323,7 +312,6 @@ impl Host {
         }
     }
 
-    /// Whether the whole host is frozen.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         !lock(&self.0.state).freezes.is_empty()

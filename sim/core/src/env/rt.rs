@@ -29,7 +29,6 @@ thread_local! {
     static HOST_CONTEXTS: RefCell<HostContexts> = const { RefCell::new(HostContexts::new()) };
 }
 
-/// The async runtime.
 pub struct SimRt(madsim::runtime::Runtime);
 
 /// An instant on the clock of the calling task's host.

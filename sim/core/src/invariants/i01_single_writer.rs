@@ -41,13 +41,11 @@ struct FirstAcknowledgement {
 #[derive(Clone, Copy, Debug)]
 struct Overlap {
     since: Duration,
-    /// Whether it was reported as a violation.
     reported: bool,
     /// Whether the guarantee allowed it at the last check.
     exempt: bool,
 }
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct SingleWriter {
     first_acknowledgements: BTreeMap<Epoch, FirstAcknowledgement>,

@@ -51,7 +51,6 @@ pub(super) struct NewPrimary<'a> {
     pub(super) rows: &'a [Row],
 }
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct OnePrimary {
     elected: BTreeMap<Epoch, NodeId>,

@@ -103,7 +103,6 @@ fn required_confirmations(state: &ControlState) -> u32 {
     u32::try_from(others).unwrap_or(u32::MAX).max(1)
 }
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct Durability {
     durable_rows: BTreeMap<Row, DurableRow>,

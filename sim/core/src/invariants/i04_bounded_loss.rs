@@ -36,7 +36,6 @@ struct Commit {
     is_async: bool,
 }
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct BoundedLoss {
     commits: BTreeMap<Row, Commit>,
@@ -137,7 +136,6 @@ impl BoundedLoss {
         self.commits.insert(ack.row, commit);
     }
 
-    /// A server became primary.
     pub(super) fn became_primary(
         &mut self,
         at: Duration,

@@ -27,7 +27,6 @@ struct LeaderVoters {
     voters: BTreeSet<NodeId>,
 }
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct Membership {
     /// The voters that each current leader showed last.

@@ -31,7 +31,6 @@ const STATES_MAX: usize = 64;
 /// How many applied Raft log entries are stored. A member that is further behind gets a snapshot.
 const ENTRIES_MAX: usize = 4_096;
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct Raft {
     leaders: BTreeMap<Term, NodeId>,

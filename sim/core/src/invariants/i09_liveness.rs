@@ -35,7 +35,6 @@ struct OperationCount {
     started: u32,
 }
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
     expected: Option<Healed>,
@@ -65,7 +64,6 @@ impl Liveness {
         self.versions.insert(node, version);
     }
 
-    /// Sets the current Raft leader.
     pub(super) fn set_raft_leader(&mut self, leader: Option<NodeId>) {
         self.leader = leader;
     }

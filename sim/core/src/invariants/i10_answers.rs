@@ -28,7 +28,6 @@ use super::{Findings, Invariant, RequestAnswer};
 /// proposal, and one round of the operator over all members.
 const RECORDED_WITHIN: Duration = Duration::from_secs(15);
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     sent: BTreeMap<CommandId, Duration>,

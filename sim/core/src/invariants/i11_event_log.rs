@@ -25,7 +25,6 @@ use crate::record::facts::Row;
 
 use super::{Findings, Invariant};
 
-/// The check.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
     /// Every entry of the history that a member has had, by its number.

@@ -41,7 +41,6 @@ const VIOLATIONS_MAX: usize = 32;
 
 /// The number of an invariant. The file of each begins with its claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "docs/internals/proof.md names each, and each has its own file")]
 pub enum Invariant {
     I1,
     I2,
@@ -62,10 +61,8 @@ impl fmt::Display for Invariant {
     }
 }
 
-/// An invariant was violated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The invariant.
     pub invariant: Invariant,
     /// The true time.
     pub at: Duration,
@@ -84,7 +81,6 @@ impl fmt::Display for Violation {
 pub struct Findings {
     /// The first violations of the run, oldest first.
     pub violations: Vec<Violation>,
-    /// The number of all violations.
     pub violations_total: u64,
     /// The longest time during which two servers could acknowledge commits where the guarantee
     /// allows it.

@@ -249,7 +249,6 @@ impl Oracle {
         self.lock().liveness.recovered_at()
     }
 
-    /// An operator has sent a request.
     pub fn request_sent(&self, id: CommandId) {
         let at = (self.true_time)();
         self.lock().answers.sent(at, id);
@@ -326,7 +325,6 @@ impl Oracle {
         self.lock().findings.violations_total
     }
 
-    /// The first violation.
     #[must_use]
     pub fn first_violation(&self) -> Option<Violation> {
         self.lock().findings.violations.first().cloned()

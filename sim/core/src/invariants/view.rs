@@ -12,7 +12,6 @@ use pg_replica_protocol::postgres::Side;
 /// The state of one server at this time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerView {
-    /// The server.
     pub node: NodeId,
     /// Whether a commit that a client requested now would be acknowledged: the server runs as a
     /// primary and accepts clients, its commit fence does not refuse, and enough synchronous
@@ -28,7 +27,6 @@ pub struct ServerView {
     pub up: bool,
     /// The newest timeline and the flush LSN of its directory; `None` if that is empty.
     pub position: Option<WalPosition>,
-    /// The server from which it streams.
     pub streaming_from: Option<NodeId>,
     /// How many bytes of its upstream's WAL it has not replayed.
     pub lag_bytes: u64,

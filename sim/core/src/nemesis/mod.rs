@@ -92,7 +92,6 @@ pub trait FaultInjector {
     fn set_clock_rate(&self, node: NodeId, ppm: i64);
     /// Changes a wall clock.
     fn jump_clock(&self, node: NodeId, by_ms: i64);
-    /// Sets all faults of a disk.
     fn set_disk(&self, node: NodeId, flaws: &DiskFlaws);
     /// Switches a fault of PostgreSQL on or off. One that happens once is only switched
     /// on. Returns `false` if it had no effect.
@@ -113,24 +112,19 @@ pub trait FaultInjector {
     /// From now on, partitions separate exactly these clients from a majority of the hosts, while
     /// other clients still reach one.
     fn cut_off(&self, clients: BTreeSet<u32>);
-    /// Ends all faults.
     fn heal_everything(&self);
 }
 
-/// All faults of a disk at one time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskFlaws {
     /// How long every write and sync takes.
     pub slow: Option<Duration>,
     /// Writes and syncs wait until the fault ends.
     pub stalled: bool,
-    /// The disk is full.
     pub full: bool,
     /// Bits have flipped.
     pub flipped: bool,
-    /// Writes fail.
     pub failing_writes: bool,
-    /// Syncs fail.
     pub failing_syncs: bool,
 }
 

@@ -31,13 +31,11 @@ pub trait RequestChannel: FaultInjector + Send + Sync + 'static {
     fn requests(&self) -> &Mutex<Requests>;
     /// The world's true time.
     fn true_time(&self) -> Duration;
-    /// Waits for `span`.
     fn wait(span: Duration) -> impl Future<Output = ()> + Send;
     /// Starts a task on the operator's host.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static);
     /// The ID of a new request. `name` is the number that the plan has chosen for it, if any.
     fn new_id(&self, name: Option<u32>) -> CommandId;
-    /// Whether the cluster has this member.
     fn is_member(&self, node: NodeId) -> bool;
     /// Sends a request until its outcome is known. With `is_checked`, I10 has to learn of the
     /// request and of its answer.

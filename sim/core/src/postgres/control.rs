@@ -7,19 +7,14 @@ use tokio::sync::oneshot;
 /// Where the result goes. If it is dropped, the node sees its connection break.
 pub(super) type Reply<T> = oneshot::Sender<Result<T, PostgresError>>;
 
-/// A command.
 pub(super) enum Control {
     /// End recovery and become a primary.
     Promote(Epoch, Reply<TimelineOrigin>),
-    /// Stream from this upstream.
     Follow(Upstream, Reply<()>),
     /// Stop streaming.
     Detach(Reply<()>),
-    /// Set the synchronous standbys.
     SetSync(SyncStandbys, Reply<()>),
-    /// Begin a checkpoint.
     Checkpoint(Reply<()>),
-    /// Accept client connections.
     AcceptClients(Reply<()>),
     /// Let the commit fence acknowledge commits of this epoch until this time.
     ExtendLease(Epoch, Moment, Reply<()>),

@@ -16,12 +16,9 @@ use crate::record::facts::Row;
 /// The end of the WAL after `initdb`.
 const FIRST_LSN: Lsn = Lsn(0x0150_0000);
 
-/// One WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The end of the record.
     pub end: Lsn,
-    /// The timeline of the record.
     pub timeline: Timeline,
     /// The epoch in which its writer was primary.
     pub epoch: Epoch,
@@ -36,7 +33,6 @@ pub struct Record {
 pub struct Marker {
     pub(super) key: u32,
     pub(super) request: u32,
-    /// Whether the request was a `COMMIT`.
     pub(super) is_commit: bool,
 }
 
@@ -87,7 +83,6 @@ pub(super) struct Upgraded {
     pub(super) has_bundle: bool,
 }
 
-/// A data directory.
 #[derive(Clone, Debug)]
 pub struct Directory {
     /// The PostgreSQL system identifier.
@@ -137,7 +132,6 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// The directory that `initdb` creates.
     #[must_use]
     pub fn new(system_id: SystemId, created_by: Option<ClusterId>, epoch: Epoch) -> Self {
         Self {
@@ -282,7 +276,6 @@ impl Directory {
         self.wal[..end].iter().filter_map(|record| record.row)
     }
 
-    /// The flushed records after `from`.
     #[must_use]
     pub fn flushed_after(&self, from: Lsn) -> &[Record] {
         let end = self.index_after(self.flush_lsn);
@@ -539,7 +532,6 @@ impl Directory {
         Retained { records, history }
     }
 
-    /// The whole directory, to be retained.
     #[must_use]
     pub fn retain(self) -> Retained {
         Retained { records: self.wal, history: self.history }
@@ -582,7 +574,6 @@ pub(super) fn divergence_lsn(one: &[TimelineOrigin], other: &[TimelineOrigin]) -
 }
 
 impl Retained {
-    /// The rows that were retained.
     pub fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         self.positions().map(|(_, row)| row)
     }

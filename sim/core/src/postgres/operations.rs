@@ -67,7 +67,6 @@ pub struct SimPostgres {
 }
 
 impl SimPostgres {
-    /// The operations on `server`.
     #[must_use]
     pub fn new(server: Server) -> Self {
         let stalled_in = Arc::new(AtomicU64::new(0));
@@ -79,7 +78,6 @@ impl SimPostgres {
         }
     }
 
-    /// The server.
     #[must_use]
     pub fn server(&self) -> &Server {
         &self.server

@@ -542,7 +542,6 @@ impl Running {
         }
     }
 
-    /// Sends a message to the process.
     pub(super) fn send_message(&mut self, input: Input) {
         self.inbox.push_back(input);
         self.wake.notify_one();

@@ -24,7 +24,6 @@ const RECONNECT_AFTER: Duration = Duration::from_millis(200);
 const RECONNECT_AFTER_REFUSAL: Duration = Duration::from_millis(500);
 
 impl Receiver {
-    /// Whether it is streaming.
     pub(super) fn is_open(&self) -> bool {
         matches!(self.connection, ReceiverConnection::Open(..))
     }
@@ -34,7 +33,6 @@ impl Receiver {
         self.refusal.clone().filter(|_| self.permanent)
     }
 
-    /// Whether it uses this connection.
     pub(super) fn is_on(&self, connection: u64) -> bool {
         self.connection.link().is_some_and(|link| link.number == connection)
     }
@@ -237,7 +235,6 @@ impl RunningServer<'_> {
         self.accept_commands_if_consistent();
     }
 
-    /// The replay LSN.
     pub(super) fn replay_lsn(&mut self) -> Lsn {
         self.run.advance_replay(self.now, self.flaws.has(PostgresFlaw::ReplayStuck))
     }

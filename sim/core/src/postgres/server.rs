@@ -23,17 +23,12 @@ use crate::record::member_state::ServerPhase;
 use crate::scenario::PostgresFlaw;
 use crate::streams::{Stream, lock};
 
-/// The parts of a server.
 pub struct ServerConfig {
-    /// The host.
     pub host: Host,
     /// Random numbers, for example for latencies.
     pub stream: Stream,
-    /// The observer of facts.
     pub fact_sink: Arc<dyn FactSink>,
-    /// The other servers.
     pub registry: Registry,
-    /// Whether the commit fence is loaded.
     pub commit_fence: bool,
     /// How many times larger than usual the database is.
     pub size: u32,
@@ -54,7 +49,6 @@ pub(super) struct Core {
     pub(super) commit_fence: bool,
     pub(super) size: u32,
     pub(super) rules: Rules,
-    /// The process has ended.
     pub(super) ended: Notify,
     state: Mutex<State>,
 }
@@ -97,7 +91,6 @@ impl Server {
 
 /// The system identifier of a database that does not belong to the cluster.
 pub const FOREIGN_SYSTEM_ID: SystemId = SystemId(0xF0E);
-/// A row in that database.
 pub const FOREIGN_ROW: Row = Row { client: u32::MAX, number: 1 };
 
 /// Faults.
@@ -385,7 +378,6 @@ impl Server {
         }
     }
 
-    /// The state of the process.
     #[must_use]
     pub fn process(&self) -> Process {
         self.0.process(&self.0.state())
@@ -513,7 +505,6 @@ impl Core {
         self.stream.long_tail(typical * self.size, worst * self.size)
     }
 
-    /// Reports a fact to the observer.
     pub(super) fn report(&self, fact: Fact) {
         self.fact_sink.fact(fact);
     }

@@ -39,7 +39,6 @@ pub enum WriteOutcome {
 #[error("{0}")]
 pub struct ConnectError(pub String);
 
-/// The session has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the session has ended")]
 pub struct SessionEnded;
@@ -47,7 +46,6 @@ pub struct SessionEnded;
 /// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VisibleRows {
-    /// The number of rows.
     pub rows: u64,
     /// The end of the last visible commit.
     pub upto: Lsn,
@@ -116,7 +114,6 @@ impl Session {
         }
     }
 
-    /// Reads the table.
     pub async fn read(&self) -> Result<VisibleRows, SessionEnded> {
         match self.send_request(ClientRequest::Read).await {
             Some(ClientResponse::VisibleRows { rows, upto, primary }) => {

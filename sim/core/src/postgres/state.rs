@@ -17,7 +17,6 @@ use crate::scenario::PostgresFlaw;
 /// The extra time that a slow start or stop takes.
 const SLOWDOWN: Duration = Duration::from_secs(4);
 
-/// The state of one server.
 #[derive(Default)]
 pub(super) struct State {
     /// The data directory; `None` if it is empty.
@@ -36,7 +35,6 @@ pub(super) struct State {
     pub(super) tool: Option<oneshot::Sender<()>>,
     /// The host lost power: connections get no reset.
     pub(super) powered_off: bool,
-    /// The active faults.
     pub(super) flaws: ActiveFlaws,
 }
 
@@ -90,7 +88,6 @@ impl ActiveFlaws {
     }
 }
 
-/// The phase of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Recovering; it does not answer yet.
@@ -170,7 +167,6 @@ pub(super) struct Running {
     pub(super) stop_waiters: Vec<oneshot::Sender<()>>,
 }
 
-/// A promotion in progress.
 pub(super) struct Promotion {
     pub(super) epoch: Epoch,
     pub(super) timeline: Timeline,
@@ -212,7 +208,6 @@ pub(super) struct Walsender {
     pub(super) closed: bool,
 }
 
-/// The WAL receiver of a standby.
 pub(super) struct Receiver {
     pub(super) upstream: Upstream,
     pub(super) connection: ReceiverConnection,
@@ -230,7 +225,6 @@ pub(super) struct Receiver {
     pub(super) permanent: bool,
 }
 
-/// The connection of the WAL receiver.
 pub(super) enum ReceiverConnection {
     /// Not connected; a timer starts the next attempt.
     Idle,
@@ -240,14 +234,12 @@ pub(super) enum ReceiverConnection {
     Open(Link, Vec<TimelineOrigin>),
 }
 
-/// The reason of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Timer {
     /// Crash recovery has ended.
     Recovered,
     /// A standby has replayed the WAL that it had at its start.
     OwnWalReplayed,
-    /// The promotion is complete.
     Promoted,
     /// A flush of the WAL has finished.
     Flushed,
@@ -286,7 +278,6 @@ impl Timers {
         (entry.key().0 <= now).then(|| entry.remove())
     }
 
-    /// The next deadline.
     pub(super) fn next(&self) -> Option<Duration> {
         self.queue.first_key_value().map(|((at, _), _)| *at)
     }

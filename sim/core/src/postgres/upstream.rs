@@ -54,7 +54,6 @@ impl UpstreamHandshake {
         }
     }
 
-    /// Cancels the handshake.
     pub(super) fn cancel(&self) {
         drop(self.take());
     }

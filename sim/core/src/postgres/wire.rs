@@ -46,7 +46,6 @@ pub(super) type Link = Arc<Connection>;
 pub(super) struct Connection {
     /// Unique in a simulated world.
     pub(super) number: u64,
-    /// The server that accepted the connection.
     pub(super) server: NodeId,
     from: Endpoint,
     peer: Peer,
@@ -57,7 +56,6 @@ pub(super) struct Connection {
 
 /// The end that opened a connection.
 pub(super) enum Peer {
-    /// A client.
     Client(Arc<ClientInbox>),
     /// The WAL receiver of a standby.
     Standby(NodeId),
@@ -79,7 +77,6 @@ pub(super) enum Input {
     Confirm(Link, Lsn),
     /// The WAL receiver of a standby has ended.
     ReceiverGone(Link),
-    /// A message from the upstream.
     ReplicationMessage(Link, ReplicationMessage),
     /// A request for a copy of the data directory.
     Copy(CopyRequest),
@@ -87,30 +84,34 @@ pub(super) enum Input {
     Handshake(HandshakeReply),
 }
 
-/// A request of a client.
 pub(super) enum ClientRequest {
     /// Insert a row and commit.
     Write(Row),
-    /// Read the table.
     Read,
     /// What the extension does for a router.
     Routed(RoutedRequest),
 }
 
-/// A response to a client.
 pub(super) enum ClientResponse {
-    /// The session is open.
-    Opened { primary: bool },
+    Opened {
+        primary: bool,
+    },
     /// The session was refused, or has ended.
     Closed(String),
     /// The commit is acknowledged. `found` is the row that the table held before.
-    Committed { found: Option<Row> },
+    Committed {
+        found: Option<Row>,
+    },
     /// The statement failed and has no effect.
     Refused(String),
     /// To a routed request: what the extension reports, by name.
     Reports(Vec<(&'static str, String)>),
     /// The result of a read.
-    VisibleRows { rows: u64, upto: Lsn, primary: bool },
+    VisibleRows {
+        rows: u64,
+        upto: Lsn,
+        primary: bool,
+    },
 }
 
 /// A standby's request for streaming replication.
@@ -130,12 +131,17 @@ pub(super) enum ReplicationMessage {
     /// Streaming begins. Contains the timeline history of the upstream.
     Accepted(Vec<TimelineOrigin>, Lsn),
     /// Streaming is refused; with `permanent`, every later attempt will be refused too.
-    Refused { why: String, permanent: bool },
-    /// A batch of WAL records.
+    Refused {
+        why: String,
+        permanent: bool,
+    },
     Wal(Arc<[Record]>),
     /// The upstream is alive and has nothing to send. With `reply` it asks for a confirmation.
     /// A real standby learns `in_recovery` on a separate connection.
-    Keepalive { reply: bool, in_recovery: bool },
+    Keepalive {
+        reply: bool,
+        in_recovery: bool,
+    },
     /// The walsender has ended.
     Reset,
 }
@@ -267,14 +273,12 @@ impl Registry {
 }
 
 impl Connection {
-    /// Sends a message to the server.
     pub(super) fn send_to_server(self: &Arc<Self>, input: Input) {
         let registry = self.registry.clone();
         let server = self.server;
         self.forward.send(move || registry.deliver(server, input));
     }
 
-    /// Sends a message to the standby that opened the connection.
     pub(super) fn send_to_standby(self: &Arc<Self>, message: ReplicationMessage) {
         let Peer::Standby(standby) = self.peer else { return };
         let link = self.clone();
@@ -283,7 +287,6 @@ impl Connection {
         });
     }
 
-    /// Sends a response to the client that opened the connection.
     pub(super) fn send_to_client(self: &Arc<Self>, request: u64, answer: ClientResponse) {
         let Peer::Client(end) = &self.peer else { return };
         let end = end.clone();

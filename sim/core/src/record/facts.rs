@@ -12,7 +12,6 @@ use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin};
 /// A row that a client wrote. It is unique in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Row {
-    /// The client that wrote the row.
     pub client: u32,
     /// The client's number for the row; it counts up.
     pub number: u64,
@@ -66,7 +65,6 @@ impl fmt::Display for Row {
 pub struct Acknowledged {
     /// The true time of the acknowledgement.
     pub at: Duration,
-    /// The server that acknowledged the commit.
     pub server: NodeId,
     /// The epoch in which the server was primary.
     pub epoch: Epoch,
@@ -74,7 +72,6 @@ pub struct Acknowledged {
     pub origin: TimelineOrigin,
     /// The end of the commit record in the WAL.
     pub lsn: Lsn,
-    /// The row that was written.
     pub row: Row,
     /// The synchronous standbys that were in force at the acknowledgement.
     pub sync: SyncStandbys,
@@ -83,7 +80,6 @@ pub struct Acknowledged {
 /// A row that a client could read although its commit was not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnacknowledgedRow {
-    /// The row.
     pub row: Row,
     /// How many standbys had to confirm the commit before the row became visible; 0 if none.
     pub confirmations: u32,
@@ -96,7 +92,6 @@ pub enum Fact {
     Acknowledged(Acknowledged),
     /// A client read from a primary.
     Read {
-        /// The server.
         server: NodeId,
         /// The epoch in which the server was primary.
         epoch: Epoch,
@@ -109,7 +104,6 @@ pub enum Fact {
     },
     /// A server was promoted, or started as a primary.
     BecamePrimary {
-        /// The server.
         server: NodeId,
         /// The epoch in which it is primary.
         epoch: Epoch,
@@ -120,9 +114,7 @@ pub enum Fact {
         /// Every row in its history, in the order of the WAL.
         rows: Vec<Row>,
     },
-    /// A PostgreSQL process ended.
     ProcessEnded {
-        /// The server.
         server: NodeId,
         /// Whether it was a primary or a standby.
         side: Side,
@@ -131,7 +123,6 @@ pub enum Fact {
     },
     /// A data directory was replaced or removed.
     DirectoryReplaced {
-        /// The server.
         server: NodeId,
         /// The rows that the old directory had and the new one lacks.
         lost: Vec<Row>,
@@ -141,36 +132,29 @@ pub enum Fact {
         /// Whether the old directory was retained.
         retained: bool,
     },
-    /// A promotion created a timeline.
     TimelineCreated {
-        /// The server.
         server: NodeId,
         /// The new timeline, the epoch that created it, and its start.
         origin: TimelineOrigin,
-        /// The timeline from which it branched.
         parent: Timeline,
     },
     /// The commit fence refused to acknowledge a commit because the lease had expired.
     CommitRefused {
-        /// The server.
         server: NodeId,
         /// The epoch in which it was primary.
         epoch: Epoch,
     },
     /// A standby connected to a primary.
     Attached {
-        /// The standby.
         standby: NodeId,
         /// Whether a clone of its host has connected under its name.
         is_copy: bool,
-        /// The primary.
         primary: NodeId,
         /// The epoch in the name under which the standby connected.
         epoch: Epoch,
     },
 }
 
-/// An observer of facts.
 pub trait FactSink: Send + Sync {
     /// Takes a fact. It must not call back into the world.
     fn fact(&self, fact: Fact);

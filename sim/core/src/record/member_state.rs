@@ -12,27 +12,22 @@ pub enum RunState {
     /// It does not run.
     #[default]
     Stopped,
-    /// It is frozen.
     Frozen,
-    /// It runs.
     Running,
 }
 
 /// The phase of a lease by the primary's own clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeasePhase {
-    /// There is no lease.
     #[default]
     None,
     /// The lease covers writes.
     Held,
     /// The lease has not ended, but the primary must already stop accepting writes.
     Margin,
-    /// The lease has ended.
     Over,
 }
 
-/// The phase of a PostgreSQL server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerPhase {
     /// It does not run.
@@ -40,7 +35,6 @@ pub enum ServerPhase {
     Down,
     /// It starts and accepts no connections yet.
     Starting,
-    /// It is a standby.
     Standby,
     /// It is a primary that does not accept clients yet.
     RejectsClients,
@@ -48,7 +42,6 @@ pub enum ServerPhase {
     CommitsWait,
     /// It is a primary that would acknowledge a commit now.
     AcceptsWrites,
-    /// It is stopping.
     Stopping,
     /// Its process exists but does not respond.
     Hung,
@@ -76,14 +69,11 @@ impl ServerPhase {
     }
 }
 
-/// The state of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberState {
-    /// Its host.
     pub host: RunState,
     /// Its node, the `pg_replica` process.
     pub node: RunState,
-    /// Its guard.
     pub guard: RunState,
     /// The role that its node reports, if the node runs.
     pub role: Option<Role>,
@@ -97,6 +87,5 @@ pub struct MemberState {
     pub lease: LeasePhase,
     /// Whether it has a lease in true time.
     pub has_lease: bool,
-    /// Its PostgreSQL server.
     pub server: ServerPhase,
 }

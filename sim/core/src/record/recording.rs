@@ -12,7 +12,6 @@ use crate::env::endpoint::Endpoint;
 use crate::record::member_state::MemberState;
 use crate::workload::Operation;
 
-/// A recorded run.
 #[derive(Clone, Debug, Default)]
 pub struct Recording {
     /// When the clients started. The plan's times and those of violations count from here.
@@ -23,7 +22,6 @@ pub struct Recording {
     pub members: BTreeMap<NodeId, Vec<(Duration, MemberState)>>,
     /// The flush LSN of each member, with the time of each change.
     pub positions: BTreeMap<NodeId, Vec<(Duration, Timeline, Lsn)>>,
-    /// The effects of the plan's faults.
     pub fault_effects: Vec<FaultEffect>,
     /// The clients' writes and how they ended.
     pub operations: Vec<Operation>,

@@ -35,9 +35,7 @@ pub enum RareState {
     PrimaryElectedAgain,
     /// A primary's PostgreSQL shut down and restarted as primary in the same epoch.
     PrimaryRestartedInItsEpoch,
-    /// A guard killed PostgreSQL.
     GuardKilledPostgres,
-    /// The commit fence refused a commit.
     CommitFenceRefusedCommit,
     /// A node restarted within the lease and found its PostgreSQL still running.
     NodeRestartedWhilePostgresRan,
@@ -59,7 +57,6 @@ pub enum RareState {
     RepeatedRequestRecognised,
     /// An operator forced a failover and accepted data loss.
     ForcedFailover,
-    /// A switchover was completed.
     SwitchoverCompleted,
     /// An elected primary was replaced by another one before it was promoted.
     ElectedButNeverPromoted,
@@ -75,7 +72,6 @@ pub enum RareState {
 }
 
 impl RareState {
-    /// All of them.
     pub const ALL: &[Self] = Self::VARIANTS;
 
     /// Its name in reports and scenario files.
@@ -107,7 +103,6 @@ impl Reached {
         *self.counts.entry(state).or_default() += 1;
     }
 
-    /// How often a state was reached.
     #[must_use]
     pub fn count(&self, state: RareState) -> u64 {
         self.counts.get(&state).copied().unwrap_or(0)
@@ -125,7 +120,6 @@ impl Reached {
         self.counts.iter().map(|(state, count)| (*state, *count))
     }
 
-    /// The states that were never reached.
     pub fn never(&self) -> impl Iterator<Item = RareState> + '_ {
         RareState::ALL.iter().copied().filter(|state| self.count(*state) == 0)
     }

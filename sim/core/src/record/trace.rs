@@ -23,7 +23,6 @@ impl Default for Hasher {
 }
 
 impl Hasher {
-    /// Adds bytes to the hash.
     pub fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
@@ -48,7 +47,6 @@ pub enum LineKind {
     Fault,
 }
 
-/// A line of the trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceLine {
     /// The true time.
@@ -57,7 +55,6 @@ pub struct TraceLine {
     pub node: Option<NodeId>,
     /// How the table shows the line.
     pub kind: LineKind,
-    /// The text.
     pub text: String,
 }
 
@@ -86,7 +83,6 @@ impl Trace {
         }
     }
 
-    /// Whether the text is stored.
     #[must_use]
     pub fn keeps_text(&self) -> bool {
         self.keep
@@ -138,7 +134,6 @@ impl Trace {
         self.last
     }
 
-    /// The stored lines.
     #[must_use]
     pub fn lines(&self) -> &[TraceLine] {
         &self.lines

@@ -29,48 +29,33 @@ pub enum Fault {
     },
     /// Links are disturbed but not blocked.
     Link {
-        /// The links.
         #[serde(rename = "*")]
         links: Links,
-        /// The disturbance.
         #[serde(rename = "fault")]
         flaw: LinkFlaw,
     },
     /// A process is killed. It restarts after the event's `for`, if there is one. PostgreSQL
     /// restarts when its node starts it.
-    Crash {
-        /// The process.
-        process: Process,
-        /// The members.
-        target: Target,
-    },
+    Crash { process: Process, target: Target },
     /// A process is killed again and again. Each time it restarts after half a period.
     CrashLoop {
-        /// The process.
         process: Process,
-        /// The members.
         target: Target,
         /// Time from one crash to the next.
         period: Duration,
     },
     /// A process or a host is frozen, and continues later without noticing.
     Freeze {
-        /// The process.
         process: Process,
-        /// The members.
         target: Target,
         /// The monotonic clock is frozen too, as when a hypervisor pauses a virtual machine.
         #[serde(default)]
         with_clock: bool,
     },
     /// The host loses power: writes that were not synced are lost, and the last one may be torn.
-    PowerLoss {
-        /// The members.
-        target: Target,
-    },
+    PowerLoss { target: Target },
     /// A disk is put back to a snapshot, or has lost its last writes.
     Older {
-        /// The member.
         target: Target,
         /// How long before the event the snapshot was taken.
         by: Duration,
@@ -81,14 +66,10 @@ pub enum Fault {
     },
     /// A second host boots from a snapshot of this one's disks, under another address. It runs
     /// until the event ends.
-    HostCopy {
-        /// The members.
-        target: Target,
-    },
+    HostCopy { target: Target },
     /// The host is destroyed with its disk. After the event's `for`, the operator adds an empty
     /// host with a new number to the cluster and removes the old member.
     ReplaceHost {
-        /// The member.
         target: Target,
         /// Number of the new member. The old number again means that the host lost its disk only.
         #[serde(default)]
@@ -96,21 +77,18 @@ pub enum Fault {
     },
     /// Another release of pg_replica is installed, and a running node restarts.
     Install {
-        /// The members.
         target: Target,
         /// `true`: an invented release of the next level. `false`: the present one again.
         next: bool,
     },
     /// The monotonic clock runs fast or slow.
     ClockRate {
-        /// The members.
         target: Target,
         /// Deviation in parts per million; negative is slow.
         ppm: i64,
     },
     /// The wall clock jumps.
     ClockJump {
-        /// The members.
         target: Target,
         /// Length of the jump in milliseconds; negative is backwards.
         #[serde(rename = "by", with = "values::signed_duration")]
@@ -118,31 +96,24 @@ pub enum Fault {
     },
     /// The disk with the member's Raft store has a fault.
     Disk {
-        /// The members.
         target: Target,
-        /// The fault.
         #[serde(rename = "fault")]
         flaw: DiskFlaw,
     },
     /// PostgreSQL or one of its tools has a fault.
     Postgres {
-        /// The members.
         target: Target,
-        /// The fault.
         #[serde(rename = "fault")]
         flaw: PostgresFlaw,
     },
     /// The network connections of the node have a fault. Exists in the sockets world only.
     Sockets {
-        /// The members.
         target: Target,
-        /// The fault.
         #[serde(rename = "fault")]
         flaw: SocketFlaw,
     },
     /// An operator sends a request.
     Request {
-        /// The request.
         request: ClusterRequest,
         /// How the request must end.
         #[serde(default, skip_serializing_if = "values::is_default")]
@@ -173,7 +144,6 @@ pub enum Shape {
     Minority,
     /// These members with some clients, and all others.
     Isolate {
-        /// The members.
         target: Target,
         /// Number of clients that stay with them.
         #[serde(default)]
@@ -182,17 +152,9 @@ pub enum Shape {
     /// Every member reaches a majority, but no two members reach the same one.
     MajoritiesRing,
     /// One direction: messages from `from` to `to` are lost.
-    OneWay {
-        /// The sender.
-        from: Target,
-        /// The receiver.
-        to: Target,
-    },
+    OneWay { from: Target, to: Target },
     /// These members and all other members. All clients still reach everyone.
-    PeersOnly {
-        /// The members.
-        target: Target,
-    },
+    PeersOnly { target: Target },
     /// The sides as written in the scenario.
     Sides(Vec<Side>),
 }
@@ -214,7 +176,6 @@ pub enum Shape {
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum Ports {
-    /// All traffic.
     #[default]
     All,
     /// Traffic between nodes.
@@ -227,20 +188,13 @@ pub enum Ports {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display, Serialize, Deserialize)]
 #[serde(try_from = "LinkKeys", into = "LinkKeys")]
 pub enum Links {
-    /// All links.
     #[display("all links")]
     All,
     /// All links of these members.
     #[display("the links of {_0}")]
     Of(Target),
-    /// One direction.
     #[display("the link from {from} to {to}")]
-    OneWay {
-        /// The sender.
-        from: Target,
-        /// The receiver.
-        to: Target,
-    },
+    OneWay { from: Target, to: Target },
 }
 
 /// The keys of a file that name [`Links`].
@@ -274,17 +228,12 @@ impl From<Links> for LinkKeys {
     }
 }
 
-/// A disturbance of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LinkFlaw {
     /// Messages are lost.
     #[display("{percent} % message loss")]
-    Loss {
-        /// Percentage of the messages.
-        percent: u32,
-    },
-    /// Messages are delayed.
+    Loss { percent: u32 },
     #[display("delay of up to {}", write_duration(*delay))]
     Delay {
         /// The maximum delay. Each message has a random delay.
@@ -294,16 +243,12 @@ pub enum LinkFlaw {
     /// The link is long: all messages take the same time, so they stay in order.
     #[display("latency of {}", write_duration(*delay))]
     Latency {
-        /// That time.
         #[serde(rename = "by")]
         delay: Duration,
     },
     /// Messages arrive twice.
     #[display("{percent} % duplicated messages")]
-    Duplicate {
-        /// Percentage of the messages.
-        percent: u32,
-    },
+    Duplicate { percent: u32 },
     /// Messages arrive out of order.
     #[display("{percent} % reordered messages")]
     Reorder {
@@ -321,15 +266,12 @@ pub enum LinkFlaw {
 pub enum Process {
     /// The node, `pg_replica` itself.
     Node,
-    /// The PostgreSQL server.
     Postgres,
-    /// The guard.
     Guard,
     /// The whole host with all its processes.
     Host,
 }
 
-/// A fault of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DiskFlaw {
     /// Every write and sync is slow.
@@ -349,13 +291,10 @@ pub enum DiskFlaw {
     /// they flip back when the fault ends.
     #[serde(rename = "disk-bit-flips")]
     BitFlips,
-    /// The disk reports errors.
     #[serde(rename = "disk-error")]
     Errors {
-        /// Writes fail.
         #[serde(default)]
         writes: bool,
-        /// Syncs fail.
         #[serde(default)]
         syncs: bool,
     },
@@ -403,7 +342,6 @@ pub enum PostgresFlaw {
     /// The node cannot read the server's state. The server works normally.
     #[strum(to_string = "postgres-observation-fails")]
     ObservationFails,
-    /// `initdb` fails.
     InitdbFails,
     /// The walsenders send no WAL, but keep their connections.
     WalsenderStuck,
@@ -416,7 +354,6 @@ pub enum PostgresFlaw {
     /// A transaction with many subtransactions is open. A standby that starts without an upstream
     /// then accepts no connections until it has received WAL from a primary.
     LongTransaction,
-    /// `pg_rewind` fails.
     RewindFails,
     /// A base backup fails half-way.
     BaseBackupFails,
@@ -478,7 +415,6 @@ pub enum SocketFlaw {
 }
 
 impl Fault {
-    /// All targets that the fault names.
     #[must_use]
     pub fn targets(&self) -> Vec<Target> {
         match self {
@@ -580,7 +516,6 @@ impl Shape {
 pub enum Answer {
     /// It is carried out, once.
     Done,
-    /// It is refused with a reason.
     Refused,
     /// Any outcome is accepted.
     #[default]

@@ -51,7 +51,6 @@ pub fn mutant_name(mutant: Mutant) -> String {
     name
 }
 
-/// The mutant with this name.
 pub fn mutant_named(name: &str) -> Result<Mutant, String> {
     Mutant::ALL.iter().copied().find(|mutant| mutant_name(*mutant) == name).ok_or_else(|| {
         let names = Mutant::ALL.iter().copied().map(mutant_name).join(", ");

@@ -44,7 +44,6 @@ pub struct Plan {
     /// The cluster at the start.
     #[serde(default)]
     pub cluster: Cluster,
-    /// The clients.
     #[serde(default)]
     pub workload: Workload,
     /// The events, in order of time.
@@ -52,7 +51,6 @@ pub struct Plan {
     pub events: Vec<PlanEvent>,
     /// When all faults heal.
     pub duration: Duration,
-    /// The expected result.
     #[serde(default)]
     pub expect: Expect,
     /// The safety rule that the run breaks, to test a check.
@@ -66,11 +64,8 @@ pub struct Plan {
 pub struct Cluster {
     /// Number of data members.
     pub nodes: u64,
-    /// Number of witnesses.
     pub witnesses: u64,
-    /// The replication mode.
     pub mode: Mode,
-    /// Whether PostgreSQL has the commit fence.
     pub commit_fence: bool,
     /// Whether the plan begins before the bootstrap, and not when the cluster is ready.
     pub before_bootstrap: bool,
@@ -131,7 +126,6 @@ impl Default for Cluster {
     }
 }
 
-/// The clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Workload {
@@ -168,7 +162,6 @@ pub struct PlanEvent {
     /// When it happens, in true time since the clients started. They start when the cluster is
     /// ready, or at once if the plan begins before the bootstrap.
     pub at: Duration,
-    /// The fault.
     pub fault: Fault,
     /// How long it lasts. `None`: to the end of the plan, or no duration.
     #[serde(rename = "for")]
@@ -197,7 +190,6 @@ pub struct Expect {
     pub primary: Option<EndPrimary>,
     /// Number of elected primaries after the first one.
     pub failovers: Option<Bounds>,
-    /// Number of rewinds.
     pub rewinds: Option<Bounds>,
     /// Number of base backups after the bootstrap.
     pub base_backups: Option<Bounds>,
@@ -239,7 +231,6 @@ impl FromStr for Overlap {
     }
 }
 
-/// The expected primary at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display(rename_all = "kebab-case")]
 pub enum EndPrimary {
@@ -247,7 +238,6 @@ pub enum EndPrimary {
     Same,
     /// Another member.
     Other,
-    /// This member.
     #[display("{}", Target::Node(*_0))]
     Node(NodeId),
 }
@@ -305,7 +295,6 @@ impl FromStr for Bounds {
 }
 
 impl Cluster {
-    /// The numbers of all members.
     pub fn members(&self) -> impl Iterator<Item = NodeId> {
         (1..=self.nodes + self.witnesses).map(NodeId)
     }
@@ -360,7 +349,6 @@ impl Plan {
         self.cluster.mode == wanted || self.events.iter().any(|event| gives_it(&event.fault))
     }
 
-    /// Whether the operator schedules a switchover.
     #[must_use]
     pub fn schedules_switchover(&self) -> bool {
         self.events.iter().any(|event| {

@@ -22,7 +22,6 @@ pub enum Document {
 }
 
 impl Document {
-    /// The plan of the run with this seed.
     #[must_use]
     pub fn plan(&self, seed: u64) -> Plan {
         match self {
@@ -77,14 +76,12 @@ fn files_below(directory: &Path) -> std::io::Result<Vec<String>> {
     Ok(files)
 }
 
-/// Reads a file.
 pub fn read_file(path: &str) -> Result<Document, BadInput> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| BadInput::about(path, format!("cannot read this file: {error}")))?;
     read(path, &text)
 }
 
-/// Reads the text of `file`.
 pub fn read(file: &str, text: &str) -> Result<Document, BadInput> {
     let mut table: Table = text.parse().map_err(|error| BadInput::of_toml(file, text, &error))?;
     // Only programs write a version. It comes first, because another format may have other keys.

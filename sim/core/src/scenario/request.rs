@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::format::{values, write_duration};
 use super::target::Target;
 
-/// An operator's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClusterRequest {
@@ -28,7 +27,6 @@ pub enum ClusterRequest {
         /// When it begins, counted like the times of events.
         due: Duration,
     },
-    /// Cancel the scheduled switchover.
     CancelSwitchover,
     /// Replace the primary although it may be alive.
     Failover {
@@ -55,22 +53,16 @@ pub enum ClusterRequest {
     Pause,
     /// Resume automatic failover.
     Resume,
-    /// Add a host to the cluster.
     Add {
-        /// Its number.
         node: NodeId,
-        /// It becomes a witness.
         #[serde(default)]
         witness: bool,
     },
-    /// Remove a member.
     Remove {
-        /// The member.
         target: Target,
     },
     /// Change the replication mode.
     SetMode {
-        /// The new mode.
         mode: Mode,
     },
     /// Change the length of the lease.
@@ -90,7 +82,6 @@ pub enum ClusterRequest {
     },
     /// Set a PostgreSQL parameter on all members.
     SetParameter {
-        /// Its name.
         parameter: String,
         /// Its value, as PostgreSQL shows it.
         value: String,
@@ -107,9 +98,7 @@ pub enum ClusterRequest {
     },
     /// Change a member's tags.
     Tag {
-        /// The member.
         target: Target,
-        /// Its priority.
         #[serde(default = "usual_priority")]
         priority: u32,
         /// Whether automatic failover never elects it.
@@ -122,23 +111,18 @@ pub enum ClusterRequest {
     },
     /// Remove or set a member's tag `no_vote`.
     SetVote {
-        /// The member.
         target: Target,
-        /// Whether it is to vote.
         #[serde(rename = "request", with = "values::votes")]
         votes: bool,
     },
     /// Declare a majority lost. This does not go through Raft, and may be repeated.
     ForceQuorum {
-        /// The members that are lost.
         lost: BTreeSet<NodeId>,
     },
     /// Ask one member to restart PostgreSQL, for example. This does not go through Raft, so
     /// it has no ID and I10 does not cover it.
     Member {
-        /// The member.
         target: Target,
-        /// What it is to do.
         #[serde(rename = "request", with = "values::RequestName")]
         request: MemberRequest,
     },
@@ -174,7 +158,6 @@ impl ClusterRequest {
         !matches!(self, Self::Member { .. } | Self::ForceQuorum { .. } | Self::UseNextLevel)
     }
 
-    /// The target that the request names.
     #[must_use]
     pub fn target(&self) -> Option<Target> {
         self.clone().target_mut().copied()

@@ -24,7 +24,6 @@ use super::guarantee::{
 };
 use super::plan::{Bounds, Overlap, Plan, PlanEvent};
 
-/// A profile.
 #[derive(Clone, Debug)]
 pub struct Profile {
     /// Everything that is the same in all runs. It has no events.

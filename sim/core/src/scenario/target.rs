@@ -13,7 +13,6 @@ use pg_replica_protocol::ids::NodeId;
 pub enum Target {
     /// The member whose PostgreSQL accepts writes. If there is none: the last primary.
     Primary,
-    /// The Raft leader.
     Leader,
     /// A random standby.
     Standby,
@@ -41,12 +40,10 @@ pub enum Target {
     Zone(usize),
 }
 
-/// One side of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Side {
     /// The members. Those that an earlier side names belong to that side.
     pub members: Vec<Target>,
-    /// Number of clients.
     pub clients: u32,
     /// The side also has all members and clients that no side names, and the operator.
     pub rest: bool,
@@ -63,9 +60,7 @@ pub struct Roles {
     pub primary: Option<NodeId>,
     /// The primary before that one.
     pub old_primary: Option<NodeId>,
-    /// The Raft leader.
     pub leader: Option<NodeId>,
-    /// The synchronous standbys.
     pub sync_standbys: Vec<NodeId>,
     /// The members of each zone.
     pub zones: Vec<BTreeSet<NodeId>>,

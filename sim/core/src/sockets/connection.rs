@@ -39,7 +39,6 @@ pub(super) struct Connection {
     ends: Mutex<[End; 2]>,
 }
 
-/// One end of the connection.
 struct End {
     place: Endpoint,
     /// Segments that have arrived and are not read yet.
@@ -53,7 +52,6 @@ struct End {
     writer: Option<Waker>,
 }
 
-/// The TCP state of an end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Open,
@@ -68,7 +66,6 @@ enum State {
     DroppedSilently,
 }
 
-/// A segment that has arrived.
 struct UnreadSegment {
     /// The bytes that are not read yet.
     bytes: Vec<u8>,
@@ -103,7 +100,6 @@ impl Connection {
         (end(0), end(1))
     }
 
-    /// The channel on which this side sends.
     pub(super) fn channel(&self, side: usize) -> &Channel {
         &self.channels[side]
     }
@@ -247,7 +243,6 @@ impl SimStream {
         &self.connection
     }
 
-    /// The host of this end.
     fn place(&self) -> Endpoint {
         self.connection.place(self.side)
     }

@@ -46,7 +46,6 @@ pub const MEMBERS_MAX: u64 = 20;
 pub enum Service {
     /// Requests between members.
     Peers,
-    /// The HTTP interface.
     Http,
 }
 
@@ -100,7 +99,6 @@ impl SimTcp {
         Self(Arc::new(Inner { fabric, stream, state: Mutex::default() }))
     }
 
-    /// TCP as used from `place`.
     #[must_use]
     pub fn at(&self, place: Endpoint) -> SimSockets {
         SimSockets { tcp: self.clone(), place }
@@ -160,7 +158,6 @@ impl SimTcp {
         !open.is_empty()
     }
 
-    /// Whether the fault is on.
     #[must_use]
     pub fn has_flaw(&self, node: NodeId, flaw: SocketFlaw) -> bool {
         lock(&self.0.state).flaws.contains(&(Endpoint::Host(node), flaw))

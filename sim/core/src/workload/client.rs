@@ -24,7 +24,6 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// may be temporary.
 const REFUSALS_MAX: u32 = 2;
 
-/// An open session.
 struct Open<S> {
     session: S,
     server: NodeId,
@@ -33,7 +32,6 @@ struct Open<S> {
     refused: u32,
 }
 
-/// A client.
 pub(super) struct Client<S: Servers> {
     servers: S,
     plan: ClientPlan,
@@ -42,7 +40,6 @@ pub(super) struct Client<S: Servers> {
     history: Arc<Mutex<History>>,
     stopping: Arc<AtomicBool>,
     open: Option<Open<S::Session>>,
-    /// The index of the member that served it last.
     last_member: usize,
     next_row: u64,
 }

@@ -14,7 +14,6 @@ use crate::record::facts::Row;
 /// The outcome of a write for its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The commit was acknowledged.
     Acknowledged,
     /// The server reported that nothing was written.
     Refused,
@@ -22,10 +21,8 @@ pub enum Ended {
     Unknown,
 }
 
-/// A write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// The row that was written.
     pub row: Row,
     /// The server that the client used.
     pub server: NodeId,
@@ -33,7 +30,6 @@ pub struct Operation {
     pub invoked: Duration,
     /// When the answer arrived, or the client gave up.
     pub ended_at: Duration,
-    /// The outcome.
     pub ended: Ended,
     /// The row that was in the register before; only known for acknowledged writes.
     pub found: Option<Row>,

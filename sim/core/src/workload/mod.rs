@@ -30,12 +30,10 @@ pub use linearizability::{Anomaly, Consistency, check_final_rows, find_anomalies
 
 /// Servers that clients can connect to.
 pub trait Servers: Clone + Send + Sync + 'static {
-    /// A session.
     type Session: Session;
 
     /// The current time of the world of these servers.
     fn now(&self) -> Duration;
-    /// Waits for `span`.
     fn sleep(&self, span: Duration) -> impl Future<Output = ()> + Send;
     /// Opens a session, or returns why that failed. It may wait forever: the client has a timeout.
     fn connect(
@@ -71,7 +69,6 @@ pub enum Written {
     Broken,
 }
 
-/// What a client does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientKind {
     /// Writes one row after another.
@@ -80,12 +77,10 @@ pub enum ClientKind {
     Reader,
 }
 
-/// The behaviour of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPlan {
     /// The number of the client. Its host and its rows are named after it.
     pub number: u32,
-    /// What it does.
     pub kind: ClientKind,
     /// The average pause between two operations. The real pause is 0.5 to 1.5 times as long.
     pub think: Duration,
@@ -143,14 +138,12 @@ impl ClientPlan {
         (0..plan.clients()).map(client).collect()
     }
 
-    /// A client that only reads.
     #[must_use]
     pub fn reader(number: u32, think: Duration) -> Self {
         Self { kind: ClientKind::Reader, ..Self::patient_writer(number, think) }
     }
 }
 
-/// All clients of a run.
 #[derive(Clone, Debug)]
 pub struct Workload {
     history: Arc<Mutex<History>>,

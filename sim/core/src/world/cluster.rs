@@ -48,16 +48,11 @@ use super::verdict::VerdictCheck;
 /// How soon the host's service manager restarts a node that has exited.
 const SERVICE_RESTART: Duration = Duration::from_millis(500);
 
-/// A host and what runs on it.
 #[derive(Clone)]
 pub struct MemberHost {
-    /// The host.
     pub host: Host,
-    /// Its PostgreSQL server.
     pub server: Server,
-    /// Its guard.
     pub guard: SimGuard,
-    /// The configuration of its node.
     pub config: Arc<NodeConfig>,
     /// Whether its node begins scheduled switchovers. Only plans that schedule one pay for the task
     /// and for the status board that it reads.

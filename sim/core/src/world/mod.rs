@@ -445,7 +445,6 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
     }
 }
 
-/// The report of a run that panicked.
 fn report_of_panic(
     plan: &Plan,
     panic: Option<Box<dyn Any + Send>>,

@@ -10,7 +10,6 @@ use crate::streams::lock;
 
 use super::cluster::World;
 
-/// The values at the previous check.
 #[derive(Debug, Default)]
 pub(super) struct PreviousCheck {
     epoch: Epoch,

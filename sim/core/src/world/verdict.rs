@@ -53,7 +53,6 @@ struct Assessment {
     health: Health,
 }
 
-/// The check, for one run.
 #[derive(Debug)]
 pub(super) struct VerdictCheck {
     rules: Rules,

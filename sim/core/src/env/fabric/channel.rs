@@ -78,7 +78,6 @@ impl Channel {
         close(&self.channel);
     }
 
-    /// Whether the channel was closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         lock(&self.channel).closed

@@ -24,13 +24,11 @@ pub(super) struct DeliveryQueue {
     waker: AtomicWaker,
 }
 
-/// Something to deliver.
 pub(super) enum Delivery {
     /// A closure to call, unless the link is blocked by then.
     Datagram {
         /// The link and port.
         route: Route,
-        /// The closure.
         deliver: Box<dyn FnMut() + Send>,
     },
     /// A channel whose oldest segment is due.

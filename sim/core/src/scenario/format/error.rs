@@ -38,7 +38,6 @@ impl BadInput {
         Self { file: file.to_owned(), line: 0, column: 0, what: what.into() }
     }
 
-    /// An error of the TOML parser in the `text` of `file`.
     #[must_use]
     pub fn of_toml(file: &str, text: &str, error: &toml::de::Error) -> Self {
         let offset = error.span().map_or(0, |span| span.start);
@@ -64,7 +63,6 @@ pub(in crate::scenario) struct Wrong {
 
 #[derive(Debug)]
 enum What {
-    /// A complete sentence.
     Sentence(String),
     /// Why the value could not be parsed. The parser does not know the key.
     Invalid(String),

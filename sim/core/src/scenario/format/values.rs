@@ -162,7 +162,6 @@ pub(in crate::scenario) mod seed {
     }
 }
 
-/// A list of [`Span`]s.
 pub(in crate::scenario) mod spans {
     use super::*;
 
