@@ -1,7 +1,7 @@
 //! What to do about a failing check, given the state of the whole cluster.
 //!
-//! An operator must be able to run the next command without thinking, so it never deletes data or
-//! gives up commits. Commands that can do so appear only in hints, which state the cost.
+//! The suggested command must be safe to run blindly during an incident, so it never deletes data
+//! or discards commits. Commands that can lose data appear only in hints, which explain the risk.
 
 use super::{ClusterView, Finding, HealthCode as Code};
 use crate::control::Mode;
@@ -11,7 +11,7 @@ const START_SERVICE: &str = "systemctl start pg_replica";
 const READ_LOG: &str = "journalctl -u pg_replica -n 50";
 const WATCH: &str = "pg_replica status --watch";
 
-/// The next command for this finding, and the member on whose host it has to run.
+/// Returns the command to suggest for this finding and, if it matters, the member to run it on.
 pub(super) fn next_command(
     finding: &Finding,
     all: &[Finding],
@@ -50,7 +50,8 @@ pub(super) fn next_command(
         | Code::CommitsUnconfirmed => anywhere(&format!("pg_replica explain {member}")),
         Code::ViewStale | Code::StoreRestored | Code::VoterLeaving => anywhere(WATCH),
         Code::ReplayStalled => anywhere(&format!("pg_replica restart {member}")),
-        // In async mode, a failover loses the commits that only the failed primary has.
+        // Do not suggest `resume` here. It would trigger a failover, which in async mode loses any
+        // commits that exist only on the failed primary.
         Code::FailoverPaused if failover_may_lose_rows(view) => anywhere(WATCH),
         Code::FailoverPaused => anywhere("pg_replica resume"),
         Code::ArchiveFailing if view.control.backup_stanza.is_none() => {
@@ -73,7 +74,7 @@ fn show(system_view: &str) -> String {
     format!("sudo -u postgres psql -c 'table {system_view}'")
 }
 
-/// The finding that most probably explains why writes have stopped, or why a failover would fail.
+/// The finding that most likely explains why writes have stopped, or why a failover would fail.
 fn cause<'a>(effect: &Finding, all: &'a [Finding], view: &ClusterView<'_>) -> Option<&'a Finding> {
     let pause = all.iter().find(|finding| finding.code == Code::FailoverPaused);
     if effect.code == Code::NoPrimary && pause.is_some() && !failover_may_lose_rows(view) {
@@ -87,7 +88,7 @@ fn failover_may_lose_rows(view: &ClusterView<'_>) -> bool {
     !view.has_sound_primary() && !view.control.sync.relies_on_standbys()
 }
 
-/// What to do besides the next command.
+/// Returns the advice that accompanies the suggested command.
 #[allow(clippy::too_many_lines, reason = "a table with one row for each code")]
 pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -> String {
     let observer = view.observer;
@@ -95,13 +96,14 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
     let is_standby = view.control.elected.primary != Some(member);
     let hint: &str = match finding.code {
         Code::NoQuorum => &format!(
-            "Start the other hosts, or repair the network. Writes have stopped, unless the others \
-             are running behind a network partition, which {observer} cannot tell. Keep the data \
-             on {observer}, because it may be the last copy."
+            "Start the other hosts or repair the network. Writes have stopped, unless {observer} \
+             is merely cut off from a majority that is still running. Keep the data on \
+             {observer}, because it may be the last copy."
         ),
         Code::PrimaryDiskFull => {
-            "Free space or enlarge the disk, but never delete files in pg_wal. If the standbys \
-             have room, the cluster switches over, or you can run `pg_replica switchover` now."
+            "Free up space or enlarge the disk, but never delete files in pg_wal. If the standbys \
+             have enough space, the cluster will switch over automatically. To switch over now, \
+             run `pg_replica switchover`."
         }
         Code::NoPrimary => match cause(finding, all, view) {
             Some(cause) => {
@@ -115,78 +117,91 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
              write, but a failover can then lose commits."
         }
         Code::CommitsBlocked | Code::PrimaryUnresponsive => {
-            "Check the primary's disks and firewall, and its standbys. The primary is replaced \
-             automatically if a standby can do better."
+            "Check the primary's disks, its firewall and the standbys. The primary will be \
+             replaced automatically if a healthier standby is available."
         }
         Code::PrimaryReadOnly => "Unless this is intended, reset the parameter where it was set.",
         Code::XidWraparound => {
-            "First end old transactions, including prepared ones, and drop unused slots."
+            "First commit or roll back old transactions, including prepared transactions, and \
+             drop unused replication slots."
         }
         Code::TooManyConnections => {
-            "Open sessions can still write. End idle sessions, or shrink the clients' pools."
+            "Existing sessions can still write. Terminate idle sessions, or reduce the size of \
+             your connection pools."
         }
-        Code::NotAMember => "Start all initial members, or ask a member of the cluster.",
-        Code::ViewStale => "Ask another member. If this lasts, check the network and the disks.",
-        Code::ClusterSplit => "Stop the members that were declared lost, now.",
+        Code::NotAMember => {
+            "Start all initial members, or query a member that has already joined the cluster."
+        }
+        Code::ViewStale => {
+            "Query another member. If the problem persists, check the network and the disks."
+        }
+        Code::ClusterSplit => "Immediately stop the members that were declared lost.",
         Code::MemberDown => {
             "Start the host or container, or repair its network. Do not stop any other member."
         }
         Code::DiskFull | Code::DiskLow => {
-            "Free space or enlarge the disk, but never delete files in pg_wal."
+            "Free up space or enlarge the disk, but never delete files in pg_wal."
         }
         Code::DiskFailing => "Repair the disk, or replace the member.",
         Code::MemberUnverified => "Stop any clone of the host, and check the member's address.",
         Code::ParametersRejected => &format!(
-            "Correct the parameter that the log names, or repair the host and run \
+            "Correct the parameter named in the log, or fix the problem on the host and run \
              `pg_replica reload {member}`. Until then, {member} is unfit to be the primary."
         ),
         Code::RepairFailing if is_standby && view.has_sound_primary() => &format!(
-            "Remove the cause. If the data directory is damaged, replace it with \
-             `pg_replica reinit {member}`."
+            "Fix the underlying problem. If the data directory is damaged, rebuild the standby \
+             with `pg_replica reinit {member}`."
         ),
         Code::MemberBlocked | Code::RepairFailing | Code::EventLogFailing => {
-            "pg_replica continues automatically once the cause is removed."
+            "pg_replica will continue automatically once the underlying problem is fixed."
         }
-        Code::MemberUnfit => "Remove the cause. Until then, a switchover to it is refused.",
+        Code::MemberUnfit => {
+            "A switchover to this member will be refused until the problem is fixed."
+        }
         Code::LoginFailing => "Check the firewall, the certificates and PostgreSQL's log.",
-        Code::ReplayStalled => "A large WAL record can take a while. Restart only if this lasts.",
+        Code::ReplayStalled => {
+            "Replaying a large WAL record can take a while. Restart only if the stall persists."
+        }
         Code::FailoverPaused if failover_may_lose_rows(view) => {
-            "`pg_replica resume` allows a failover, which can lose the last commits in async mode."
+            "`pg_replica resume` allows a failover, which can lose recent commits in async mode."
         }
-        Code::FailoverPaused => "Resume it when the maintenance is over.",
+        Code::FailoverPaused => "Resume automatic failover when the maintenance is complete.",
         Code::StandbyNotReady => "A standby normally catches up automatically.",
-        Code::FailoverNotReady => {
-            "Writes might stop if the primary failed. Do not stop any member."
-        }
+        Code::FailoverNotReady => "Writes may stop if the primary fails. Do not stop any member.",
         Code::ArchiveFailing => {
-            "PostgreSQL's log has the cause. Until you remove it, WAL piles up on the primary, and \
-             new commits cannot be restored."
+            "See PostgreSQL's log for the cause. Until archiving catches up, WAL accumulates on \
+             the primary, and new commits cannot be restored from a backup."
         }
-        Code::CertificateExpiring => "Replace the files. No restart is needed.",
-        Code::ConfigurationInvalid => "Correct the file first. Its last good version stays in use.",
+        Code::CertificateExpiring => "Replace the certificate files. No restart is needed.",
+        Code::ConfigurationInvalid => {
+            "Correct the file before reloading. The last valid version remains in effect."
+        }
         Code::RestartPending | Code::PostgresOutdated => {
-            "This restarts one member at a time, and the primary by a switchover."
+            "The command restarts one member at a time, and switches over to restart the primary."
         }
-        Code::BackupFailing => "Remove the cause first.",
-        Code::NoRecoveryWindow => "This clears when a backup has been made and verified.",
-        Code::ClockSkew => "Enable NTP. Restores to a point in time rely on the clocks.",
+        Code::BackupFailing => "Fix the underlying problem before starting another backup.",
+        Code::NoRecoveryWindow => "This warning clears once a backup has been taken and verified.",
+        Code::ClockSkew => "Enable NTP. Point-in-time recovery depends on accurate clocks.",
         Code::ServiceOutdated => {
-            "If it can stop, run `systemctl restart pg_replica` there, on one member at a time."
+            "If the member is safe to stop, run `systemctl restart pg_replica` on its host. \
+             Restart only one member at a time."
         }
-        Code::BackupWarning => "The newest data is not affected.",
-        Code::BackupsDisabled => "Standbys do not protect against a dropped table.",
+        Code::BackupWarning => "The most recent data is not affected.",
+        Code::BackupsDisabled => {
+            "Replication does not protect against mistakes such as dropping a table."
+        }
         Code::SlotsNotCopied => "Copying a slot usually takes less than a minute.",
         Code::CommitsUnconfirmed => {
-            "A failover can lose such commits. Raise the clients' timeouts."
+            "These commits can be lost in a failover. Increase the client timeouts."
         }
         Code::StoreRestored => "Restore only one host at a time.",
-        Code::VoterLeaving => "If its host is running, keep it running.",
+        Code::VoterLeaving => "Do not stop this member until this notice clears.",
         Code::ReleaseNotFinalized => "Update all members, then run `pg_replica release finalize`.",
         Code::DataRetained => &format!(
-            "It may hold rows that the cluster does not have. If you do not need them, run \
-             `pg_replica purge {member}`."
+            "The retained data may contain rows that are missing from the cluster. If you do not \
+             need them, run `pg_replica purge {member}`."
         ),
-        Code::Other => "Ask a member that runs the newer release.",
+        Code::Other => "For details, query a member that is running the newer release.",
     };
     hint.to_owned()
 }

@@ -1,4 +1,4 @@
-//! The checks of the cluster as a whole: quorum, writes, failover, backups, clocks and releases.
+//! Cluster-wide checks: quorum, writes, failover, backups, clocks and releases.
 
 use itertools::Itertools;
 
@@ -8,9 +8,9 @@ use crate::ids::{NodeId, millis};
 use crate::postgres::ClientLimit;
 use crate::units::duration_text;
 
-/// NTP keeps clocks within milliseconds. The rest is room for a report that was delayed.
+/// NTP keeps clocks within milliseconds of each other. The margin allows for delayed reports.
 const CLOCK_SKEW_MAX_MS: u64 = 2_000;
-/// The primary checks the repository far more often than this.
+/// The primary normally verifies the backup repository far more often than this.
 const VERIFICATION_AGE_MAX_MS: u64 = 3_600_000;
 
 pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
@@ -26,13 +26,17 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
     findings.extend(view.running_primary().and_then(|primary| recovery_window(view, primary)));
     findings.extend(clocks(view));
     findings.extend(leaving_voters(view));
-    findings.extend(unfinished_update(view));
+    findings.extend(unfinalized_release(view));
     findings
 }
 
-/// A member that reaches no majority cannot tell dead hosts from a network partition. If it still
-/// has signs of a primary, as during a Raft leader change, it only says that it does not know.
-/// Otherwise no client on its side of the network can write, and the hint explains the doubt.
+/// Chooses between UNKNOWN and NO WRITES when the observer cannot reach a majority.
+///
+/// The observer cannot distinguish dead hosts from a network partition. Suppose that n2 has lost
+/// contact with the Raft leader but is still streaming from the primary n1, as happens during a
+/// Raft leader change. Writes may well be succeeding, so n2 reports only that its view is stale. If
+/// there is no sign of a primary at all, clients on n2's side of the network cannot write. In that
+/// case n2 reports an outage, and the hint explains that the other side may still be running.
 fn without_quorum(view: &ClusterView<'_>, why: &str) -> Vec<Finding> {
     let is_serving = |report: &Report| report.leased && report.runs_as_primary();
     if view.has_sign_of_primary || view.live_reports().any(is_serving) {
@@ -58,7 +62,8 @@ fn writes(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-/// The reports come first, because the Raft leader declares an outage only after some seconds.
+/// Checks whether the elected primary can commit. The reports take precedence over `write_blocker`,
+/// because the Raft leader waits several seconds before it declares an outage.
 fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     let Some(report) = view.report_of(primary) else {
         return Some(HealthCode::NoPrimary.on(primary, "elected, but not responding"));
@@ -97,7 +102,7 @@ fn failover(view: &ClusterView<'_>) -> Vec<Finding> {
     if view.running_primary().is_some()
         && let Forecast::Blockers(blockers) = view.forecaster().forecast(view.voters)
     {
-        // The other blockers are checks in their own right.
+        // The other blockers are already reported under their own codes.
         findings.extend(blockers.into_iter().filter(|it| it.code == HealthCode::FailoverNotReady));
         findings.push(HealthCode::FailoverNotReady.in_cluster(""));
     }
@@ -111,14 +116,17 @@ fn recovery_window(view: &ClusterView<'_>, primary: &Report) -> Option<Finding> 
     }
     let backup = primary.details.backup.as_ref();
     let Some(window) = backup.and_then(|backup| backup.recovery_window.as_ref()) else {
-        return Some(HealthCode::NoRecoveryWindow.in_cluster("nothing is known to be restorable"));
+        return Some(
+            HealthCode::NoRecoveryWindow.in_cluster("no backup is known to be restorable"),
+        );
     };
     let age_ms = primary.wall_clock?.0.saturating_sub(window.verified_at.0);
     let detail = format!("the last verification was {} ago", duration_text(age_ms));
     (age_ms > VERIFICATION_AGE_MAX_MS).then(|| HealthCode::NoRecoveryWindow.in_cluster(detail))
 }
 
-/// Compares each clock with the median, so that every member blames the same hosts.
+/// Compares each clock with the median rather than with the observer's clock, so that all members
+/// report the same hosts as skewed.
 fn clocks(view: &ClusterView<'_>) -> Vec<Finding> {
     let reading = |report: &Report| {
         let (_, age) = view.reports.get(&report.node)?;
@@ -140,19 +148,20 @@ fn clocks(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Raft takes a vote away some seconds after the request, or later if members are down.
+/// Finds members that should no longer vote but are still in the Raft configuration. Removing a
+/// voter takes a few seconds, or longer if members are down.
 fn leaving_voters(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     view.voters.iter().filter_map(|voter| {
         let detail = match view.control.members.get(voter) {
-            None => "was removed, but still votes",
-            Some(member) if member.tags.no_vote => "has the tag no_vote, but still votes",
+            None => "has been removed, but is still a Raft voter",
+            Some(member) if member.tags.no_vote => "is tagged no_vote, but is still a Raft voter",
             Some(_) => return None,
         };
         Some(HealthCode::VoterLeaving.on(*voter, detail))
     })
 }
 
-fn unfinished_update(view: &ClusterView<'_>) -> Option<Finding> {
+fn unfinalized_release(view: &ClusterView<'_>) -> Option<Finding> {
     let reports = || view.reports.values().map(|(report, _)| report);
     let oldest = reports().min_by_key(|report| report.release.level)?;
     if let Err(why) = oldest.release.satisfies(&view.control.needs) {

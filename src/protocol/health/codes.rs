@@ -1,4 +1,4 @@
-//! The codes of the health checks, with the severity and the summary of each.
+//! Health check codes, with their severities and summaries.
 
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use super::Finding;
 use crate::diagnostic::Diagnostic;
 use crate::ids::NodeId;
 
-/// The cluster's health in a word.
+/// The overall health of the cluster.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Display, VariantArray,
 )]
@@ -23,7 +23,7 @@ pub enum Verdict {
     #[serde(rename = "NO WRITES")]
     #[strum(to_string = "NO WRITES")]
     NoWrites,
-    /// The member that was asked cannot tell whether clients can write.
+    /// The queried member cannot determine whether clients can write.
     #[default]
     Unknown,
 }
@@ -55,8 +55,9 @@ impl Severity {
 
 /// The stable name of a check.
 ///
-/// `status` lists checks in this order, and its first line shows the first one. A cause therefore
-/// comes before its effects: a full disk before the standby that has stopped because of it.
+/// `status` lists checks in this order and uses the first one as its headline, so causes must come
+/// before their effects. For example, a full disk is listed before the stopped standby that results
+/// from it.
 #[derive(
     Clone,
     Copy,
@@ -121,29 +122,29 @@ pub enum HealthCode {
     VoterLeaving,
     ReleaseNotFinalized,
     DataRetained,
-    /// A code that a later release has added.
+    /// An unrecognized code, reported by a member running a newer release.
     #[serde(other)]
     Other,
 }
 
 impl HealthCode {
-    /// A finding about one member.
+    /// Creates a finding about one member. The detail is public.
     pub fn on(self, member: NodeId, detail: impl Into<String>) -> Finding {
         self.quoting(member, Diagnostic::public(detail.into()))
     }
 
-    /// The same for a detail that is not entirely in our own words.
+    /// Like [`Self::on`], for a detail that contains external text, which may be private.
     #[must_use]
     pub fn quoting(self, member: NodeId, detail: Diagnostic) -> Finding {
         Finding { code: self, member: Some(member), detail }
     }
 
-    /// A finding about the whole cluster.
+    /// Creates a cluster-wide finding. The detail is public.
     pub fn in_cluster(self, detail: impl Into<String>) -> Finding {
         Finding { code: self, member: None, detail: Diagnostic::public(detail.into()) }
     }
 
-    /// Whether the member cannot do what the control state requires of it.
+    /// Whether this failure prevents the member from performing its assigned role.
     #[must_use]
     pub fn blocks_member(self) -> bool {
         matches!(self, Self::MemberBlocked | Self::RepairFailing | Self::ParametersRejected)
@@ -209,14 +210,14 @@ impl HealthCode {
             Self::PrimaryReadOnly => format!("the primary, {who}, is configured as read-only"),
             Self::XidWraparound => "PostgreSQL is out of transaction IDs".into(),
             Self::NotAMember => format!("{observer} is not a member of a running cluster"),
-            Self::ViewStale => format!("{observer} does not know the current state of the cluster"),
+            Self::ViewStale => format!("{observer} cannot determine the state of the cluster"),
             Self::PrimaryUnresponsive => format!("the primary, {who}, may not be serving clients"),
             Self::ClusterSplit => "a second primary may be running".into(),
             Self::TooManyConnections => format!("the primary, {who}, is refusing new connections"),
             Self::MemberDown => format!("{who} {is} not responding"),
             Self::DiskFull => format!("{who} {is} out of disk space"),
             Self::DiskFailing => format!("a disk is failing on {who}"),
-            Self::MemberUnverified => format!("the identity of {who} is in doubt"),
+            Self::MemberUnverified => format!("the identity of {who} could not be verified"),
             Self::ParametersRejected => format!("{who} rejected a PostgreSQL parameter"),
             Self::MemberBlocked => format!("{who} cannot make progress"),
             Self::RepairFailing => format!("automatic repairs are failing on {who}"),
@@ -230,23 +231,25 @@ impl HealthCode {
             Self::DiskLow => format!("{who} {is} low on disk space"),
             Self::CertificateExpiring => format!("a certificate needs renewal on {who}"),
             Self::ConfigurationInvalid => format!("a configuration file is invalid on {who}"),
-            Self::RestartPending => format!("changed parameters need a restart of {who}"),
+            Self::RestartPending => format!("parameter changes require a restart of {who}"),
             Self::BackupFailing => format!("backups are failing on {who}"),
             Self::NoRecoveryWindow => "the backups have not been verified".into(),
-            Self::ClockSkew => format!("the clock is off on {who}"),
+            Self::ClockSkew => format!("the clock is out of sync on {who}"),
             Self::ServiceOutdated => format!("{who} {is} running an outdated pg_replica"),
             Self::PostgresOutdated => format!("{who} {is} running outdated binaries"),
             Self::EventLogFailing => format!("{who} cannot write the event log"),
-            Self::Other => format!("a check of a newer release is failing on {who}"),
-            Self::BackupWarning => "the backups have a warning".into(),
+            Self::Other => format!("a check from a newer release is failing on {who}"),
+            Self::BackupWarning => "the backups need attention".into(),
             Self::BackupsDisabled => "backups are not configured".into(),
             Self::SlotsNotCopied => format!("a failover to {who} would lose a replication slot"),
             Self::CommitsUnconfirmed => {
-                format!("clients cancelled commits that were waiting on {who}")
+                format!("clients cancelled the wait for synchronous replication on {who}")
             }
-            Self::StoreRestored => format!("the Raft store of {who} went back in time"),
-            Self::VoterLeaving => format!("{who} {is} still counted for the quorum"),
-            Self::ReleaseNotFinalized => "an update of pg_replica is not finished".into(),
+            Self::StoreRestored => {
+                format!("the Raft store on {who} has reverted to an older state")
+            }
+            Self::VoterLeaving => format!("{who} {is} still part of the Raft quorum"),
+            Self::ReleaseNotFinalized => "the new pg_replica release has not been finalized".into(),
             Self::DataRetained => format!("old data is being retained on {who}"),
         }
     }

@@ -1,4 +1,4 @@
-//! The checks of individual members: their disks, PostgreSQL, replication and archiving.
+//! Per-member checks: disks, PostgreSQL, replication and WAL archiving.
 
 use itertools::Itertools;
 
@@ -9,14 +9,14 @@ use crate::ids::{NodeId, millis};
 use crate::postgres::ReplayHold;
 use crate::units::{bytes_text, duration_text};
 
-/// Every WAL file waits for the archive for a moment.
+/// A short archiving delay is normal, so a backlog is reported only once it is this old.
 const ARCHIVE_DELAY_MAX_MS: u64 = 60_000;
 
 pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = view.local_findings.clone();
     for &member in view.control.members.keys() {
         let Some(report) = view.report_of(member) else {
-            findings.extend(silence(member, view));
+            findings.extend(member_down(member, view));
             continue;
         };
         findings.extend(report.findings.iter().cloned());
@@ -29,9 +29,9 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-fn silence(member: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
+fn member_down(member: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     if view.why_stale.is_some() {
-        // The member may be fine, and only the observer cut off.
+        // The member may be healthy, because it could be the observer that is cut off.
         return None;
     }
     let detail = match view.reports.get(&member) {
@@ -41,8 +41,8 @@ fn silence(member: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     Some(HealthCode::MemberDown.on(member, detail))
 }
 
-/// The write test in `Check::Disk` needs a running server. This also covers witnesses, and servers
-/// that cannot start for lack of space.
+/// Checks free space. Unlike the write test in `Check::Disk`, this does not need a running server,
+/// so it also covers witnesses and servers that cannot start because their disk is full.
 fn disks(report: &Report) -> impl Iterator<Item = Finding> {
     report.disks.iter().filter(|(_, space)| space.is_low()).map(|(name, space)| {
         let code = if space.is_full() { HealthCode::DiskFull } else { HealthCode::DiskLow };
@@ -68,16 +68,21 @@ fn server(report: &Report) -> Vec<Finding> {
     }
     let release = &report.release.version;
     if let Some(loaded) = details.extension.as_ref().filter(|loaded| *loaded != release) {
-        let detail = format!("the extension has version {loaded}, but pg_replica has {release}");
+        let detail = format!(
+            "the loaded extension is version {loaded}, but pg_replica is version {release}"
+        );
         add(HealthCode::PostgresOutdated, detail);
     }
     if details.cancelled_waits > 0 {
-        let detail = format!("{} since pg_replica started", details.cancelled_waits);
+        let detail = format!("{} cancelled since pg_replica started", details.cancelled_waits);
         add(HealthCode::CommitsUnconfirmed, detail);
     }
     if details.retained_bytes > 0 {
         let size = bytes_text(details.retained_bytes);
-        add(HealthCode::DataRetained, format!("keeps {size} from before a rewind or base backup"));
+        add(
+            HealthCode::DataRetained,
+            format!("{size} retained from before a rewind or base backup"),
+        );
     }
     findings
 }
@@ -87,9 +92,10 @@ fn backups(report: &Report) -> Vec<Finding> {
     let mut add = |code: HealthCode, detail: String| findings.push(code.on(report.node, detail));
     if let Some(archive) = &report.details.archive {
         let waited = duration_text(archive.waiting_ms);
-        let backlog = format!("{} WAL files have waited for up to {waited}", archive.waiting_files);
+        let backlog =
+            format!("{} WAL files have been waiting for up to {waited}", archive.waiting_files);
         if let Some(file) = &archive.failed_file {
-            add(HealthCode::ArchiveFailing, format!("archiving fails for {file}, and {backlog}"));
+            add(HealthCode::ArchiveFailing, format!("could not archive {file}; {backlog}"));
         } else if archive.waiting_ms > ARCHIVE_DELAY_MAX_MS {
             add(HealthCode::ArchiveFailing, backlog);
         }
@@ -105,7 +111,8 @@ fn backups(report: &Report) -> Vec<Finding> {
     findings
 }
 
-/// Without a running primary, no standby streams, and saying so would only hide the cause.
+/// Checks a standby's replication. This is skipped while no primary is running, because reporting
+/// that every standby has stopped streaming would only obscure the real cause.
 fn replication(report: &Report, view: &ClusterView<'_>) -> Vec<Finding> {
     let member = report.node;
     let has_other_primary = view.running_primary().is_some_and(|primary| primary.node != member);
@@ -119,14 +126,14 @@ fn replication(report: &Report, view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = forecaster.blockers_of(report);
     let missing_slots = forecaster.missing_slots(report).join(", ");
     if findings.is_empty() && !missing_slots.is_empty() {
-        let detail = format!("has no copy of {missing_slots} yet");
+        let detail = format!("has not copied {missing_slots} from the primary yet");
         findings.push(HealthCode::SlotsNotCopied.on(member, detail));
     }
     findings
 }
 
-/// A standby that is never promoted may lag, but it has to run and to stream. A delayed one
-/// connects only after it has replayed the WAL that it already has.
+/// A standby that is not a failover candidate may lag, but must be running and streaming. A delayed
+/// standby need not be streaming, because it connects only after replaying its local WAL.
 fn read_replica(report: &Report) -> Option<Finding> {
     let is_delayed = report.replay_hold == Some(ReplayHold::Delayed);
     let why = match report.process.why_not_up() {

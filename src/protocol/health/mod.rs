@@ -3,11 +3,13 @@
 //! `status`, the web page, the SQL functions, the metrics, the alerts and the log all show this
 //! list. It is built in three steps:
 //!
-//! 1. Each member reports [`Finding`]s about itself. A finding states a fact and gives no advice,
-//!    because one member cannot tell what is safe. A standby that has stopped streaming needs a
-//!    new base backup if the primary is healthy, but is the last copy if the other hosts are gone.
-//! 2. `cluster` and `members` add the findings that follow from all the reports together.
-//! 3. `advice` turns the findings of each [`HealthCode`] into a [`HealthCheck`].
+//! 1. Each member reports [`Finding`]s about itself. A finding states a fact but gives no advice,
+//!    because the safe action depends on the rest of the cluster. For example, a standby that has
+//!    stopped streaming can be rebuilt if the primary is healthy, but holds the last copy of the
+//!    data if the other hosts are gone.
+//! 2. `cluster` and `members` derive further findings by comparing the reports.
+//! 3. The findings are grouped by [`HealthCode`] into [`HealthCheck`]s, and `advice` adds a command
+//!    and a hint to each.
 
 mod advice;
 mod cluster;
@@ -28,17 +30,17 @@ use crate::ids::NodeId;
 pub use codes::{HealthCode, Severity, Verdict};
 pub use view::{ClusterView, missing_majority};
 
-/// The page of the manual that has an entry for each code.
+/// The manual page that explains each health code.
 pub const RUNBOOK: &str = "docs/on-call/health-checks.md";
 
 /// One reason why a check fails.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Finding {
-    /// The check.
+    /// The check that this finding belongs to.
     pub code: HealthCode,
-    /// The member concerned; `None` if the finding is about the whole cluster.
+    /// The affected member, or `None` if the finding applies to the whole cluster.
     pub member: Option<NodeId>,
-    /// The facts. Empty if the code says it all.
+    /// Supporting facts. Empty if the code needs no further explanation.
     pub detail: Diagnostic,
 }
 
@@ -57,31 +59,31 @@ impl fmt::Display for Finding {
     }
 }
 
-/// A failing check.
+/// A failing check as it is shown to users: all findings with the same code, plus advice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
-    /// Its stable name.
+    /// The stable identifier that alerts and scripts match on.
     pub code: HealthCode,
-    /// How it affects the verdict.
+    /// How the check affects the verdict.
     pub severity: Severity,
-    /// The members concerned. Empty if the check is about the whole cluster.
+    /// The affected members. Empty if the check applies to the whole cluster.
     pub members: Vec<String>,
     /// What is wrong, in one short sentence.
     pub summary: String,
     /// The facts behind the summary.
     pub details: Vec<String>,
-    /// The command to run next. It never loses a row.
+    /// The command to run next. This command never causes data loss.
     pub command: String,
-    /// The member on whose host to run the command; `None` if any host will do.
+    /// Where to run the command, or `None` if any host will do.
     pub run_on: Option<String>,
-    /// What else to do. A last resort appears only here, together with its cost.
+    /// Further advice. Risky last resorts appear only here, along with their consequences.
     pub hint: String,
-    /// Its entry in the manual.
+    /// A link to the check's entry in the manual.
     pub runbook: String,
 }
 
 impl HealthCheck {
-    /// Whether the check fails for the member with this name.
+    /// Whether the named member is affected.
     #[must_use]
     pub fn concerns(&self, member: &str) -> bool {
         self.members.iter().any(|name| name == member)
@@ -145,7 +147,7 @@ impl Health {
         self.checks.iter().find(|check| check.severity > Severity::Notice)
     }
 
-    /// The check that keeps this member from doing what the cluster requires of it.
+    /// The failing check, if any, that prevents this member from performing its assigned role.
     #[must_use]
     pub fn blocker_of(&self, member: &str) -> Option<&HealthCheck> {
         self.checks.iter().find(|check| check.code.blocks_member() && check.concerns(member))
@@ -153,35 +155,38 @@ impl Health {
 }
 
 fn check(
-    own: &[Finding],
+    same_code: &[Finding],
     all: &[Finding],
     view: &ClusterView<'_>,
     audience: Audience,
 ) -> HealthCheck {
-    let code = own[0].code;
-    let members: Vec<NodeId> = own.iter().filter_map(|finding| finding.member).dedup().collect();
-    let (command, run_on) = advice::next_command(&own[0], all, view);
+    let code = same_code[0].code;
+    let members: Vec<NodeId> =
+        same_code.iter().filter_map(|finding| finding.member).dedup().collect();
+    let (command, run_on) = advice::next_command(&same_code[0], all, view);
     HealthCheck {
         code,
         severity: code.severity(),
         members: members.iter().map(ToString::to_string).collect(),
         summary: code.summary(&members, view.observer),
-        details: details(own, audience),
+        details: details(same_code, audience),
         command,
         run_on: run_on.map(|member| member.to_string()),
-        hint: advice::hint(&own[0], all, view),
+        hint: advice::hint(&same_code[0], all, view),
         runbook: format!("{RUNBOOK}#{}", code.to_string().to_lowercase()),
     }
 }
 
-/// One line for each distinct detail, because the same mistake is often made on every host.
+/// Groups members with identical details on one line, because the same mistake is often made on
+/// every host.
 fn details(findings: &[Finding], audience: Audience) -> Vec<String> {
     let mut members_by_detail: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for finding in findings.iter().filter(|finding| !finding.detail.reveal().is_empty()) {
         members_by_detail.entry(finding.detail.text(audience)).or_default().extend(finding.member);
     }
     let lines = members_by_detail.into_iter().map(|(detail, members)| {
-        // A detail may quote a name that a client has chosen, and ends up in a terminal.
+        // A detail can contain a client-supplied name, which must not be able to inject escape
+        // sequences into the operator's terminal.
         let detail = detail.replace(char::is_control, " ");
         if members.is_empty() { detail } else { format!("{}: {detail}", members.iter().join(", ")) }
     });

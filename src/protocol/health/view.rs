@@ -1,4 +1,4 @@
-//! What one member knows about the cluster. This is the input of the health checks.
+//! One member's view of the cluster, which is the input to the health checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,50 +12,53 @@ use crate::rules::Rules;
 /// The cluster as one member sees it.
 #[derive(Debug)]
 pub struct ClusterView<'a> {
-    /// That member.
+    /// The member that is running the checks.
     pub observer: NodeId,
-    /// The control state that it has applied.
+    /// The latest control state applied by the observer.
     pub control: &'a ControlState,
-    /// The Raft voters.
+    /// The voters in the current Raft configuration, which can lag behind the control state.
     pub voters: &'a BTreeSet<NodeId>,
-    /// The last report of each member, and its age.
+    /// Each member's latest report, with its age.
     pub reports: BTreeMap<NodeId, (&'a Report, Duration)>,
-    /// A member whose last report is older than this counts as down.
+    /// A member whose latest report is older than this is considered down.
     pub report_age_max: Duration,
-    /// The newest known end of the primary's WAL.
+    /// The primary's latest known WAL position.
     pub primary_position: Option<WalPosition>,
-    /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+    /// The Raft leader's explanation of why no primary can be elected, or why the primary is not
+    /// committing.
     pub write_blocker: Option<String>,
-    /// Why the observer reaches no Raft leader that has a majority; `None` if it does.
+    /// Why this view may be stale. `None` if the observer is in contact with a Raft leader that has
+    /// a majority.
     pub why_stale: Option<String>,
     /// See [`Core::has_sign_of_primary`](crate::ha::Core::has_sign_of_primary).
     pub has_sign_of_primary: bool,
-    /// The observer's findings about itself. Before it has joined a cluster, it sends no report.
+    /// The observer's findings about itself. They are passed separately because a member sends no
+    /// reports until it has joined a cluster.
     pub local_findings: Vec<Finding>,
-    /// The rules in force.
+    /// The protocol rules, which the simulator's mutants can disable.
     pub rules: Rules,
 }
 
 impl<'a> ClusterView<'a> {
-    /// The report of this member, unless it is down.
+    /// The member's latest report, or `None` if the member is down.
     #[must_use]
     pub fn report_of(&self, member: NodeId) -> Option<&'a Report> {
         let (report, age) = self.reports.get(&member)?;
         (*age <= self.report_age_max).then_some(report)
     }
 
-    /// The reports of the members that are not down.
+    /// The latest reports from all live members.
     pub fn live_reports(&self) -> impl Iterator<Item = &'a Report> {
         self.reports.keys().filter_map(|member| self.report_of(*member))
     }
 
-    /// What would happen if members failed now.
+    /// Returns a forecaster, which predicts the effect of a member failure from the live reports.
     #[must_use]
     pub fn forecaster(&self) -> Forecaster<'a> {
         Forecaster::new(self.control, self.live_reports(), self.primary_position)
     }
 
-    /// The report of the primary, if it is known to be running with a lease.
+    /// The primary's report, provided that the primary is known to be running with a valid lease.
     #[must_use]
     pub fn running_primary(&self) -> Option<&'a Report> {
         if self.why_stale.is_some() || !self.control.primary_is_promoted() {
@@ -65,8 +68,8 @@ impl<'a> ClusterView<'a> {
         (report.runs_as_primary() && report.leased).then_some(report)
     }
 
-    /// Whether a standby's data directory may be replaced, because a better copy is running. Both
-    /// the advice and `pg_replica reinit` itself depend on this.
+    /// Whether a responsive primary is running, which makes it safe to replace a standby's data
+    /// directory. Unless this is true, `pg_replica reinit` is neither suggested nor accepted.
     #[must_use]
     pub fn has_sound_primary(&self) -> bool {
         self.running_primary()
@@ -74,8 +77,10 @@ impl<'a> ClusterView<'a> {
     }
 }
 
-/// Says so if the members that report to this Raft leader are not a majority. A leader that is cut
-/// off keeps its role, while the majority may have elected another one.
+/// Returns an explanation if fewer than a majority of the voters are reporting to this Raft leader.
+///
+/// A partitioned leader keeps its role even though the majority may have elected a new leader, so
+/// being the leader does not prove that a member's view is current.
 pub fn missing_majority<'a>(
     leader: NodeId,
     voters: &BTreeSet<NodeId>,
@@ -84,5 +89,5 @@ pub fn missing_majority<'a>(
     let reporting = live_reports.filter(|report| voters.contains(&report.node)).count();
     let all = voters.len();
     (all > 0 && reporting * 2 <= all)
-        .then(|| format!("the Raft leader, {leader}, reaches only {reporting} of {all} voters"))
+        .then(|| format!("the Raft leader, {leader}, can reach only {reporting} of {all} voters"))
 }

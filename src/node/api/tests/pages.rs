@@ -303,10 +303,10 @@ async fn a_raft_leader_that_is_cut_off_says_that_its_view_is_outdated() {
         let mut lines = metrics.lines().filter(|it| it.starts_with("pg_replica_raft_leader_known"));
         lines.next().unwrap().ends_with(" 1")
     };
-    assert!(!page(&node, 1_200, "/status").await.contains("reaches only"));
+    assert!(!page(&node, 1_200, "/status").await.contains("can reach only"));
     assert!(is_known(page(&node, 1_200, "/metrics").await));
     node.observes(5_000, standby(900));
-    assert!(page(&node, 5_000, "/status").await.contains("the Raft leader, n2, reaches only"));
+    assert!(page(&node, 5_000, "/status").await.contains("the Raft leader, n2, can reach only"));
     assert!(!is_known(page(&node, 5_000, "/metrics").await));
 }
 
