@@ -82,7 +82,8 @@ impl ApiArgs {
         let tls = config.tls_files().unwrap_or(TlsFiles { ca, cert: own.clone(), key: own });
         let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
         if args.cert.is_none() && is_readable(&tls.key) {
-            (args.cert, args.key) = (Some(tls.cert), Some(tls.key));
+            args.cert = Some(tls.cert);
+            args.key = Some(tls.key);
         }
         args.ca = args.ca.or(Some(tls.ca).filter(is_readable));
         let has_credential = args.cert.is_some() || args.token_file.is_some();
@@ -236,10 +237,12 @@ impl ApiClient {
     /// Gets a page from the first node that responds and reaches the Raft leader; if there is none,
     /// from the first node that responds.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        let (token, tls) = (self.token()?, self.tls()?);
+        let token = self.token()?;
+        let tls = self.tls()?;
         // For this page, the node has to wait for the repository.
         let limit = if path == "/backups" { REQUEST_TIMEOUT } else { PAGE_TIMEOUT };
-        let (mut errors, mut isolated) = (Vec::new(), None);
+        let mut errors = Vec::new();
+        let mut isolated = None;
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
             let request = HttpRequest {
@@ -280,7 +283,8 @@ impl ApiClient {
     /// not repeated if it may have arrived.
     pub async fn send_request(&self, request: impl Into<ApiRequest>) -> Result<Value, ClientError> {
         let request = request.into();
-        let (token, tls) = (self.token()?, self.tls()?);
+        let token = self.token()?;
+        let tls = self.tls()?;
         let id = CommandId::fresh(OsClock.wall_ms(), OsEntropy.next_u64());
         let send = || self.send_once(&request, id, tls.as_ref(), token.as_deref());
         loop {
@@ -288,7 +292,7 @@ impl ApiClient {
                 // The first checkpoint of a switchover may take minutes.
                 Err(ClientError::Unknown(_))
                     if request.may_repeat && self.has_switchover().await => {}
-                ended => return ended,
+                result => return result,
             }
         }
     }
@@ -307,17 +311,17 @@ impl ApiClient {
         token: Option<&str>,
     ) -> Result<Value, ClientError> {
         let mut errors = Vec::new();
-        let (mut unknown, mut not_accepted) = (None, None);
+        let mut unknown = None;
+        let mut not_accepted = None;
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
-            let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
             let http = HttpRequest {
-                method,
-                path,
+                method: request.method.clone(),
+                path: &request.path,
                 token,
                 from: Some(&self.sender),
                 redact: self.redact,
-                body,
+                body: request.body(id),
             };
             match self.send(endpoint, tls, http, REQUEST_TIMEOUT).await {
                 Ok(HttpResponse { status, body, .. }) => match request_end(status, &body) {
@@ -353,7 +357,7 @@ impl ApiClient {
         request: HttpRequest<'_>,
         timeout: Duration,
     ) -> Result<HttpResponse, HttpError> {
-        let tls = tls.filter(|_| endpoint.tls);
+        let tls = if endpoint.tls { tls } else { None };
         if self.endpoints.len() > 1 {
             let liveness = HttpRequest::get("/liveness");
             let alive = liveness.send(&endpoint.address, tls, LIVENESS_TIMEOUT).await;

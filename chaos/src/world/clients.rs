@@ -110,7 +110,9 @@ impl World {
     pub(super) async fn create_tables(&self, primary: NodeId) -> Result<(), String> {
         let ClusterSetup { writer, superuser, .. } = self.cluster.setup();
         let (socket, client) = (self.cluster.socket(primary), (&*writer.role, &*writer.password));
-        create_demo_database(&socket, POSTGRES, (&superuser.role, None), client).await?;
+        create_demo_database(&socket, POSTGRES, (&superuser.role, None), client)
+            .await
+            .map_err(|error| format!("{error:#}"))?;
         let tables = "alter table written add column if not exists \
                       wal text not null default pg_walfile_name(pg_current_wal_insert_lsn()), \
                       add column if not exists \

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use pg_replica_host::postgres::{
     DRILL_ROLE, KillReason, NODE_ROLE, PostgresInstance, ServerTls, kill_server_blocking,
@@ -53,7 +54,7 @@ impl DrillArgs {
             loaded.config.api_urls().iter().map(|it| it.replace("http://", "https://")).collect();
         let client = ApiClient::with_certificate(api, loaded.credentials.tls.member.pem());
         start_runtime(Builder::new_current_thread())?.block_on(async {
-            let status = healthy(&client).await?;
+            let status = require_healthy(&client).await?;
             let primary = status.primary.clone().unwrap_or_default();
             let question = format!("Crash PostgreSQL on {primary}, then switch over and back?");
             let is_here = |status: &Status| {
@@ -61,45 +62,53 @@ impl DrillArgs {
             };
             let elsewhere =
                 || CliError::usage(format!("run this on the primary's host, {primary}"));
-            let instance = instance.filter(|_| is_here(&status)).ok_or_else(elsewhere)?;
+            let instance = match instance {
+                Some(instance) if is_here(&status) => instance,
+                _ => return Err(elsewhere()),
+            };
             warn_of_unlogged_tables(&status, "the drill");
             confirm(&question, self.yes)?;
             // The answer may have taken long.
-            let status = Some(healthy(&client).await?).filter(is_here).ok_or_else(elsewhere)?;
-            drill(&client, &instance, &status).await.map_err(CliError::failed)
+            let status = require_healthy(&client).await?;
+            if !is_here(&status) {
+                return Err(elsewhere());
+            }
+            Ok(drill(&client, &instance, &status).await?)
         })
     }
 }
 
-async fn healthy(client: &ApiClient) -> Result<Status, CliError> {
+async fn require_healthy(client: &ApiClient) -> Result<Status, CliError> {
     let refuse = |why: String| CliError::failed(format!("a drill needs a healthy cluster. {why}"));
     let status = can_stop::wait(client, None, Duration::ZERO).await;
     let status = status.map_err(|why| refuse(why.to_string()))?;
     let runs = |state| matches!(state, PostgresState::Running | PostgresState::Streaming);
-    let unwell = status
+    let unhealthy = status
         .members
         .iter()
         .find(|it| status.health.blocker_of(&it.member).is_some() || !runs(it.state));
-    let unwell = unwell.map(|it| format!("See `pg_replica explain {}`", it.member));
-    let forecast = status.failover.as_ref().filter(|it| !it.writes_continue);
-    let why = unwell.or(forecast.map(|it| format!("{}; `pg_replica status` says why", it.summary)));
-    why.map_or(Ok(status), |why| Err(refuse(why)))
+    if let Some(member) = unhealthy {
+        return Err(refuse(format!("See `pg_replica explain {}`", member.member)));
+    }
+    if let Some(forecast) = &status.failover
+        && !forecast.writes_continue
+    {
+        return Err(refuse(format!("{}; see `pg_replica status`", forecast.summary)));
+    }
+    Ok(status)
 }
 
-async fn drill(
-    client: &ApiClient,
-    instance: &PostgresInstance,
-    status: &Status,
-) -> Result<(), String> {
-    let on = |kind| signal(kind).map_err(|why| why.to_string());
-    let (mut term, mut int) = (on(SignalKind::terminate())?, on(SignalKind::interrupt())?);
-    let (mut local, mut routed) = (Config::new(), Config::new());
+async fn drill(client: &ApiClient, instance: &PostgresInstance, status: &Status) -> Result<()> {
+    let mut term = signal(SignalKind::terminate()).context("could not handle SIGTERM")?;
+    let mut int = signal(SignalKind::interrupt()).context("could not handle SIGINT")?;
+    let mut local = Config::new();
     local
         .host_path(instance.socket_directory())
         .port(instance.port)
         .user(NODE_ROLE)
         .dbname("postgres");
     // The socket of PostgreSQL has another number. A second drill finds this one in use.
+    let mut routed = Config::new();
     routed.host_path(instance.socket_directory()).port(1).user(DRILL_ROLE).dbname("postgres");
     routed.options("-c search_path=replica_drill");
     let socket = instance.socket_directory().join(".s.PGSQL.1");
@@ -115,42 +124,45 @@ async fn drill(
         allows_weak_logins: false,
         sessions_max: SESSIONS_MAX,
     };
-    drop(tokio::spawn(
-        Router::open(options).await.map_err(|why| format!("{why:#}"))?.run(std::future::pending()),
-    ));
+    let router = Router::open(options).await?;
+    drop(tokio::spawn(router.run(std::future::pending())));
     execute(&local, &format!("{DROP}; {CREATE}")).await?;
     let faults = async {
-        let crash =
-            async { Ok(_ = kill_server_blocking(&instance.data, KillReason::SimulatedCrash)) };
+        let crash = async {
+            kill_server_blocking(&instance.data, KillReason::SimulatedCrash);
+            Ok(())
+        };
         let lost = measure("crash of PostgreSQL", crash, client, &routed).await?;
         let switchover = switch_over(client, None);
         match lost + measure("switchover", switchover, client, &routed).await? {
             0 => Ok(()),
-            _ => Err(format!("acknowledged rows were lost; the mode is {}", status.mode)),
+            _ => Err(anyhow!("acknowledged rows were lost; the mode is {}", status.mode)),
         }
     };
     let result = tokio::select! {
         result = faults => result,
-        _ = term.recv() => Err("the drill was interrupted".into()),
-        _ = int.recv() => Err("the drill was interrupted".into()),
+        _ = term.recv() => Err(anyhow!("the drill was interrupted")),
+        _ = int.recv() => Err(anyhow!("the drill was interrupted")),
     };
     let dropped = clean_up(client, status.primary.clone(), &local).await;
     drop(std::fs::remove_file(socket));
-    dropped.map_err(|why| format!("{why}; run `{DROP}` in the database postgres")).and(result)
+    if let Err(error) = dropped {
+        bail!(
+            "could not clean up after the drill: {error:#}; run `{DROP}` in the postgres database"
+        );
+    }
+    result
 }
 
-async fn switch_over(client: &ApiClient, candidate: Option<String>) -> Result<(), String> {
+async fn switch_over(client: &ApiClient, candidate: Option<String>) -> Result<()> {
     let request = Switchover { candidate, ..Switchover::default() };
-    client.send_request(request).await.map(drop).map_err(|why| why.to_string())
+    client.send_request(request).await?;
+    Ok(())
 }
 
 /// Makes this host's member the `primary` again, and drops the drill's role and table.
-async fn clean_up(
-    client: &ApiClient,
-    primary: Option<String>,
-    local: &Config,
-) -> Result<(), String> {
-    let status = can_stop::wait(client, None, SQL_LIMIT).await.map_err(|why| why.to_string())?;
+async fn clean_up(client: &ApiClient, primary: Option<String>, local: &Config) -> Result<()> {
+    let status = can_stop::wait(client, None, SQL_LIMIT).await?;
     if status.primary != primary {
         switch_over(client, primary).await?;
     }
@@ -160,10 +172,10 @@ async fn clean_up(
 /// Prints what a client notices of the fault, and returns the number of lost rows.
 async fn measure(
     name: &str,
-    fault: impl Future<Output = Result<(), String>>,
+    fault: impl Future<Output = Result<()>>,
     client: &ApiClient,
     routed: &Config,
-) -> Result<u64, String> {
+) -> Result<u64> {
     execute(
         routed,
         "drop table if exists written; create table written (writer int, number bigint)",
@@ -173,22 +185,25 @@ async fn measure(
     sleep(WRITE_FOR).await;
     fault.await?;
     sleep(WRITE_FOR).await;
-    let healed = can_stop::wait(client, None, HEAL_LIMIT).await.map_err(|why| why.to_string())?;
-    let seen = writers.stop_and_count().await?;
-    let (pause, lost) = (seen.longest_pause.max(seen.since_last), seen.lost.unwrap_or_default());
+    let healed = can_stop::wait(client, None, HEAL_LIMIT).await?;
+    let results = writers.stop_and_count().await?;
+    let pause = results.longest_pause.max(results.since_last);
+    let lost = results.lost.unwrap_or_default();
     print_line(&format!(
         "{name}: pause {:.2} s, errors {}, lost rows {lost} of {}; the primary is {}",
         pause.as_secs_f64(),
-        seen.errors,
-        seen.acknowledged,
+        results.errors,
+        results.acknowledged,
         healed.primary.unwrap_or_default()
     ));
-    seen.last_error.iter().for_each(|why| print_line(&format!("  the last error: {why}")));
+    if let Some(error) = &results.last_error {
+        print_line(&format!("  last error: {error}"));
+    }
     Ok(lost)
 }
 
-async fn execute(config: &Config, sql: &str) -> Result<(), String> {
+async fn execute(config: &Config, sql: &str) -> Result<()> {
     let done = timeout(SQL_LIMIT, async { connect(config).await?.batch_execute(sql).await }).await;
-    let done = done.map_err(|_| "PostgreSQL does not answer")?;
-    done.map_err(|why| error_text(&why))
+    let done = done.context("PostgreSQL did not respond")?;
+    done.map_err(|error| anyhow!(error_text(&error)))
 }

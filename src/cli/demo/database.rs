@@ -5,6 +5,7 @@ use std::os::unix::net;
 use std::path::Path;
 use std::{io, thread};
 
+use anyhow::{Context, Result, anyhow, bail};
 use pg_replica_events::migrate;
 use pg_replica_host::account::Account;
 use pg_replica_protocol::postgres::OBSERVE_TIMEOUT;
@@ -20,10 +21,10 @@ pub async fn create_demo_database(
     port: u16,
     superuser: (&str, Option<&Account>),
     (role, password): (&str, &str),
-) -> Result<(), String> {
+) -> Result<()> {
     let is_plain = |text: &str| text.chars().all(|letter| letter.is_ascii_alphanumeric());
     if !is_plain(role) || !is_plain(password) {
-        return Err("the demo's role and password may contain letters and digits only".into());
+        bail!("the demo's role name and password may contain only letters and digits");
     }
     let postgres = connect(socket, port, "postgres", superuser).await?;
     let exists = format!("select from pg_roles where rolname = '{role}'");
@@ -34,10 +35,10 @@ pub async fn create_demo_database(
     if !has_rows(&postgres, &exists).await? {
         // Without a time limit: it copies a directory and waits for a checkpoint.
         let create = format!("create database {role} owner {role}");
-        postgres.batch_execute(&create).await.map_err(|error| error.to_string())?;
+        postgres.batch_execute(&create).await.context("could not create the demo database")?;
     }
     let mut database = connect(socket, port, role, superuser).await?;
-    migrate(&mut database).await.map_err(|why| why.to_string())?;
+    migrate(&mut database).await.context("could not create the event log")?;
     execute(&database, &format!("select replica.allow_events('{role}')")).await?;
     let table = format!(
         "set role {role}; create table if not exists written \
@@ -51,7 +52,7 @@ async fn connect(
     port: u16,
     database: &str,
     (role, account): (&str, Option<&Account>),
-) -> Result<Client, String> {
+) -> Result<Client> {
     // The server sees the account of the thread that connects.
     let open = || {
         account.map(Account::assume).transpose()?;
@@ -60,24 +61,26 @@ async fn connect(
     };
     let stream: io::Result<_> =
         thread::scope(|scope| scope.spawn(open).join()).expect("it does not panic");
-    let stream = stream.and_then(UnixStream::from_std).map_err(|why| why.to_string())?;
+    let stream =
+        stream.and_then(UnixStream::from_std).context("could not connect to PostgreSQL")?;
     let mut config = Config::new();
     let (client, connection) =
-        ask(config.user(role).dbname(database).connect_raw(stream, NoTls)).await?;
+        with_timeout(config.user(role).dbname(database).connect_raw(stream, NoTls)).await?;
     drop(tokio::spawn(connection));
     Ok(client)
 }
 
-async fn has_rows(client: &Client, query: &str) -> Result<bool, String> {
-    ask(client.query(query, &[])).await.map(|rows| !rows.is_empty())
+async fn has_rows(client: &Client, query: &str) -> Result<bool> {
+    with_timeout(client.query(query, &[])).await.map(|rows| !rows.is_empty())
 }
 
-async fn execute(client: &Client, statement: &str) -> Result<(), String> {
-    ask(client.batch_execute(statement)).await
+async fn execute(client: &Client, statement: &str) -> Result<()> {
+    with_timeout(client.batch_execute(statement)).await
 }
 
-async fn ask<T>(query: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
-    let answer = timeout(OBSERVE_TIMEOUT, query).await;
-    let answer = answer.map_err(|_| "PostgreSQL did not answer in time")?;
-    answer.map_err(|why| super::writer::error_text(&why))
+async fn with_timeout<T>(query: impl Future<Output = Result<T, Error>>) -> Result<T> {
+    let Ok(result) = timeout(OBSERVE_TIMEOUT, query).await else {
+        bail!("timed out waiting for PostgreSQL");
+    };
+    result.map_err(|error| anyhow!(super::writer::error_text(&error)))
 }

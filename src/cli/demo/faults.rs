@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result, bail};
 use pg_replica_host::postgres::{KillReason, kill_server_blocking};
 use pg_replica_protocol::ids::NodeId;
 use rustix::process::Signal;
@@ -12,9 +13,9 @@ use super::processes::signal_member;
 use super::writer::{OUTAGE_MIN, WriteResults};
 
 /// Clients have to write for so long after an outage before it counts as over.
-const CALM: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// If writes have not stopped within this time, the fault did not interrupt the clients.
-const NOTICED_WITHIN: Duration = Duration::from_secs(4);
+const OUTAGE_WAIT: Duration = Duration::from_secs(4);
 
 /// What a key does to the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
@@ -40,7 +41,7 @@ impl DemoFault {
     }
 
     /// What the key does, for the last line of the screen.
-    pub(super) fn what(self) -> &'static str {
+    pub(super) fn label(self) -> &'static str {
         match self {
             Self::KillPostgres => "kill the primary's PostgreSQL",
             Self::KillMachine => "kill all its processes",
@@ -51,7 +52,7 @@ impl DemoFault {
         }
     }
 
-    fn happened(self, node: &str) -> String {
+    fn description(self, node: &str) -> String {
         match self {
             Self::KillPostgres => format!("You killed PostgreSQL on the primary {node}."),
             Self::KillMachine => {
@@ -65,21 +66,21 @@ impl DemoFault {
     }
 
     /// Whether it lasts until it is undone.
-    fn lasts(self) -> bool {
+    fn is_persistent(self) -> bool {
         matches!(self, Self::Freeze | Self::CutOff | Self::FillDisk)
     }
 
-    /// Causes the fault. Without `is_on`, it undoes a fault that lasts.
-    async fn set(self, cluster: &DemoCluster, member: usize, is_on: bool) -> Result<(), String> {
+    /// Causes the fault. Without `active`, it undoes a fault that lasts.
+    async fn set(self, cluster: &DemoCluster, member: usize, active: bool) -> Result<()> {
         let directory = cluster.directory_of(member);
         let data = directory.join(DATA);
         match self {
             Self::KillPostgres => drop(kill_server_blocking(&data, KillReason::SimulatedCrash)),
             Self::KillMachine => signal_member(&directory, &data, Signal::KILL),
-            Self::Freeze if is_on => signal_member(&directory, &data, Signal::STOP),
+            Self::Freeze if active => signal_member(&directory, &data, Signal::STOP),
             Self::Freeze => signal_member(&directory, &data, Signal::CONT),
-            Self::CutOff => cluster.lab()?.set_link(member, !is_on)?,
-            Self::FillDisk => cluster.lab()?.set_disk_full(member, is_on)?,
+            Self::CutOff => cluster.lab()?.set_link(member, !active)?,
+            Self::FillDisk => cluster.lab()?.set_disk_full(member, active)?,
             Self::SwitchOver => cluster.switch_over().await?,
         }
         Ok(())
@@ -92,7 +93,7 @@ pub(super) struct Experiment {
     fault: DemoFault,
     node: String,
     member: usize,
-    began: Instant,
+    started: Instant,
     outages_before: usize,
     errors_before: u64,
     undone: bool,
@@ -107,22 +108,27 @@ impl Experiment {
         cluster: &DemoCluster,
         primary: Option<&str>,
         results: &WriteResults,
-    ) -> Result<Self, String> {
-        let writes = results.acknowledged > 0 && results.since_last < OUTAGE_MIN;
-        let node = primary.filter(|_| writes).ok_or("Wait until the clients can write.")?;
-        let id = node.parse::<NodeId>().map_err(|why| why.to_string())?;
-        let member = usize::try_from(id.0).map_err(|why| why.to_string())?;
-        let began = Instant::now();
-        let refused = |why| format!("Cannot {}: {why}.", fault.what());
-        fault.set(cluster, member, true).await.map_err(refused)?;
+    ) -> Result<Self> {
+        let is_writable = results.acknowledged > 0 && results.since_last < OUTAGE_MIN;
+        let node = match primary {
+            Some(primary) if is_writable => primary,
+            _ => bail!("Wait until the clients can write."),
+        };
+        let id = node.parse::<NodeId>()?;
+        let member = usize::try_from(id.0)?;
+        let started = Instant::now();
+        fault
+            .set(cluster, member, true)
+            .await
+            .with_context(|| format!("Could not {}", fault.label()))?;
         Ok(Self {
             fault,
             node: node.to_owned(),
             member,
-            began,
+            started,
             outages_before: results.outages.len(),
             errors_before: results.errors,
-            undone: !fault.lasts(),
+            undone: !fault.is_persistent(),
             outcome: None,
         })
     }
@@ -132,20 +138,20 @@ impl Experiment {
         !self.undone
     }
 
-    pub(super) async fn undo(&mut self, cluster: &DemoCluster) -> Result<(), String> {
+    pub(super) async fn undo(&mut self, cluster: &DemoCluster) -> Result<()> {
         self.fault.set(cluster, self.member, false).await?;
         self.undone = true;
         Ok(())
     }
 
-    /// Whether it is time to count the rows: clients write again, or never stopped. `seen`: when
-    /// the nodes were asked for the primary.
-    pub(super) fn is_over(&self, results: &WriteResults, seen: Option<Instant>) -> bool {
-        let is_outdated = seen.is_none_or(|seen| seen.elapsed() >= CALM);
+    /// Whether it is time to count the rows: clients write again, or never stopped. `polled_at`:
+    /// when the nodes were asked for the primary.
+    pub(super) fn is_over(&self, results: &WriteResults, polled_at: Option<Instant>) -> bool {
+        let is_outdated = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= SETTLE_TIME);
         let waits = results.since_last >= OUTAGE_MIN || is_outdated;
         let had_outage = results.outages.len() > self.outages_before;
-        let calm = results.since_outage.is_none_or(|since| since >= CALM);
-        let enough = if had_outage { calm } else { self.began.elapsed() >= NOTICED_WITHIN };
+        let has_settled = results.since_outage.is_none_or(|since| since >= SETTLE_TIME);
+        let enough = if had_outage { has_settled } else { self.started.elapsed() >= OUTAGE_WAIT };
         self.outcome.is_none() && !waits && enough
     }
 
@@ -154,7 +160,7 @@ impl Experiment {
         &mut self,
         results: &WriteResults,
         primary: Option<&str>,
-        lost: Result<u64, String>,
+        lost: Result<u64>,
     ) {
         let outages = results.outages.get(self.outages_before..).unwrap_or_default();
         let total: Duration = outages.iter().sum();
@@ -171,7 +177,7 @@ impl Experiment {
         let rows = match lost {
             Ok(0) => "and no acknowledged row was lost.".to_owned(),
             Ok(lost) => format!("and {lost} acknowledged rows were lost."),
-            Err(why) => format!("and the rows could not be counted: {why}."),
+            Err(why) => format!("and the rows could not be counted: {why:#}."),
         };
         let errors = match results.errors - self.errors_before {
             0 => "No client got an error.".to_owned(),
@@ -201,6 +207,6 @@ impl Experiment {
             ),
             (false, _) => format!("{outcome} Press u to undo it."),
         };
-        format!("{} {outcome}", self.fault.happened(&self.node))
+        format!("{} {outcome}", self.fault.description(&self.node))
     }
 }

@@ -10,9 +10,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::statvfs;
 
-use super::lines::own_program;
+use super::lines::binary_path;
 
 /// The prefix of the names of all namespaces; the process ID of the demo follows.
 const PREFIX: &str = "pgd";
@@ -31,24 +32,26 @@ pub(super) struct Lab {
 
 impl Lab {
     /// Builds it for members with these directories. An error says why this host cannot have it.
-    pub(super) fn build(directories: &[PathBuf]) -> Result<Self, String> {
+    pub(super) fn build(directories: &[PathBuf]) -> Result<Self> {
         if !rustix::process::geteuid().is_root() {
-            return Err(format!(
-                "this needs root. Start the demo with: sudo {} demo",
-                own_program()
-            ));
+            bail!(
+                "root privileges are required; start the demo with `sudo {} demo`",
+                binary_path()
+            );
         }
         remove_abandoned();
         let process = std::process::id();
         // Another demo may run at the same time.
         let subnet = format!("10.{}.{}", 200 + process / 256 % 50, process % 256);
         let mut lab = Self { name: format!("{PREFIX}{process}"), subnet, disks: Vec::new() };
-        let built = lab.create(directories);
-        built.map(|()| lab).map_err(|why| format!("this host does not allow it: {why}"))
+        lab.create(directories).context("could not set up network namespaces and disks")?;
+        Ok(lab)
     }
 
-    fn create(&mut self, directories: &[PathBuf]) -> Result<(), String> {
-        let (name, switch, subnet) = (&self.name, self.switch(), &self.subnet);
+    fn create(&mut self, directories: &[PathBuf]) -> Result<()> {
+        let name = &self.name;
+        let switch = self.switch();
+        let subnet = &self.subnet;
         ip(&format!("netns add {switch}"))?;
         ip(&format!("-n {switch} link add hub type bridge"))?;
         ip(&format!("-n {switch} link set hub up"))?;
@@ -95,13 +98,13 @@ impl Lab {
     }
 
     /// Cuts the link of a member, or connects it again.
-    pub(super) fn set_link(&self, member: usize, up: bool) -> Result<(), String> {
+    pub(super) fn set_link(&self, member: usize, up: bool) -> Result<()> {
         let state = if up { "up" } else { "down" };
         ip(&format!("-n {} link set m{member} {state}", self.switch()))
     }
 
     /// Makes the disk of a member so small that it is full, or gives it its size again.
-    pub(super) fn set_disk_full(&self, member: usize, full: bool) -> Result<(), String> {
+    pub(super) fn set_disk_full(&self, member: usize, full: bool) -> Result<()> {
         let disk = &self.disks[member - 1];
         let resize = |size: &str| {
             let options = format!("remount,size={size}");
@@ -112,8 +115,9 @@ impl Lab {
         }
         let mut resized = Ok(());
         for _ in 0..RESIZE_ATTEMPTS {
-            let used = statvfs(disk).map(|disk| (disk.f_blocks - disk.f_bfree) * disk.f_frsize);
-            resized = resize(&used.map_err(|why| why.to_string())?.to_string());
+            let usage = statvfs(disk).context("could not determine the disk usage")?;
+            let used_bytes = (usage.f_blocks - usage.f_bfree) * usage.f_frsize;
+            resized = resize(&used_bytes.to_string());
             // Otherwise more was written in between.
             if resized.is_ok() {
                 break;
@@ -158,19 +162,16 @@ fn namespaces() -> impl Iterator<Item = String> {
 }
 
 /// Runs `ip` with these arguments.
-fn ip(arguments: &str) -> Result<(), String> {
+fn ip(arguments: &str) -> Result<()> {
     run(Command::new("ip").args(arguments.split(' ')))
 }
 
-fn run(command: &mut Command) -> Result<(), String> {
-    let output = command.output().map_err(|why| {
-        let program = command.get_program().to_string_lossy().into_owned();
-        if why.kind() == ErrorKind::NotFound {
-            format!("the program {program} is not installed")
-        } else {
-            format!("cannot run {program}: {why}")
-        }
-    })?;
-    let error = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() { Ok(()) } else { Err(error.trim().to_owned()) }
+fn run(command: &mut Command) -> Result<()> {
+    let name = command.get_program().to_string_lossy().into_owned();
+    let output = match command.output() {
+        Err(error) if error.kind() == ErrorKind::NotFound => bail!("`{name}` is not installed"),
+        result => result.with_context(|| format!("could not run `{name}`"))?,
+    };
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! What the demo prints without a terminal: the members, the results of the writers, and commands
 //! to try.
 
+use anyhow::{Result, bail};
 use pg_replica_node::api::Status;
 use serde_json::json;
 
@@ -56,7 +57,7 @@ impl Lines {
 }
 
 /// Prints the final result. Lost rows are an error.
-pub(super) fn print_result(results: &WriteResults, as_json: bool) -> Result<(), String> {
+pub(super) fn print_result(results: &WriteResults, as_json: bool) -> Result<()> {
     let WriteResults { acknowledged, lost, outages, errors, .. } = results;
     if as_json {
         let outages: Vec<u128> = outages.iter().map(|outage| outage.as_millis()).collect();
@@ -69,7 +70,7 @@ pub(super) fn print_result(results: &WriteResults, as_json: bool) -> Result<(), 
     }
     match lost {
         Some(0) | None => Ok(()),
-        Some(lost) => Err(format!("{lost} acknowledged rows are lost")),
+        Some(lost) => bail!("{lost} acknowledged rows were lost"),
     }
 }
 
@@ -102,7 +103,7 @@ pub(super) fn connection_string(cluster: &DemoCluster) -> String {
 }
 
 /// The path of this program, for a command that the user can copy.
-pub(super) fn own_program() -> String {
+pub(super) fn binary_path() -> String {
     std::env::current_exe().map_or_else(|_| "pg_replica".into(), |path| path.display().to_string())
 }
 
@@ -112,7 +113,7 @@ fn hints(cluster: &DemoCluster, status: &Status) -> String {
     let primary = status.primary.clone().unwrap_or_else(|| "n1".into());
     let directory = cluster.directory().join(&primary);
     let directory = directory.display();
-    let program = own_program();
+    let program = binary_path();
     let api = cluster.api_addresses().join(",");
     let token = cluster.token_file();
     let token = token.display();

@@ -21,6 +21,7 @@ pub use processes::{kill_member, processes_in, signal_member};
 
 use std::time::Duration;
 
+use anyhow::{Context, Result, bail};
 use pg_replica_host::postgres::NODE_ROLE;
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_protocol::control::Mode;
@@ -71,38 +72,37 @@ impl Default for DemoArgs {
 
 impl DemoArgs {
     pub(crate) fn run(self) -> Result<(), CliError> {
-        start_runtime(Builder::new_current_thread())?.block_on(run(self)).map_err(CliError::failed)
+        start_runtime(Builder::new_current_thread())?.block_on(run(self)).map_err(CliError::from)
     }
 }
 
-async fn run(options: DemoArgs) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("cannot handle signals: {error}");
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut hang_up = signal(SignalKind::hangup()).map_err(failed)?;
+async fn run(options: DemoArgs) -> Result<()> {
+    let mut interrupt = signal(SignalKind::interrupt()).context("could not handle SIGINT")?;
+    let mut terminate = signal(SignalKind::terminate()).context("could not handle SIGTERM")?;
+    let mut hang_up = signal(SignalKind::hangup()).context("could not handle SIGHUP")?;
     let in_terminal = screen::is_usable() && !options.json && options.writers > 0;
     let mut cluster = DemoCluster::start(options.mode, in_terminal)?;
     let mut demo = DemoRun::new(&cluster, options);
-    let ended = tokio::select! {
-        ended = demo.run(&mut cluster, in_terminal) => ended,
+    let result = tokio::select! {
+        result = demo.run(&mut cluster, in_terminal) => result,
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = hang_up.recv() => Ok(()),
     };
-    let ended = match (ended, &demo.writers) {
+    let result = match (result, &demo.writers) {
         (Ok(()), Some(writers)) if options.seconds.is_some() => {
             lines::print_result(&writers.stop_and_count().await?, options.json)
         }
-        (ended, _) => ended,
+        (result, _) => result,
     };
     cluster.shut_down().await;
-    ended
+    result
 }
 
 /// The clients of the demo, and what they saw.
 struct DemoRun {
     options: DemoArgs,
-    began: Instant,
+    started: Instant,
     poller: Poller,
     writers: Option<Writers>,
     chart: Chart,
@@ -118,7 +118,7 @@ impl DemoRun {
     fn new(cluster: &DemoCluster, options: DemoArgs) -> Self {
         Self {
             options,
-            began: Instant::now(),
+            started: Instant::now(),
             poller: Poller::start(cluster.api_addresses()),
             writers: None,
             chart: Chart::default(),
@@ -129,58 +129,59 @@ impl DemoRun {
         }
     }
 
-    async fn run(&mut self, cluster: &mut DemoCluster, in_terminal: bool) -> Result<(), String> {
-        let failed = |why: std::io::Error| format!("cannot use the terminal: {why}");
-        let mut terminal = if in_terminal { Some(Terminal::open().map_err(failed)?) } else { None };
+    async fn run(&mut self, cluster: &mut DemoCluster, in_terminal: bool) -> Result<()> {
+        let mut terminal = if in_terminal {
+            Some(Terminal::open().context("could not open the terminal")?)
+        } else {
+            None
+        };
         let mut lines = Lines::default();
         loop {
-            let seen = self.poller.latest();
-            self.progress(cluster, seen.status.as_ref()).await?;
+            let polled = self.poller.latest();
+            self.progress(cluster, polled.status.as_ref()).await?;
             let results = self.writers.as_ref().map(Writers::results);
             let Some(terminal) = &mut terminal else {
-                lines.print_changes(cluster, seen.status.as_ref(), results.as_ref());
-                if self.has_ended() {
+                lines.print_changes(cluster, polled.status.as_ref(), results.as_ref());
+                if self.is_time_up() {
                     return Ok(());
                 }
                 sleep(INTERVAL).await;
                 continue;
             };
             let results = results.unwrap_or_default();
-            self.conclude(&results, &seen).await;
-            self.draw(terminal, cluster, &seen, &results).map_err(failed)?;
+            self.conclude(&results, &polled).await;
+            self.draw(terminal, cluster, &polled, &results)
+                .context("could not write to the terminal")?;
             let key = terminal.key(INTERVAL).await;
-            if key == Some('q') || self.has_ended() {
+            if key == Some('q') || self.is_time_up() {
                 return Ok(());
             }
             if let Some(key) = key {
-                self.press(key, cluster, &seen, &results).await;
+                self.press(key, cluster, &polled, &results).await;
             }
         }
     }
 
-    fn has_ended(&self) -> bool {
+    fn is_time_up(&self) -> bool {
         let written_for = self.writers.as_ref().map(Writers::age);
         written_for.zip(self.options.seconds).is_some_and(|(age, limit)| age.as_secs() >= limit)
     }
 
     /// Restarts dead nodes, and starts the writers once the cluster is ready.
-    async fn progress(
-        &mut self,
-        cluster: &mut DemoCluster,
-        status: Option<&Status>,
-    ) -> Result<(), String> {
+    async fn progress(&mut self, cluster: &mut DemoCluster, status: Option<&Status>) -> Result<()> {
         cluster.restart_dead_nodes()?;
         if self.writers.is_none() && create_database(cluster, status).await.is_some() {
             cluster.start_router().await?;
-            let (port, user) = (cluster.router_port(), cluster.user());
-            self.writers = Some(Writers::start(self.options.writers, port, user));
+            let writers =
+                Writers::start(self.options.writers, cluster.router_port(), cluster.user());
+            self.writers = Some(writers);
         }
-        if self.writers.is_none() && self.began.elapsed() > START_TIMEOUT {
-            return Err(format!(
-                "the cluster has no primary after {} s. The last log lines:\n{}",
+        if self.writers.is_none() && self.started.elapsed() > START_TIMEOUT {
+            bail!(
+                "the cluster did not become ready within {} s. Last log lines:\n{}",
                 START_TIMEOUT.as_secs(),
                 cluster.last_log_lines()
-            ));
+            );
         }
         Ok(())
     }
@@ -190,45 +191,49 @@ impl DemoRun {
         &mut self,
         key: char,
         cluster: &DemoCluster,
-        seen: &Polled,
+        polled: &Polled,
         results: &WriteResults,
     ) {
         self.refusal.clear();
         let fault = DemoFault::VARIANTS.iter().find(|fault| fault.key() == key);
-        let lasting = self.experiment.as_mut().filter(|last| last.can_be_undone());
-        if let Some(lasting) = lasting {
+        let active = self.experiment.as_mut().filter(|last| last.can_be_undone());
+        if let Some(active) = active {
             if key == 'u' {
-                self.refusal = lasting.undo(cluster).await.err().unwrap_or_default();
+                if let Err(error) = active.undo(cluster).await {
+                    self.refusal = format!("{error:#}");
+                }
             } else if fault.is_some() {
                 self.refusal = "First press u to undo the last fault.".into();
             }
             return;
         }
         let Some(&fault) = fault else { return };
-        match Experiment::begin(fault, cluster, seen.primary(), results).await {
+        match Experiment::begin(fault, cluster, polled.primary(), results).await {
             Ok(experiment) => self.experiment = Some(experiment),
-            Err(why) => self.refusal = why,
+            Err(error) => self.refusal = format!("{error:#}"),
         }
     }
 
     /// Counts the rows once clients write again after a fault.
-    async fn conclude(&mut self, results: &WriteResults, seen: &Polled) {
+    async fn conclude(&mut self, results: &WriteResults, polled: &Polled) {
         let Some(writers) = &self.writers else { return };
-        let over = |last: &&mut Experiment| last.is_over(results, seen.at);
-        let Some(last) = self.experiment.as_mut().filter(over) else { return };
+        let Some(last) = &mut self.experiment else { return };
+        if !last.is_over(results, polled.at) {
+            return;
+        }
         // What earlier faults have lost is not counted again.
         let lost = writers
             .count_lost()
             .await
             .map(|total| total.saturating_sub(std::mem::replace(&mut self.lost_before, total)));
-        last.conclude(results, seen.primary(), lost);
+        last.conclude(results, polled.primary(), lost);
     }
 
     fn draw(
         &mut self,
         terminal: &mut Terminal,
         cluster: &DemoCluster,
-        seen: &Polled,
+        polled: &Polled,
         results: &WriteResults,
     ) -> std::io::Result<()> {
         let new = results.outages.get(self.outages_drawn..).unwrap_or_default();
@@ -238,7 +243,7 @@ impl DemoRun {
             let value = results.rate_now;
             self.chart.push(Sample { value, is_down: value == 0, outage });
         }
-        let experiment = self.experiment.as_ref().map(|last| last.text(results, seen.primary()));
+        let experiment = self.experiment.as_ref().map(|last| last.text(results, polled.primary()));
         let experiment = experiment.unwrap_or_default();
         let start = "Press a key to break the primary, and watch what happens.";
         let message = match (self.refusal.is_empty(), experiment.is_empty()) {
@@ -249,7 +254,7 @@ impl DemoRun {
         };
         let mut keys: Vec<(char, String)> = DemoFault::VARIANTS
             .iter()
-            .map(|fault| (fault.key(), fault.what().to_owned()))
+            .map(|fault| (fault.key(), fault.label().to_owned()))
             .collect();
         keys.push(('u', "undo".into()));
         keys.push(('q', "quit".into()));
@@ -260,10 +265,10 @@ impl DemoRun {
             lines::connection_string(cluster)
         );
         terminal.draw(&Picture {
-            status: seen.status.as_ref(),
+            status: polled.status.as_ref(),
             unit: "commits per second",
             chart: &self.chart,
-            events: &seen.events,
+            events: &polled.events,
             message,
             keys: &keys,
             hint: &hint,
@@ -280,6 +285,7 @@ async fn create_database(cluster: &DemoCluster, status: Option<&Status>) -> Opti
         return None;
     }
     let (socket, port) = cluster.socket_of(&primary.member)?;
-    let (superuser, user) = ((NODE_ROLE, cluster.account()), cluster.user());
+    let superuser = (NODE_ROLE, cluster.account());
+    let user = cluster.user();
     create_demo_database(&socket, port, superuser, (&user.role, &user.password)).await.ok()
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use pg_replica_host::account::Account;
 use pg_replica_host::postgres::{Installation, ServerTls};
 use pg_replica_host::{OsEntropy, ports};
@@ -56,7 +57,7 @@ pub(super) struct DemoCluster {
     user: DemoUser,
     router_port: u16,
     /// The members' own networks and disks, or why there are none.
-    lab: Result<Lab, String>,
+    lab: Result<Lab>,
 }
 
 struct DemoNode {
@@ -79,36 +80,46 @@ impl DemoCluster {
     /// Creates the directory and starts the nodes in it.
     ///
     /// With `with_lab`, the members get networks and disks of their own, if this host allows it.
-    pub(super) fn start(mode: Mode, with_lab: bool) -> Result<Self, String> {
+    pub(super) fn start(mode: Mode, with_lab: bool) -> Result<Self> {
         let installation = Installation::find_any().map_err(|_| missing_postgres())?;
-        installation.require_extension().map_err(|why| why.to_string())?;
+        installation.require_extension()?;
         remove_directories_of_killed_demos();
         let directory =
             std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", std::process::id()));
-        let failed = |error: io::Error| format!("cannot create {}: {error}", directory.display());
+        let failed = || format!("could not create directory {}", directory.display());
         // The nodes may run under another account, which must be able to reach their directories.
-        DirBuilder::new().mode(0o711).create(&directory).map_err(failed)?;
-        let ports = ports::free(MEMBERS * 3 + 1).map_err(failed)?;
+        DirBuilder::new().mode(0o711).create(&directory).with_context(failed)?;
+        let ports = ports::free(MEMBERS * 3 + 1).context("could not find free ports")?;
         let user = DemoUser { role: "demo".into(), password: password() };
         let directories: Vec<PathBuf> =
             (1..=MEMBERS).map(|number| directory.join(format!("n{number}"))).collect();
         for directory in &directories {
-            DirBuilder::new().mode(0o711).create(directory).map_err(failed)?;
+            DirBuilder::new().mode(0o711).create(directory).with_context(failed)?;
         }
-        let lab =
-            if with_lab { Lab::build(&directories) } else { Err("it needs a terminal".into()) };
-        let (token, nodes) = (password(), Vec::new());
+        let lab = if with_lab {
+            Lab::build(&directories)
+        } else {
+            Err(anyhow!("a terminal is required"))
+        };
         let name = std::env::var("PG_REPLICA_POSTGRES_USER").unwrap_or_else(|_| "postgres".into());
-        let account = Account::named(&name).filter(|_| geteuid().is_root());
+        let account = if geteuid().is_root() { Account::named(&name) } else { None };
         let router_port = ports[MEMBERS * 3];
-        let mut cluster =
-            Self { directory, installation, account, mode, nodes, token, user, router_port, lab };
-        let failed = |error: io::Error| format!("cannot start the nodes: {error}");
-        cluster.start_nodes(&ports).map_err(failed)?;
+        let mut cluster = Self {
+            directory,
+            installation,
+            account,
+            mode,
+            nodes: Vec::new(),
+            token: password(),
+            user,
+            router_port,
+            lab,
+        };
+        cluster.start_nodes(&ports).context("could not start the members")?;
         Ok(cluster)
     }
 
-    fn start_nodes(&mut self, ports: &[u16]) -> io::Result<()> {
+    fn start_nodes(&mut self, ports: &[u16]) -> Result<()> {
         let account = self.account.clone();
         let give_to_nodes = |path: &Path| match &account {
             Some(account) => chown(path, Some(account.user), Some(account.group)),
@@ -125,7 +136,7 @@ impl DemoCluster {
             let directory = self.directory.join(format!("n{number}"));
             fs::create_dir(directory.join("state"))?;
             give_to_nodes(&directory.join("state"))?;
-            let text = self.configuration(number, ports).map_err(io::Error::other)?;
+            let text = self.configuration(number, ports)?;
             fs::write(directory.join("pg_replica.toml"), text)?;
             let host = self.host(number);
             let api = format!("{host}:{}", ports[MEMBERS + number - 1]);
@@ -149,14 +160,15 @@ impl DemoCluster {
         self.directory.join("token")
     }
 
-    fn configuration(&self, number: usize, ports: &[u16]) -> Result<String, String> {
-        let (node, state_dir) = (NodeId(number as u64), self.directory_of(number).join("state"));
+    fn configuration(&self, number: usize, ports: &[u16]) -> Result<String> {
+        let node = NodeId(number as u64);
+        let state_dir = self.directory_of(number).join("state");
         let mut config =
             ConfigFile { cluster: "demo".into(), member: node, state_dir, ..Default::default() };
         for member in 1..=MEMBERS {
-            let (peers, postgres) = (ports[member - 1], ports[2 * MEMBERS + member - 1]);
-            let addresses = MemberConfig::on_host(&self.host(member), peers, postgres)
-                .map_err(|why| why.to_string())?;
+            let peers = ports[member - 1];
+            let postgres = ports[2 * MEMBERS + member - 1];
+            let addresses = MemberConfig::on_host(&self.host(member), peers, postgres)?;
             config.members.insert(NodeId(member as u64), addresses);
         }
         config.api.listen = Some(config.members[&node].peers.at_port(ports[MEMBERS + number - 1]));
@@ -169,7 +181,7 @@ impl DemoCluster {
             config.postgres.parameters.insert(name.into(), value.into());
         }
         config.settings.mode = self.mode;
-        config.to_toml().map_err(|why| why.to_string())
+        config.to_toml()
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -194,7 +206,7 @@ impl DemoCluster {
     }
 
     /// Starts the router as a task of this process. The first node must have written its files.
-    pub(super) async fn start_router(&self) -> Result<(), String> {
+    pub(super) async fn start_router(&self) -> Result<()> {
         let [ca, ..] = ServerTls::files(&self.directory_of(1).join("state/home"));
         let listen = format!("127.0.0.1:{}", self.router_port).parse::<Address>();
         let options = Options {
@@ -207,12 +219,8 @@ impl DemoCluster {
             allows_weak_logins: false,
             sessions_max: SESSIONS_MAX,
         };
-        drop(tokio::spawn(
-            Router::open(options)
-                .await
-                .map_err(|why| format!("{why:#}"))?
-                .run(std::future::pending()),
-        ));
+        let router = Router::open(options).await?;
+        drop(tokio::spawn(router.run(std::future::pending())));
         Ok(())
     }
 
@@ -221,21 +229,20 @@ impl DemoCluster {
     }
 
     /// The members' own networks and disks. An error says why there are none.
-    pub(super) fn lab(&self) -> Result<&Lab, String> {
-        self.lab.as_ref().map_err(Clone::clone)
+    pub(super) fn lab(&self) -> Result<&Lab> {
+        self.lab.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 
     /// Requests a switchover, and does not wait for its end.
-    pub(super) async fn switch_over(&self) -> Result<(), String> {
+    pub(super) async fn switch_over(&self) -> Result<()> {
         let token_file = Some(self.token_file());
         let client = ApiClient::new(&ApiArgs {
             api: self.api_addresses(),
             token_file,
             ..ApiArgs::default()
         });
-        let sent =
-            client.send_request(Switchover { wait: Some(false), ..Switchover::default() }).await;
-        sent.map(drop).map_err(|why| why.to_string())
+        client.send_request(Switchover { wait: Some(false), ..Switchover::default() }).await?;
+        Ok(())
     }
 
     /// The addresses of the HTTP APIs, for `--api`.
@@ -250,7 +257,7 @@ impl DemoCluster {
     }
 
     /// Restarts killed nodes after a while, like a service manager.
-    pub(super) fn restart_dead_nodes(&mut self) -> Result<(), String> {
+    pub(super) fn restart_dead_nodes(&mut self) -> Result<()> {
         for index in 0..self.nodes.len() {
             let node = &mut self.nodes[index];
             let number = node.number;
@@ -261,8 +268,8 @@ impl DemoCluster {
                     }
                 }
                 Supervised::DiedAt(at) if at.elapsed() > RESTART_DELAY => {
-                    let failed = |error| format!("cannot restart n{number}: {error}");
-                    self.nodes[index].process = self.spawn(number).map_err(failed)?;
+                    let failed = || format!("could not restart n{number}");
+                    self.nodes[index].process = self.spawn(number).with_context(failed)?;
                 }
                 Supervised::DiedAt(_) => {}
             }
@@ -293,8 +300,8 @@ impl DemoCluster {
             // In a process group of its own the node does not get the Ctrl-C that ends the demo.
             .process_group(0)
             .spawn()?;
-        let open = child.stdin.take();
-        Ok(Supervised::Running(child, open))
+        let stdin = child.stdin.take();
+        Ok(Supervised::Running(child, stdin))
     }
 
     pub(super) fn last_log_lines(&self) -> String {
@@ -310,8 +317,8 @@ impl DemoCluster {
     /// Shuts the nodes down and deletes their directory.
     pub(super) async fn shut_down(mut self) {
         for node in &mut self.nodes {
-            if let Supervised::Running(_, open) = &mut node.process {
-                drop(open.take());
+            if let Supervised::Running(_, stdin) = &mut node.process {
+                drop(stdin.take());
             }
         }
         let limit = Instant::now() + SHUTDOWN_TIMEOUT;
@@ -330,7 +337,7 @@ impl DemoCluster {
             }
             kill_member(&node.directory, &node.directory.join(DATA));
         }
-        self.lab = Err("the demo has ended".into());
+        self.lab = Err(anyhow!("the demo is shutting down"));
         let _ = fs::remove_dir_all(&self.directory);
     }
 }
@@ -382,11 +389,12 @@ fn remove_directories_of_killed_demos() {
     }
 }
 
-fn missing_postgres() -> String {
-    "The demo needs PostgreSQL, and none is installed on this host.\n\
-     On Debian or Ubuntu: apt-get install postgresql\n\
-     In a checkout, `cargo run --bin node` tries to download it.\n\
-     To watch a simulated cluster, which needs no PostgreSQL:\n    \
-     cargo run -p sim -- run scenarios/quorum/quorum-partitioned-primary.toml --trace"
-        .into()
+fn missing_postgres() -> anyhow::Error {
+    anyhow!(
+        "The demo needs PostgreSQL, which is not installed on this host.\n\
+         On Debian or Ubuntu, run `apt-get install postgresql`.\n\
+         In a source checkout, `cargo run --bin node` tries to download PostgreSQL.\n\
+         To watch a simulated cluster instead, run:\n    cargo run -p sim -- run \
+         scenarios/quorum/quorum-partitioned-primary.toml --trace"
+    )
 }

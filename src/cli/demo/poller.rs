@@ -36,27 +36,27 @@ impl Polled {
 }
 
 pub(super) struct Poller {
-    seen: Arc<Mutex<Polled>>,
+    latest: Arc<Mutex<Polled>>,
     #[expect(dead_code, reason = "it ends when it is dropped")]
     task: AbortOnDropHandle<()>,
 }
 
 impl Poller {
     pub(super) fn start(addresses: Vec<String>) -> Self {
-        let seen: Arc<Mutex<Polled>> = Arc::default();
-        let latest = seen.clone();
+        let latest: Arc<Mutex<Polled>> = Arc::default();
+        let shared = latest.clone();
         let task = tokio::spawn(async move {
             loop {
                 let new = poll(&addresses).await;
-                *latest.lock() = new;
+                *shared.lock() = new;
                 sleep(INTERVAL).await;
             }
         });
-        Self { seen, task: AbortOnDropHandle::new(task) }
+        Self { latest, task: AbortOnDropHandle::new(task) }
     }
 
     pub(super) fn latest(&self) -> Polled {
-        self.seen.lock().clone()
+        self.latest.lock().clone()
     }
 }
 
@@ -64,12 +64,12 @@ impl Poller {
 /// leader is preferred.
 async fn poll(addresses: &[String]) -> Polled {
     let at = Some(Instant::now());
-    let answers =
+    let responses =
         join_all(addresses.iter().map(|address| async move {
             Some((address, get::<Status>(address, "/status").await?))
         }));
     let rank = |status: &Status| (status.epoch, status.raft_leader_unreachable.is_none());
-    let best = answers.await.into_iter().flatten().max_by_key(|(_, status)| rank(status));
+    let best = responses.await.into_iter().flatten().max_by_key(|(_, status)| rank(status));
     let Some((address, status)) = best else { return Polled::default() };
     let events: Vec<Value> = get(address, EVENTS).await.unwrap_or_default();
     Polled { at, status: Some(status), events: events.iter().map(event_line).collect() }
@@ -77,6 +77,6 @@ async fn poll(addresses: &[String]) -> Polled {
 
 /// Asks one node. The timeout includes the connection, which a node without network never accepts.
 async fn get<T: DeserializeOwned>(address: &str, path: &str) -> Option<T> {
-    let answer = timeout(TIMEOUT, HttpRequest::get(path).send(address, None, TIMEOUT)).await;
-    serde_json::from_slice(&answer.ok()?.ok()?.body).ok()
+    let response = timeout(TIMEOUT, HttpRequest::get(path).send(address, None, TIMEOUT)).await;
+    serde_json::from_slice(&response.ok()?.ok()?.body).ok()
 }

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{Client, Config, Error, NoTls};
@@ -109,23 +110,23 @@ impl Writers {
     }
 
     /// Stops writing, and compares the rows in the database with the acknowledged ones.
-    pub(crate) async fn stop_and_count(&self) -> Result<WriteResults, String> {
+    pub(crate) async fn stop_and_count(&self) -> Result<WriteResults> {
         self.tasks.iter().for_each(AbortOnDropHandle::abort);
         // Counting takes a while, which must not be reported as a pause between commits.
         let results = self.results();
-        let lost =
-            self.count_lost().await.map_err(|why| format!("cannot count the rows: {why}"))?;
+        let lost = self.count_lost().await.context("could not count the rows")?;
         Ok(WriteResults { lost: Some(lost), ..results })
     }
 
     /// How many acknowledged rows the database lacks. The writers may go on.
-    pub(super) async fn count_lost(&self) -> Result<u64, String> {
+    pub(super) async fn count_lost(&self) -> Result<u64> {
         let (acknowledged, in_doubt, highest) = {
             let tally = self.tally.lock();
             (tally.acknowledged, tally.in_doubt.clone(), tally.highest.clone())
         };
         let client = timeout(COUNT_TIMEOUT, connect(&self.config)).await;
-        let client = client.ok().and_then(Result::ok).ok_or("no PostgreSQL accepts writes")?;
+        let client =
+            client.ok().and_then(Result::ok).context("could not connect to the primary")?;
         // Without rows in doubt, and without rows that were written after the tally was read.
         let mut certain = 0;
         for (writer, last) in highest {
@@ -136,8 +137,8 @@ impl Writers {
                  and number <> all ($1)"
             );
             let row = timeout(COUNT_TIMEOUT, client.query_one(&query, &[&doubts])).await;
-            let row = row.map_err(|_| "PostgreSQL does not answer")?;
-            certain += row.map_err(|why| why.to_string())?.get::<_, i64>(0);
+            let row = row.context("PostgreSQL did not respond")?;
+            certain += row?.get::<_, i64>(0);
         }
         Ok(acknowledged.saturating_sub(u64::try_from(certain).unwrap_or_default()))
     }
@@ -156,7 +157,8 @@ pub(crate) fn error_text(error: &Error) -> String {
 
 /// A client as applications are: it has no time limits, and connects again after an error.
 async fn write_rows(writer: u32, config: Config, tally: Arc<Mutex<Tally>>) {
-    let (name, mut number) = (i32::try_from(writer).unwrap_or_default(), 0_i64);
+    let writer_id = i32::try_from(writer).unwrap_or_default();
+    let mut number = 0_i64;
     loop {
         let session = async {
             let client = connect(&config).await?;
@@ -165,7 +167,7 @@ async fn write_rows(writer: u32, config: Config, tally: Arc<Mutex<Tally>>) {
                 number += 1;
                 // The row is in doubt until the commit is acknowledged.
                 tally.lock().begin((writer, number));
-                client.execute(&insert, &[&name, &number]).await?;
+                client.execute(&insert, &[&writer_id, &number]).await?;
                 tally.lock().acknowledge((writer, number));
                 sleep(COMMIT_INTERVAL).await;
             }

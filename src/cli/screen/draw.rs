@@ -122,14 +122,14 @@ fn members_table(status: &Status, width: u16) -> Table<'static> {
             (false, true) => BAD,
             (false, false) => Style::new(),
         };
-        let lag = member.flush_lag_bytes.filter(|_| !member.is_primary);
+        let lag = if member.is_primary { None } else { member.flush_lag_bytes };
         let cells = [
             member.member.clone(),
             member.role.to_string(),
             member.state.to_string(),
             lag.map_or_else(|| "-".into(), bytes_text),
             if member.has_lease { "valid".into() } else { "-".into() },
-            prospects(member),
+            failover_readiness(member),
         ];
         Row::new(cells.into_iter().take(columns)).style(style)
     });
@@ -138,7 +138,7 @@ fn members_table(status: &Status, width: u16) -> Table<'static> {
 }
 
 /// What would become of the member.
-fn prospects(member: &MemberStatus) -> String {
+fn failover_readiness(member: &MemberStatus) -> String {
     match &member.in_progress {
         Some(work) => format!("{} ({work})", can_take_over(member)),
         None => can_take_over(member).into(),

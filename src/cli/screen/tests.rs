@@ -83,9 +83,11 @@ fn drawn(width: u16, height: u16, status: Option<&Status>) -> TestBackend {
 /// The same as a vector graphic.
 fn svg(backend: &TestBackend) -> String {
     const BARS: &str = "▁▂▃▄▅▆▇█";
-    let (wide, tall) = (8.4, 18.0);
+    let cell_width = 8.4;
+    let cell_height = 18.0;
     let area = backend.buffer().area;
-    let (width, height) = (f64::from(area.width) * wide, f64::from(area.height) * tall);
+    let width = f64::from(area.width) * cell_width;
+    let height = f64::from(area.height) * cell_height;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"-14 -12 {:.0} {:.0}\" \
          font-family=\"monospace\" font-size=\"14\">\n\
@@ -96,19 +98,20 @@ fn svg(backend: &TestBackend) -> String {
     );
     for (row, cells) in (0_u32..).zip(backend.buffer().content.chunks(area.width.into())) {
         let mut column = 0;
-        for same in cells.chunk_by(|one, next| look(one) == look(next)) {
-            let (x, y) = (f64::from(column) * wide, f64::from(row) * tall);
+        for same in cells.chunk_by(|one, next| svg_style(one) == svg_style(next)) {
+            let x = f64::from(column) * cell_width;
+            let y = f64::from(row) * cell_height;
             let text: String = same.iter().map(Cell::symbol).collect();
             for (at, symbol) in (0_u32..).zip(text.chars()) {
                 let Some(level) = BARS.chars().position(|bar| bar == symbol) else { continue };
-                let bar = tall * f64::from(u32::try_from(level).unwrap() + 1) / 8.0;
+                let bar = cell_height * f64::from(u32::try_from(level).unwrap() + 1) / 8.0;
                 writeln!(
                     svg,
                     "<rect x=\"{:.1}\" y=\"{:.1}\" width=\"8.5\" height=\"{bar:.1}\" \
                      shape-rendering=\"crispEdges\" {}/>",
-                    x + f64::from(at) * wide,
-                    y + tall - bar,
-                    look(&same[0])
+                    x + f64::from(at) * cell_width,
+                    y + cell_height - bar,
+                    svg_style(&same[0])
                 )
                 .unwrap();
             }
@@ -120,10 +123,10 @@ fn svg(backend: &TestBackend) -> String {
                     svg,
                     "<text x=\"{:.1}\" y=\"{:.1}\" textLength=\"{:.1}\" xml:space=\"preserve\" \
                      {}>{}</text>",
-                    x + f64::from(u32::try_from(before).unwrap()) * wide,
+                    x + f64::from(u32::try_from(before).unwrap()) * cell_width,
                     y + 14.0,
-                    f64::from(u32::try_from(length).unwrap()) * wide,
-                    look(&same[0]),
+                    f64::from(u32::try_from(length).unwrap()) * cell_width,
+                    svg_style(&same[0]),
                     text.trim().replace('&', "&amp;").replace('<', "&lt;")
                 )
                 .unwrap();
@@ -134,7 +137,7 @@ fn svg(backend: &TestBackend) -> String {
     svg + "</svg>\n"
 }
 
-fn look(cell: &Cell) -> String {
+fn svg_style(cell: &Cell) -> String {
     let colours = [
         (Color::Green, "#4cc07c"),
         (Color::Red, "#ff7b7b"),
@@ -148,14 +151,14 @@ fn look(cell: &Cell) -> String {
 }
 
 #[test]
-fn the_readme_shows_the_present_picture() {
+fn the_readme_shows_the_current_picture() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/demo.svg");
-    let present = svg(&drawn(110, 26, Some(&status())));
+    let current = svg(&drawn(110, 26, Some(&status())));
     if std::env::var_os("INSTA_UPDATE").is_some_and(|wanted| wanted == "always") {
-        std::fs::write(path, &present).unwrap();
+        std::fs::write(path, &current).unwrap();
     }
     let shown = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(shown == present, "docs/demo.svg is out of date; the first lines say how to update it");
+    assert!(shown == current, "docs/demo.svg is out of date; the first lines say how to update it");
 }
 
 #[test]
