@@ -1,4 +1,4 @@
-//! A client of the HTTP API that tries the given nodes one after the other.
+//! An HTTP API client that tries each configured member in turn.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,20 +20,21 @@ use tokio_rustls::TlsConnector;
 use crate::config::{API_PORT, FILE_VARIABLE, FILES, Overrides, TlsFiles, file_beside_data, read};
 use crate::screen::{print_json, print_line};
 
-/// How long a node may take to return a page.
+/// The timeout for GET requests.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node may take to answer `/liveness`, if there are other nodes to try.
+/// The timeout for the `/liveness` probe that is used to skip unresponsive members.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a request may take: longer than a node waits for the outcome of one.
+/// The timeout for requests that change the cluster. It is longer than the server's own wait for
+/// the outcome, so that the server's response arrives first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
 
-/// The arguments that all subcommands of this module have: where the API is, and how to reach it.
+/// Connection options shared by all subcommands that use the HTTP API.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Connection")]
 pub struct ApiArgs {
-    /// Address of a node's HTTP API, with `https://` for TLS. You can name several nodes, separated
-    /// by commas: if one does not respond, the command tries the next [default: the members in the
-    /// configuration file of this host].
+    /// Address of a member's HTTP API; use `https://` for TLS. If you list several addresses,
+    /// separated by commas, they are tried in turn [default: the members in this host's
+    /// configuration file].
     #[arg(
         long,
         global = true,
@@ -43,31 +44,31 @@ pub struct ApiArgs {
         value_delimiter = ','
     )]
     pub api: Vec<String>,
-    /// File with a token (mode 0600). Commands that change something need a token or a client
-    /// certificate.
+    /// File containing an API token (mode 0600). Commands that change the cluster require a token
+    /// or a client certificate.
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_TOKEN_FILE", hide_env_values = true)]
     pub token_file: Option<PathBuf>,
-    /// CA certificate of the cluster (ca.crt), needed for `https://`.
+    /// The cluster's CA certificate (ca.crt), required for `https://`.
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_CA", hide_env_values = true)]
     pub ca: Option<PathBuf>,
-    /// Client certificate, such as admin.crt. If there is a token, too, the token counts.
+    /// Client certificate, such as admin.crt. If a token is also given, the token takes precedence.
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_CERT", hide_env_values = true)]
     pub cert: Option<PathBuf>,
-    /// Private key of the client certificate (admin.key).
+    /// Private key for the client certificate (admin.key).
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_KEY", hide_env_values = true)]
     pub key: Option<PathBuf>,
-    /// Print JSON.
+    /// Print the output as JSON.
     #[arg(long, global = true, help_heading = None::<&str>)]
     pub json: bool,
 }
 
 impl ApiArgs {
-    /// The members that the configuration file of this host names, its own first, and the node's
-    /// certificate, if this user may read it.
+    /// Fills in defaults from this host's configuration file: the members' addresses, starting with
+    /// the local member, and the member's certificate if the current user can read its key.
     fn on_this_host(&self) -> Self {
         let mut args = self.clone();
         args.api = vec![format!("127.0.0.1:{API_PORT}")];
@@ -77,7 +78,7 @@ impl ApiArgs {
         let config = read(&file.display().to_string(), &text, &Overrides::default());
         let Ok(config) = config else { return args };
         args.api = config.api_urls();
-        // A certificate that is derived from a secret exists only as PostgreSQL's copy.
+        // If the certificate is derived from a secret, the only copy on disk is PostgreSQL's.
         let [ca, own, _] = ServerTls::files(&config.home_dir());
         let tls = config.tls_files().unwrap_or(TlsFiles { ca, cert: own.clone(), key: own });
         let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
@@ -105,13 +106,13 @@ pub enum ClientError {
     Refused(String),
     /// The cluster accepts the request only if the operator confirms it.
     Unconfirmed(String),
-    /// The arguments are wrong.
+    /// The arguments are invalid.
     Usage(String),
-    /// A request was sent, and its outcome is unknown.
+    /// The request was sent, but its outcome is unknown.
     Unknown(String),
-    /// No node responds.
+    /// No member responded.
     Unreachable(String),
-    /// `status --check` has printed this verdict, so there is no further message.
+    /// `status --check` has already printed this verdict, so only the exit code matters.
     #[display("")]
     Unhealthy(Verdict),
 }
@@ -127,7 +128,7 @@ impl ClientError {
             Self::Usage(_) => 2,
             Self::Unknown(_) => 3,
             Self::Unreachable(_) => 4,
-            // The codes of a monitoring plugin.
+            // These follow the Nagios plugin convention.
             Self::Unhealthy(verdict) => match verdict {
                 Verdict::Ok => 0,
                 Verdict::Degraded => 1,
@@ -138,19 +139,19 @@ impl ClientError {
     }
 }
 
-/// The client.
+/// Sends API requests to the first member that can handle them.
 #[derive(Clone)]
 pub struct ApiClient {
     endpoints: Vec<Endpoint>,
     args: ApiArgs,
-    /// The user of this program, for the event log.
+    /// The `user@host` that is recorded in the event log.
     sender: String,
     /// The CAs, certificate and key to use instead of the files in `args`.
     in_memory: Option<[Pem; 3]>,
     redact: bool,
 }
 
-/// The API of one node.
+/// One member's API address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Endpoint {
     address: String,
@@ -158,7 +159,8 @@ struct Endpoint {
 }
 
 impl ApiClient {
-    /// A client for these arguments.
+    /// Creates a client. Without `--api`, the addresses and credentials come from the local
+    /// configuration.
     #[must_use]
     pub fn new(args: &ApiArgs) -> Self {
         let has_no_member = args.api.is_empty() && file_beside_data().is_none();
@@ -170,23 +172,25 @@ impl ApiClient {
         Self { endpoints, args: args.clone(), sender: sender(), in_memory: None, redact: false }
     }
 
-    /// A client for these addresses, with a certificate that is in no file.
+    /// Creates a client that authenticates with an in-memory certificate.
     pub(crate) fn with_certificate(api: Vec<String>, pem: [Pem; 3]) -> Self {
         Self { in_memory: Some(pem), ..Self::new(&ApiArgs { api, ..ApiArgs::default() }) }
     }
 
-    /// The same client, which uses TLS even for addresses without `https://`.
+    /// Forces TLS, even for addresses without `https://`.
     pub(crate) fn requiring_tls(mut self) -> Self {
         self.endpoints.iter_mut().for_each(|endpoint| endpoint.tls = true);
         self
     }
 
-    /// The same client for a command whose output is usually logged. It receives no private text.
+    /// Returns a client that asks the server to redact private text. This is meant for commands
+    /// whose output usually ends up in a log.
     pub(crate) fn redacting(&self) -> Self {
         Self { redact: true, ..self.clone() }
     }
 
-    /// Requests `/liveness` from any member, to see its certificate. No token is sent.
+    /// Requests `/liveness` from `url` in order to inspect the server's certificate. No token is
+    /// sent.
     pub(crate) async fn probe(&self, url: &str) -> Result<HttpResponse, ClientError> {
         let tls = self.tls()?;
         let address = endpoint(url).address;
@@ -194,13 +198,13 @@ impl ApiClient {
         response.await.map_err(|why| ClientError::Unreachable(why.to_string()))
     }
 
-    /// Whether the output must be JSON.
+    /// Whether `--json` was given.
     #[must_use]
     pub fn json(&self) -> bool {
         self.args.json
     }
 
-    /// Prints `json` if the user has asked for JSON, and else the text.
+    /// Prints `json` if `--json` was given, and `text` otherwise.
     pub(crate) fn print(&self, json: &Value, text: &str) {
         if self.args.json { print_json(json) } else { print_line(text) }
     }
@@ -216,7 +220,7 @@ impl ApiClient {
         self.send_request(request).await.map(|response| self.print_outcome(&response))
     }
 
-    /// Gets a page and prints it, as JSON or as text.
+    /// Fetches a resource and prints it as JSON or text.
     pub(crate) async fn show<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -229,17 +233,16 @@ impl ApiClient {
         }
     }
 
-    /// Gets the page `/status`.
     pub(crate) async fn status(&self) -> Result<Status, ClientError> {
         self.get("/status").await
     }
 
-    /// Gets a page from the first node that responds and reaches the Raft leader; if there is none,
-    /// from the first node that responds.
+    /// Fetches a resource from the first member that is in contact with the Raft leader. If there
+    /// is no such member, falls back to a possibly stale response from an isolated member.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let token = self.token()?;
         let tls = self.tls()?;
-        // For this page, the node has to wait for the repository.
+        // Listing backups can be slow, because the server has to query the repository.
         let limit = if path == "/backups" { REQUEST_TIMEOUT } else { PAGE_TIMEOUT };
         let mut errors = Vec::new();
         let mut isolated = None;
@@ -256,14 +259,14 @@ impl ApiClient {
                     if !is_isolated(&page) {
                         return parsed(address, serde_json::from_value(page));
                     }
-                    // A member that still has signs of a primary knows more than one without.
+                    // Among isolated members, prefer one that still sees evidence of a primary.
                     let is_cut_off = |page: &Value| page["verdict"] == "NO WRITES";
                     let knows_more = !is_cut_off(&page) && page["primary"].is_string();
                     if isolated.as_ref().is_none_or(|(_, first)| is_cut_off(first) && knows_more) {
                         isolated = Some((address, page));
                     }
                 }
-                // This node cannot tell now, and another one may.
+                // This member cannot serve the request right now, but another one might.
                 Ok(response) if [409, 503].contains(&response.status) => {
                     errors.push(refusal(address, response.status, &response.body).to_string());
                 }
@@ -278,9 +281,11 @@ impl ApiClient {
         parsed(address, serde_json::from_value(page))
     }
 
-    /// Sends a request to one node after the other until one returns its outcome. All nodes get the
-    /// same request ID, so a request is executed once. A request that does not go through Raft is
-    /// not repeated if it may have arrived.
+    /// Sends a request to each member in turn until one of them returns the outcome.
+    ///
+    /// Every attempt uses the same request ID, so the request is executed at most once. Requests
+    /// that bypass Raft are not deduplicated, and so are never retried if they might have been
+    /// delivered.
     pub async fn send_request(&self, request: impl Into<ApiRequest>) -> Result<Value, ClientError> {
         let request = request.into();
         let token = self.token()?;
@@ -289,7 +294,8 @@ impl ApiClient {
         let send = || self.send_once(&request, id, tls.as_ref(), token.as_deref());
         loop {
             match send().await {
-                // The first checkpoint of a switchover may take minutes.
+                // Keep waiting, because the checkpoint at the start of a switchover can take
+                // minutes.
                 Err(ClientError::Unknown(_))
                     if request.may_repeat && self.has_switchover().await => {}
                 result => return result,
@@ -302,7 +308,7 @@ impl ApiClient {
         self.status().await.is_ok_and(|status| status.switchover.is_some())
     }
 
-    /// Sends the request to one node after the other, until one returns its outcome.
+    /// Makes one pass over the members, stopping at the first definite outcome.
     async fn send_once(
         &self,
         request: &ApiRequest,
@@ -337,7 +343,7 @@ impl ApiClient {
                 },
                 Err(HttpError::NotSent(why)) => errors.push(why),
                 Err(HttpError::NoAnswer(why)) => {
-                    let why = format!("{why}; whether the request was executed is unknown");
+                    let why = format!("{why}; the request may or may not have been executed");
                     unknown = Some(ClientError::Unknown(why));
                 }
             }
@@ -348,8 +354,9 @@ impl ApiClient {
         Err(unknown.or(not_accepted).unwrap_or_else(|| no_response(&errors)))
     }
 
-    /// Sends a request to one node. If there are other nodes, `/liveness` is tried first: a frozen
-    /// node accepts connections without responding and would cost the whole timeout.
+    /// Sends a request to one member. If there are other members to try, `/liveness` is probed
+    /// first, because a frozen process still accepts connections and would use up the whole request
+    /// timeout.
     async fn send(
         &self,
         endpoint: &Endpoint,
@@ -386,7 +393,7 @@ impl ApiClient {
             }
             (None, None) => {
                 return Err(ClientError::Usage(format!(
-                    "https://{} needs the CA certificate of the cluster: --ca ca.crt",
+                    "https://{} requires the cluster's CA certificate; specify it with --ca ca.crt",
                     endpoint.address
                 )));
             }
@@ -401,7 +408,7 @@ impl ApiClient {
     }
 }
 
-/// `alice@host`. After `sudo`, the user who ran it.
+/// Identifies the caller as `user@host`. Under `sudo`, this is the user who invoked `sudo`.
 fn sender() -> String {
     let variables = ["SUDO_USER", "USER", "LOGNAME"];
     let user = variables.into_iter().find_map(|name| std::env::var(name).ok());
@@ -410,7 +417,7 @@ fn sender() -> String {
     format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
 }
 
-/// Reads an address. People also paste `http://host:8008/`.
+/// Parses an address, accepting URLs such as `http://host:8008/` as well as `host:port`.
 fn endpoint(address: &str) -> Endpoint {
     let address = address.trim().trim_end_matches('/');
     let secure = address.strip_prefix("https://");
@@ -421,12 +428,13 @@ fn endpoint(address: &str) -> Endpoint {
 fn parsed<T>(address: &str, read: serde_json::Result<T>) -> Result<T, ClientError> {
     read.map_err(|why| {
         ClientError::Refused(format!(
-            "cannot read the response of {address} ({why}); does it run another version?"
+            "could not parse the response from {address} ({why}); it may be running a different \
+             version of pg_replica"
         ))
     })
 }
 
-/// Whether the page comes from a member that does not reach the Raft leader.
+/// Whether the response came from a member that cannot reach the Raft leader.
 fn is_isolated(page: &Value) -> bool {
     page["raft_leader_unreachable"].is_string()
         || page.get("raft_leader").is_some_and(Value::is_null)
@@ -435,7 +443,7 @@ fn is_isolated(page: &Value) -> bool {
 fn no_response(errors: &[String]) -> ClientError {
     let errors = errors.join("; ");
     ClientError::Unreachable(format!(
-        "no node responds ({errors}); use --api HOST:PORT to name a running node"
+        "no member responded ({errors}); use --api HOST:PORT to specify a running member"
     ))
 }
 
@@ -443,7 +451,9 @@ fn refusal(address: &str, status: u16, body: &[u8]) -> ClientError {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     let why = match response.get("error").and_then(Value::as_str) {
         Some(why) => why.to_owned(),
-        None => format!("{address} returned HTTP status {status}; is it the API of pg_replica?"),
+        None => format!(
+            "{address} returned HTTP status {status}; check that this is pg_replica's API port"
+        ),
     };
     match status {
         504 => ClientError::Unknown(why),

@@ -1,11 +1,10 @@
-//! How a subcommand fails: with one sentence and an exit code.
+//! The error type returned by subcommands, consisting of a message and an exit code.
 
 use tokio::runtime::{Builder, Runtime};
 
 use crate::client::ClientError;
 use crate::config::ConfigError;
 
-/// Why a subcommand failed.
 #[derive(Debug)]
 pub(crate) struct CliError {
     pub(crate) message: String,
@@ -13,20 +12,20 @@ pub(crate) struct CliError {
 }
 
 impl CliError {
-    /// The arguments or the configuration are wrong.
+    /// Invalid arguments or configuration (exit code 2).
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self { message: message.into(), exit_code: 2 }
     }
 
-    /// Something failed on this host.
+    /// A failure on this host (exit code 1).
     pub(crate) fn failed(message: impl Into<String>) -> Self {
         Self { message: message.into(), exit_code: 1 }
     }
 }
 
 impl From<ConfigError> for CliError {
-    fn from(bad: ConfigError) -> Self {
-        Self::usage(bad.to_string())
+    fn from(error: ConfigError) -> Self {
+        Self::usage(error.to_string())
     }
 }
 
@@ -44,5 +43,5 @@ impl From<ClientError> for CliError {
 
 pub(crate) fn start_runtime(mut builder: Builder) -> Result<Runtime, CliError> {
     let runtime = builder.enable_all().build();
-    runtime.map_err(|why| CliError::failed(format!("cannot start the async runtime: {why}")))
+    runtime.map_err(|why| CliError::failed(format!("could not start the async runtime: {why}")))
 }

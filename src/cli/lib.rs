@@ -1,13 +1,13 @@
-//! The program `pg_replica`: its command line, and what puts a node and a real host together.
+//! The `pg_replica` binary: its command line, and the code that runs a node on a real host.
 //!
 //! - `commands`: one file for each subcommand
 //! - [`config`]: the configuration file
 //! - [`service`]: a complete node
-//! - [`client`]: a client of a cluster's HTTP interface
-//! - `container`: the entrypoint of the image, and the start of a member in plugin mode
-//! - [`demo`]: a cluster of three on this host
+//! - [`client`]: the HTTP API client
+//! - `container`: the container entrypoint, and member startup in plugin mode
+//! - [`demo`]: a three-member cluster on this host
 //! - `replacement`: the requests that replace a member
-//! - [`screen`]: what people see in a terminal
+//! - [`screen`]: terminal output
 
 pub mod client;
 mod commands;

@@ -1,6 +1,7 @@
-//! `pg_replica drill`: a crash and a switchover on a real cluster, while a client writes.
+//! `pg_replica drill`, which measures how a crash and a switchover affect a client of a live
+//! cluster.
 //!
-//! The client logs in with this member's certificate, so it needs no password and no access rule.
+//! The client logs in with this member's certificate, so no password or HBA rule has to be set up.
 #![allow(clippy::disallowed_methods, reason = "a drill uses real time and tasks")]
 
 use std::time::Duration;
@@ -30,9 +31,9 @@ const CREATE: &str = "create role replica_drill login; create schema authorizati
                       grant connect on database postgres to replica_drill";
 const DROP: &str = "do $$ begin drop owned by replica_drill cascade; drop role replica_drill; \
                     exception when undefined_object then end $$";
-/// How long the client writes before a fault, and after it.
+/// How long the client writes before and after each fault.
 const WRITE_FOR: Duration = Duration::from_secs(2);
-/// How long the cluster may take until it could survive the next fault.
+/// How long to wait for the cluster to become fault tolerant again.
 const HEAL_LIMIT: Duration = Duration::from_mins(5);
 const SQL_LIMIT: Duration = Duration::from_secs(40);
 
@@ -60,15 +61,16 @@ impl DrillArgs {
             let is_here = |status: &Status| {
                 status.members.iter().any(|it| it.is_primary && it.number == loaded.config.member)
             };
-            let elsewhere =
-                || CliError::usage(format!("run this on the primary's host, {primary}"));
+            let elsewhere = || {
+                CliError::usage(format!("the drill must be run on the primary's host, {primary}"))
+            };
             let instance = match instance {
                 Some(instance) if is_here(&status) => instance,
                 _ => return Err(elsewhere()),
             };
             warn_of_unlogged_tables(&status, "the drill");
             confirm(&question, self.yes)?;
-            // The answer may have taken long.
+            // Check again, because the cluster may have changed while the prompt was waiting.
             let status = require_healthy(&client).await?;
             if !is_here(&status) {
                 return Err(elsewhere());
@@ -107,7 +109,8 @@ async fn drill(client: &ApiClient, instance: &PostgresInstance, status: &Status)
         .port(instance.port)
         .user(NODE_ROLE)
         .dbname("postgres");
-    // The socket of PostgreSQL has another number. A second drill finds this one in use.
+    // The router's socket uses port number 1 to avoid clashing with PostgreSQL's socket. The fixed
+    // name also prevents concurrent drills, because the second drill finds the socket in use.
     let mut routed = Config::new();
     routed.host_path(instance.socket_directory()).port(1).user(DRILL_ROLE).dbname("postgres");
     routed.options("-c search_path=replica_drill");
@@ -132,11 +135,11 @@ async fn drill(client: &ApiClient, instance: &PostgresInstance, status: &Status)
             kill_server_blocking(&instance.data, KillReason::SimulatedCrash);
             Ok(())
         };
-        let lost = measure("crash of PostgreSQL", crash, client, &routed).await?;
+        let lost = measure("PostgreSQL crash", crash, client, &routed).await?;
         let switchover = switch_over(client, None);
         match lost + measure("switchover", switchover, client, &routed).await? {
             0 => Ok(()),
-            _ => Err(anyhow!("acknowledged rows were lost; the mode is {}", status.mode)),
+            _ => Err(anyhow!("acknowledged rows were lost in {} mode", status.mode)),
         }
     };
     let result = tokio::select! {
@@ -160,7 +163,7 @@ async fn switch_over(client: &ApiClient, candidate: Option<String>) -> Result<()
     Ok(())
 }
 
-/// Makes this host's member the `primary` again, and drops the drill's role and table.
+/// Switches back to the original `primary`, and drops the drill's role and table.
 async fn clean_up(client: &ApiClient, primary: Option<String>, local: &Config) -> Result<()> {
     let status = can_stop::wait(client, None, SQL_LIMIT).await?;
     if status.primary != primary {
@@ -169,7 +172,7 @@ async fn clean_up(client: &ApiClient, primary: Option<String>, local: &Config) -
     execute(local, DROP).await
 }
 
-/// Prints what a client notices of the fault, and returns the number of lost rows.
+/// Injects the fault, prints its effect on a client, and returns the number of lost rows.
 async fn measure(
     name: &str,
     fault: impl Future<Output = Result<()>>,

@@ -1,5 +1,5 @@
-//! The role, database and table that the writers of the demo and of `chaos` use, and an event log
-//! for the example in `src/events/`.
+//! Sets up the role, database and table used by the demo and `chaos` writers, plus an event log for
+//! the example in `src/events/`.
 
 use std::os::unix::net;
 use std::path::Path;
@@ -13,9 +13,11 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_postgres::{Client, Config, Error, NoTls};
 
-/// Creates them on a primary, if they do not exist. The connection uses the server's Unix socket in
-/// the directory `socket`. `superuser` is a role that needs no password there, and the account that
-/// has to connect for it, unless that is this one.
+/// Creates the demo's role, database and table on a primary, unless they already exist.
+///
+/// The connection uses the Unix socket in the directory `socket`. `superuser` consists of a role
+/// that can log in there without a password, and the OS account to connect as (`None` for the
+/// current account).
 pub async fn create_demo_database(
     socket: &Path,
     port: u16,
@@ -33,7 +35,8 @@ pub async fn create_demo_database(
     }
     let exists = format!("select from pg_database where datname = '{role}'");
     if !has_rows(&postgres, &exists).await? {
-        // Without a time limit: it copies a directory and waits for a checkpoint.
+        // No timeout here, because CREATE DATABASE copies a directory and may wait for a
+        // checkpoint.
         let create = format!("create database {role} owner {role}");
         postgres.batch_execute(&create).await.context("could not create the demo database")?;
     }
@@ -53,14 +56,15 @@ async fn connect(
     database: &str,
     (role, account): (&str, Option<&Account>),
 ) -> Result<Client> {
-    // The server sees the account of the thread that connects.
+    // Peer authentication uses the credentials of the connecting thread, so switch accounts in a
+    // temporary thread.
     let open = || {
         account.map(Account::assume).transpose()?;
         let stream = net::UnixStream::connect(socket.join(format!(".s.PGSQL.{port}")))?;
         stream.set_nonblocking(true).map(|()| stream)
     };
     let stream: io::Result<_> =
-        thread::scope(|scope| scope.spawn(open).join()).expect("it does not panic");
+        thread::scope(|scope| scope.spawn(open).join()).expect("connecting does not panic");
     let stream =
         stream.and_then(UnixStream::from_std).context("could not connect to PostgreSQL")?;
     let mut config = Config::new();

@@ -1,4 +1,4 @@
-//! What can be broken from the keyboard, and the sentence that says what came of it.
+//! The faults that can be injected from the keyboard, and the messages describing their outcome.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use super::nodes::{DATA, DemoCluster};
 use super::processes::signal_member;
 use super::writer::{OUTAGE_MIN, WriteResults};
 
-/// Clients have to write for so long after an outage before it counts as over.
+/// An outage is considered over once writes have been succeeding for this long.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-/// If writes have not stopped within this time, the fault did not interrupt the clients.
+/// If no outage starts within this time, we conclude that the fault did not affect the clients.
 const OUTAGE_WAIT: Duration = Duration::from_secs(4);
 
-/// What a key does to the primary.
+/// An action against the primary, triggered by a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub(super) enum DemoFault {
     KillPostgres,
@@ -40,7 +40,7 @@ impl DemoFault {
         }
     }
 
-    /// What the key does, for the last line of the screen.
+    /// The key's label in the legend at the bottom of the screen.
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::KillPostgres => "kill the primary's PostgreSQL",
@@ -56,21 +56,21 @@ impl DemoFault {
         match self {
             Self::KillPostgres => format!("You killed PostgreSQL on the primary {node}."),
             Self::KillMachine => {
-                format!("You killed PostgreSQL, the node and its guard on the primary {node}.")
+                format!("You killed PostgreSQL, pg_replica and the guard on the primary {node}.")
             }
-            Self::Freeze => format!("You froze all processes of the primary {node}."),
+            Self::Freeze => format!("You froze all processes on the primary {node}."),
             Self::CutOff => format!("You cut the primary {node} off from the network."),
-            Self::FillDisk => format!("You filled the disk of the primary {node}."),
+            Self::FillDisk => format!("You filled the disk on the primary {node}."),
             Self::SwitchOver => format!("You requested a switchover from {node}."),
         }
     }
 
-    /// Whether it lasts until it is undone.
+    /// Whether the fault stays in effect until the user undoes it.
     fn is_persistent(self) -> bool {
         matches!(self, Self::Freeze | Self::CutOff | Self::FillDisk)
     }
 
-    /// Causes the fault. Without `active`, it undoes a fault that lasts.
+    /// Injects the fault if `active` is true, and otherwise undoes a persistent fault.
     async fn set(self, cluster: &DemoCluster, member: usize, active: bool) -> Result<()> {
         let directory = cluster.directory_of(member);
         let data = directory.join(DATA);
@@ -87,7 +87,7 @@ impl DemoFault {
     }
 }
 
-/// A fault that was caused from the keyboard.
+/// An injected fault and its measured effect on the clients.
 #[derive(Debug)]
 pub(super) struct Experiment {
     fault: DemoFault,
@@ -97,12 +97,12 @@ pub(super) struct Experiment {
     outages_before: usize,
     errors_before: u64,
     undone: bool,
-    /// The result, once there is one.
+    /// A description of the outcome, set by `conclude`.
     outcome: Option<String>,
 }
 
 impl Experiment {
-    /// Breaks something on the primary. An error says why that is not possible.
+    /// Injects a fault on the primary. Errors are shown to the user as the reason for refusing.
     pub(super) async fn begin(
         fault: DemoFault,
         cluster: &DemoCluster,
@@ -133,7 +133,7 @@ impl Experiment {
         })
     }
 
-    /// Whether the fault lasts until `undo`.
+    /// Whether the fault is still in effect.
     pub(super) fn can_be_undone(&self) -> bool {
         !self.undone
     }
@@ -144,8 +144,8 @@ impl Experiment {
         Ok(())
     }
 
-    /// Whether it is time to count the rows: clients write again, or never stopped. `polled_at`:
-    /// when the nodes were asked for the primary.
+    /// Whether writes have resumed (or never stopped), so that the outcome can be reported. The
+    /// status, fetched at `polled_at`, must also be recent, because the outcome names the primary.
     pub(super) fn is_over(&self, results: &WriteResults, polled_at: Option<Instant>) -> bool {
         let is_outdated = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= SETTLE_TIME);
         let waits = results.since_last >= OUTAGE_MIN || is_outdated;
@@ -155,7 +155,7 @@ impl Experiment {
         self.outcome.is_none() && !waits && enough
     }
 
-    /// Sets the result. `lost`: the acknowledged rows that are gone.
+    /// Records the outcome. `lost` is the number of acknowledged rows that are now missing.
     pub(super) fn conclude(
         &mut self,
         results: &WriteResults,
@@ -165,45 +165,42 @@ impl Experiment {
         let outages = results.outages.get(self.outages_before..).unwrap_or_default();
         let total: Duration = outages.iter().sum();
         let time = if outages.is_empty() {
-            "Clients could write all the time.".to_owned()
+            "Writes were not interrupted.".to_owned()
         } else {
-            format!("Nobody could write for {:.1} s.", total.as_secs_f64())
+            format!("Writes stopped for {:.1} s.", total.as_secs_f64())
         };
         let who = match primary {
             Some(primary) if primary == self.node => format!("{primary} is still the primary"),
             Some(primary) => format!("{primary} is the new primary"),
-            None => "there is no primary now".into(),
+            None => "There is currently no primary".into(),
         };
         let rows = match lost {
-            Ok(0) => "and no acknowledged row was lost.".to_owned(),
+            Ok(0) => "and no acknowledged rows were lost.".to_owned(),
             Ok(lost) => format!("and {lost} acknowledged rows were lost."),
             Err(why) => format!("and the rows could not be counted: {why:#}."),
         };
         let errors = match results.errors - self.errors_before {
-            0 => "No client got an error.".to_owned(),
-            1 => "The clients got 1 error.".to_owned(),
-            errors => format!("The clients got {errors} errors."),
+            0 => "The clients saw no errors.".to_owned(),
+            1 => "The clients saw 1 error.".to_owned(),
+            errors => format!("The clients saw {errors} errors."),
         };
         self.outcome = Some(format!("{time} {who}, {rows} {errors}"));
     }
 
-    /// What happened, in words.
+    /// Describes the fault and its outcome so far.
     pub(super) fn text(&self, results: &WriteResults, primary: Option<&str>) -> String {
         let outcome = match &self.outcome {
             Some(outcome) => outcome.clone(),
             None if results.since_last >= OUTAGE_MIN => {
-                format!(
-                    "Nobody has been able to write for {:.1} s.",
-                    results.since_last.as_secs_f64()
-                )
+                format!("Writes have been blocked for {:.1} s.", results.since_last.as_secs_f64())
             }
             None => "Waiting for the result…".to_owned(),
         };
         let outcome = match (self.undone, self.fault) {
             (true, _) => outcome,
             (false, DemoFault::FillDisk) if primary == Some(&self.node) => format!(
-                "{outcome} pg_replica does not fail over when a disk is full: standbys hold the \
-                 same data, so their disks are usually almost full, too. Press u to free the space."
+                "{outcome} If the disk stays full and the standbys have enough space, pg_replica \
+                 will switch over. Press u to free the space."
             ),
             (false, _) => format!("{outcome} Press u to undo it."),
         };

@@ -1,9 +1,7 @@
-//! What the demo needs to cut a member off and to fill its disk: a network and a disk for each
-//! member.
+//! Per-member networks and disks, which let the demo partition a member or fill its disk.
 //!
-//! Every member gets a network namespace, all of them are connected by a bridge, and its files are
-//! on a small disk in memory. That needs root. Without it, the members share the host's loopback
-//! interface.
+//! Each member gets a network namespace attached to a shared bridge, and a small tmpfs for its
+//! files. This requires root. An unprivileged demo uses the host's loopback interface instead.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,23 +13,22 @@ use rustix::fs::statvfs;
 
 use super::lines::binary_path;
 
-/// The prefix of the names of all namespaces; the process ID of the demo follows.
+/// Namespace names start with this prefix, followed by the demo's process ID.
 const PREFIX: &str = "pgd";
-/// The size of a member's disk.
 const DISK_SIZE: &str = "1g";
-/// How often to try to make a disk as small as its content, while somebody writes to it.
+/// Shrinking a disk to its used size races with concurrent writes, so it may take several attempts.
 const RESIZE_ATTEMPTS: u32 = 20;
 
-/// The networks and disks of the members.
+/// The members' network namespaces and disks, which are removed on drop.
 pub(super) struct Lab {
-    /// The prefix of its namespaces, and the name of the host's own link.
+    /// Used both as the namespace prefix and as the name of the host's network interface.
     name: String,
     subnet: String,
     disks: Vec<PathBuf>,
 }
 
 impl Lab {
-    /// Builds it for members with these directories. An error says why this host cannot have it.
+    /// Creates a namespace for each member, and mounts a tmpfs on each of the given directories.
     pub(super) fn build(directories: &[PathBuf]) -> Result<Self> {
         if !rustix::process::geteuid().is_root() {
             bail!(
@@ -41,7 +38,7 @@ impl Lab {
         }
         remove_abandoned();
         let process = std::process::id();
-        // Another demo may run at the same time.
+        // Derive the subnet from the process ID, because several demos may be running at once.
         let subnet = format!("10.{}.{}", 200 + process / 256 % 50, process % 256);
         let mut lab = Self { name: format!("{PREFIX}{process}"), subnet, disks: Vec::new() };
         lab.create(directories).context("could not set up network namespaces and disks")?;
@@ -85,25 +82,24 @@ impl Lab {
         format!("{}-n{member}", self.name)
     }
 
-    /// The IP address of a member.
     pub(super) fn address(&self, member: usize) -> String {
         format!("{}.{member}", self.subnet)
     }
 
-    /// Makes the program start in the network of a member.
+    /// Returns a command that runs `program` in the member's network namespace.
     pub(super) fn command(&self, member: usize, program: &Path) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace(member)]).arg(program);
         command
     }
 
-    /// Cuts the link of a member, or connects it again.
+    /// Brings the member's network link up or down.
     pub(super) fn set_link(&self, member: usize, up: bool) -> Result<()> {
         let state = if up { "up" } else { "down" };
         ip(&format!("-n {} link set m{member} {state}", self.switch()))
     }
 
-    /// Makes the disk of a member so small that it is full, or gives it its size again.
+    /// Simulates a full disk by shrinking it to its used size, or restores its original size.
     pub(super) fn set_disk_full(&self, member: usize, full: bool) -> Result<()> {
         let disk = &self.disks[member - 1];
         let resize = |size: &str| {
@@ -118,7 +114,7 @@ impl Lab {
             let usage = statvfs(disk).context("could not determine the disk usage")?;
             let used_bytes = (usage.f_blocks - usage.f_bfree) * usage.f_frsize;
             resized = resize(&used_bytes.to_string());
-            // Otherwise more was written in between.
+            // The remount fails if more data has been written since `statvfs`.
             if resized.is_ok() {
                 break;
             }
@@ -134,19 +130,20 @@ impl Drop for Lab {
     }
 }
 
-/// Removes the disk of a member, if it had one.
+/// Unmounts a member's disk. Errors are ignored, because the member may not have its own disk.
 pub(super) fn unmount(disk: &Path) {
     let _ = run(Command::new("umount").arg("--lazy").arg(disk));
 }
 
-/// Removes the namespaces with this prefix. A link disappears with either end.
+/// Removes the namespaces with this prefix. This also removes the host's interface, because the
+/// kernel destroys a veth pair when either end is deleted.
 fn remove(name: &str) {
     for namespace in namespaces().filter(|known| known.starts_with(&format!("{name}-"))) {
         let _ = ip(&format!("netns delete {namespace}"));
     }
 }
 
-/// A demo that was killed cannot remove its networks.
+/// Removes the namespaces left behind by demos that were killed.
 fn remove_abandoned() {
     let names = namespaces().filter_map(|known| {
         let process = known.strip_prefix(PREFIX)?.split_once('-')?.0.to_owned();
@@ -161,7 +158,6 @@ fn namespaces() -> impl Iterator<Item = String> {
     entries.filter_map(|entry| entry.file_name().into_string().ok())
 }
 
-/// Runs `ip` with these arguments.
 fn ip(arguments: &str) -> Result<()> {
     run(Command::new("ip").args(arguments.split(' ')))
 }

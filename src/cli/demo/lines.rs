@@ -1,5 +1,4 @@
-//! What the demo prints without a terminal: the members, the results of the writers, and commands
-//! to try.
+//! The demo's non-interactive output: cluster status, write statistics and commands to try.
 
 use anyhow::{Result, bail};
 use pg_replica_node::api::Status;
@@ -10,11 +9,11 @@ use crate::screen::{Palette, print, status_text};
 use super::nodes::{DemoCluster, DemoUser};
 use super::writer::WriteResults;
 
-/// How many outages are listed.
+/// Only this many of the most recent outages are listed.
 const OUTAGES_SHOWN: usize = 6;
 
-/// Outside of a terminal the text is printed again only if one of these changes: the elected
-/// primary, the epoch, the number of outages, and how many members run as primary.
+/// The elected primary, the epoch, the number of outages, and the number of members running as
+/// primary. The status is printed again only when one of these changes.
 type PrintedState = (Option<String>, u64, Option<usize>, usize);
 
 #[derive(Default)]
@@ -42,7 +41,7 @@ impl Lines {
         self.last_printed = state;
         let directory = cluster.directory().display();
         let mut text = format!(
-            "Demo of pg_replica: three nodes with {} in {directory}\n\n{}",
+            "pg_replica demo: three members running {} in {directory}\n\n{}",
             cluster.installation(),
             status_text(status, Palette::Plain)
         );
@@ -56,7 +55,7 @@ impl Lines {
     }
 }
 
-/// Prints the final result. Lost rows are an error.
+/// Prints the final results, and fails if any rows were lost.
 pub(super) fn print_result(results: &WriteResults, as_json: bool) -> Result<()> {
     let WriteResults { acknowledged, lost, outages, errors, .. } = results;
     if as_json {
@@ -77,7 +76,7 @@ pub(super) fn print_result(results: &WriteResults, as_json: bool) -> Result<()> 
 fn summary(results: &WriteResults) -> String {
     let WriteResults { acknowledged, rate, since_last, outages, lost, errors, .. } = results;
     let now = if since_last.as_millis() > 250 {
-        format!("no commit for {:.1} s", since_last.as_secs_f64())
+        format!("no commits for {:.1} s", since_last.as_secs_f64())
     } else {
         format!("{rate} commits per second")
     };
@@ -88,7 +87,7 @@ fn summary(results: &WriteResults) -> String {
     let outages = match (shown.is_empty(), hidden) {
         (true, _) => "none".to_owned(),
         (false, 0) => shown.join(", "),
-        (false, hidden) => format!("{hidden} earlier ones, {}", shown.join(", ")),
+        (false, hidden) => format!("{hidden} earlier, then {}", shown.join(", ")),
     };
     format!(
         "Writers: {now}; {acknowledged} rows acknowledged{lost}; outages: {outages}; \
@@ -102,12 +101,12 @@ pub(super) fn connection_string(cluster: &DemoCluster) -> String {
     format!("postgresql://{role}:{password}@127.0.0.1:{}/{role}", cluster.router_port())
 }
 
-/// The path of this program, for a command that the user can copy.
+/// The path of the running binary, for use in commands that the user can copy and paste.
 pub(super) fn binary_path() -> String {
     std::env::current_exe().map_or_else(|_| "pg_replica".into(), |path| path.display().to_string())
 }
 
-/// Commands that can be copied to another terminal, in any directory.
+/// Suggests commands to paste into another terminal. They work from any directory.
 fn hints(cluster: &DemoCluster, status: &Status) -> String {
     let url = connection_string(cluster);
     let primary = status.primary.clone().unwrap_or_else(|| "n1".into());
@@ -118,16 +117,17 @@ fn hints(cluster: &DemoCluster, status: &Status) -> String {
     let token = cluster.token_file();
     let token = token.display();
     format!(
-        "\nTry this in another terminal:\n\n\
+        "\n\
+         Try this in another terminal:\n\n\
          # Connect through the router; the session survives the commands below\n\
          psql '{url}'\n\
          # Kill PostgreSQL on the primary {primary}\n\
          kill -9 $(head -1 {directory}/state/data/postmaster.pid)\n\
-         # Kill node, guard and PostgreSQL of {primary}; the demo restarts them after 5 s\n\
+         # Kill all of {primary}'s processes; the demo restarts them after 5 s\n\
          pkill -9 -f {directory}/\n\
          # Make another member the primary\n\
          {program} switchover --yes --api {api} --token-file {token}\n\
-         # Can n2 take over?\n\
+         # Check whether n2 can take over\n\
          {program} explain n2 --api {api}\n\n\
          Ctrl-C stops the demo and deletes its directory.\n"
     )

@@ -1,10 +1,10 @@
-//! The demo: a three-node cluster with PostgreSQL on this host, in a temporary directory.
+//! The demo, which runs a three-member cluster in a temporary directory on this host.
 //!
-//! `nodes` starts the nodes as separate processes, like a service manager does; `lab` gives them
-//! networks and disks of their own, if this host allows it. `writer` runs clients that write all
-//! the time, through a router, and measure every outage. In a terminal, `faults` breaks something
-//! when a key is pressed, and says what came of it; elsewhere, `lines` prints what changes. When
-//! the demo ends, for any reason, its nodes end as well.
+//! `nodes` runs each member as a separate process, as a service manager would, and `lab` gives each
+//! member its own network and disk where the host allows it. `writer` runs clients that write
+//! continuously through a router and measure every outage. On a terminal, `faults` injects a fault
+//! on a key press and reports the outcome. Without a terminal, `lines` prints the status whenever
+//! it changes. The nodes always exit with the demo, even if the demo is killed.
 #![allow(clippy::disallowed_methods, reason = "the demo uses real time and tasks")]
 
 mod database;
@@ -39,7 +39,7 @@ use nodes::DemoCluster;
 use poller::{Polled, Poller};
 use writer::{WriteResults, Writers};
 
-/// How often the screen changes. One column of the chart is one interval.
+/// The screen refresh interval, which is also the time covered by one column of the chart.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How long the cluster may take to elect its first primary.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,17 +49,17 @@ const WRITERS: u32 = 4;
 /// The arguments of `pg_replica demo`.
 #[derive(Clone, Copy, clap::Args)]
 pub(crate) struct DemoArgs {
-    /// Stop after N seconds of writing, count the rows, and fail if an acknowledged row is lost.
+    /// Stop after writing for N seconds, and fail if any acknowledged row is missing.
     #[arg(long, value_name = "N")]
     seconds: Option<u64>,
-    /// Replication mode: with `quorum-sync` a commit waits for a standby, with `async` it does not.
+    /// Replication mode. Commits wait for a standby in `quorum-sync` mode, but not in `async` mode.
     #[arg(long, value_name = "MODE", default_value_t = Mode::default())]
     mode: Mode,
-    /// Number of clients that write all the time.
+    /// Number of clients that write continuously.
     #[arg(long, value_name = "N", default_value_t = WRITERS)]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=64))]
     writers: u32,
-    /// At the end, print the acknowledged rows, the lost rows and the outages as JSON.
+    /// Print the final results (acknowledged rows, lost rows and outages) as JSON.
     #[arg(long, requires = "seconds")]
     json: bool,
 }
@@ -99,7 +99,7 @@ async fn run(options: DemoArgs) -> Result<()> {
     result
 }
 
-/// The clients of the demo, and what they saw.
+/// The state of a running demo, including its clients and their measurements.
 struct DemoRun {
     options: DemoArgs,
     started: Instant,
@@ -108,9 +108,9 @@ struct DemoRun {
     chart: Chart,
     outages_drawn: usize,
     experiment: Option<Experiment>,
-    /// How many rows were lost until the last fault.
+    /// The total number of rows lost in earlier faults.
     lost_before: u64,
-    /// Why the last key did nothing.
+    /// Why the last key press was rejected. Empty if it was accepted.
     refusal: String,
 }
 
@@ -186,7 +186,7 @@ impl DemoRun {
         Ok(())
     }
 
-    /// Breaks something, or undoes it.
+    /// Handles a key press by injecting a fault or undoing the active fault.
     async fn press(
         &mut self,
         key: char,
@@ -203,7 +203,7 @@ impl DemoRun {
                     self.refusal = format!("{error:#}");
                 }
             } else if fault.is_some() {
-                self.refusal = "First press u to undo the last fault.".into();
+                self.refusal = "Press u to undo the current fault first.".into();
             }
             return;
         }
@@ -214,14 +214,14 @@ impl DemoRun {
         }
     }
 
-    /// Counts the rows once clients write again after a fault.
+    /// Checks for lost rows once writes have resumed after a fault.
     async fn conclude(&mut self, results: &WriteResults, polled: &Polled) {
         let Some(writers) = &self.writers else { return };
         let Some(last) = &mut self.experiment else { return };
         if !last.is_over(results, polled.at) {
             return;
         }
-        // What earlier faults have lost is not counted again.
+        // Do not attribute rows lost in earlier faults to this one.
         let lost = writers
             .count_lost()
             .await
@@ -260,7 +260,7 @@ impl DemoRun {
         keys.push(('q', "quit".into()));
         let page = cluster.api_addresses().swap_remove(0);
         let hint = format!(
-            "In a browser: http://{page}/ (token: {})\nTo write yourself: psql '{}'",
+            "In a browser: http://{page}/ (token: {})\nTo connect: psql '{}'",
             cluster.token(),
             lines::connection_string(cluster)
         );
@@ -276,11 +276,12 @@ impl DemoRun {
     }
 }
 
-/// Creates the role and the database of the demo once all standbys stream; `None` until then.
+/// Creates the demo role and database. Returns `None` if the cluster is not ready yet.
 async fn create_database(cluster: &DemoCluster, status: Option<&Status>) -> Option<()> {
     let members = &status?.members;
     let primary = members.iter().find(|member| member.is_primary)?;
-    // Before that, a commit may wait for a standby's first copy, which would look like an outage.
+    // Wait until all standbys are streaming. Otherwise a commit could block on a standby's initial
+    // base backup, which would look like an outage.
     if members.iter().any(|member| !member.is_primary && member.state != PostgresState::Streaming) {
         return None;
     }

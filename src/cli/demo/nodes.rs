@@ -1,4 +1,4 @@
-//! The three nodes of the demo: their directory, configuration files and processes.
+//! Creates, supervises and cleans up the demo's three nodes.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -28,50 +28,51 @@ use super::lab::{Lab, unmount};
 use super::processes::kill_member;
 
 const MEMBERS: usize = 3;
-/// The data directory, in a member's directory.
+/// The data directory, relative to the member's directory.
 pub(super) const DATA: &str = "state/data";
-/// The name of the demo's directory, before the process ID.
+/// The demo's directory name is this prefix followed by the process ID.
 const DIRECTORY_PREFIX: &str = "pg_replica-demo-";
-/// How long a killed node stays down, so that its failover can be watched.
+/// How long a killed node stays down, which gives the user time to watch the failover.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How long the nodes may take to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The PostgreSQL role for the writers and for the user of the demo.
+/// The PostgreSQL login shared by the writers and the person running the demo.
 #[derive(Clone, Debug)]
 pub(super) struct DemoUser {
     pub(super) role: String,
     pub(super) password: String,
 }
 
-/// The cluster of the demo.
+/// The running cluster. Dropping it kills all of its processes and deletes its files.
 pub(super) struct DemoCluster {
     directory: PathBuf,
     installation: Installation,
     mode: Mode,
-    /// The account that the nodes become; `None` if the demo does not run as root.
+    /// The OS account that the nodes switch to, or `None` if the demo is not running as root.
     account: Option<Account>,
     nodes: Vec<DemoNode>,
-    /// The API token of the cluster.
+    /// The token for the HTTP API.
     token: String,
     user: DemoUser,
     router_port: u16,
-    /// The members' own networks and disks, or why there are none.
+    /// The per-member networks and disks, or the reason why they are unavailable.
     lab: Result<Lab>,
 }
 
 struct DemoNode {
     number: usize,
-    /// The address of its HTTP interface.
+    /// The HTTP API address.
     api: String,
-    /// The address of its PostgreSQL.
+    /// PostgreSQL's host and port.
     postgres: (String, u16),
     directory: PathBuf,
     process: Supervised,
 }
 
 enum Supervised {
-    /// The node shuts down when its standard input is closed, and so also when the demo is killed.
+    /// The node shuts down when its standard input is closed, which happens even if the demo is
+    /// killed.
     Running(Child, Option<ChildStdin>),
     DiedAt(Instant),
 }
@@ -79,7 +80,7 @@ enum Supervised {
 impl DemoCluster {
     /// Creates the directory and starts the nodes in it.
     ///
-    /// With `with_lab`, the members get networks and disks of their own, if this host allows it.
+    /// If `with_lab` is set and the host allows it, each member gets its own network and disk.
     pub(super) fn start(mode: Mode, with_lab: bool) -> Result<Self> {
         let installation = Installation::find_any().map_err(|_| missing_postgres())?;
         installation.require_extension()?;
@@ -200,12 +201,13 @@ impl DemoCluster {
         &self.user
     }
 
-    /// The port on 127.0.0.1 at which clients reach the router.
+    /// The router's listening port on 127.0.0.1.
     pub(super) fn router_port(&self) -> u16 {
         self.router_port
     }
 
-    /// Starts the router as a task of this process. The first node must have written its files.
+    /// Starts the router as a task in this process. The first node must already have written the CA
+    /// certificate.
     pub(super) async fn start_router(&self) -> Result<()> {
         let [ca, ..] = ServerTls::files(&self.directory_of(1).join("state/home"));
         let listen = format!("127.0.0.1:{}", self.router_port).parse::<Address>();
@@ -228,12 +230,12 @@ impl DemoCluster {
         self.directory.join(format!("n{member}"))
     }
 
-    /// The members' own networks and disks. An error says why there are none.
+    /// Returns the per-member networks and disks, or an error explaining why they are unavailable.
     pub(super) fn lab(&self) -> Result<&Lab> {
         self.lab.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 
-    /// Requests a switchover, and does not wait for its end.
+    /// Requests a switchover without waiting for it to finish.
     pub(super) async fn switch_over(&self) -> Result<()> {
         let token_file = Some(self.token_file());
         let client = ApiClient::new(&ApiArgs {
@@ -250,13 +252,13 @@ impl DemoCluster {
         self.nodes.iter().map(|node| node.api.clone()).collect()
     }
 
-    /// The directory of the private socket of a member's PostgreSQL, and its port.
+    /// Returns the private socket directory and port of a member's PostgreSQL server.
     pub(super) fn socket_of(&self, name: &str) -> Option<(PathBuf, u16)> {
         let node = self.nodes.iter().find(|node| format!("n{}", node.number) == name)?;
         Some((node.directory.join("state/home/socket"), node.postgres.1))
     }
 
-    /// Restarts killed nodes after a while, like a service manager.
+    /// Restarts dead nodes after a delay, as a service manager would.
     pub(super) fn restart_dead_nodes(&mut self) -> Result<()> {
         for index in 0..self.nodes.len() {
             let node = &mut self.nodes[index];
@@ -297,7 +299,7 @@ impl DemoCluster {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)
-            // In a process group of its own the node does not get the Ctrl-C that ends the demo.
+            // Use a separate process group, so that Ctrl-C reaches only the demo.
             .process_group(0)
             .spawn()?;
         let stdin = child.stdin.take();
@@ -328,7 +330,7 @@ impl DemoCluster {
         self.kill_and_delete();
     }
 
-    /// Kills what is still running, including PostgreSQL.
+    /// Kills any remaining processes, including PostgreSQL, and deletes the demo's directory.
     fn kill_and_delete(&mut self) {
         for node in &mut self.nodes {
             if let Supervised::Running(child, _) = &mut node.process {
@@ -366,7 +368,7 @@ fn write_secret(path: &Path, secret: &str) -> io::Result<()> {
     writeln!(file, "{secret}")
 }
 
-/// A demo that was killed cannot delete its directory.
+/// Cleans up after earlier demos that were killed before they could do so themselves.
 fn remove_directories_of_killed_demos() {
     let Ok(entries) = fs::read_dir(std::env::temp_dir()) else { return };
     for entry in entries.flatten() {
@@ -376,7 +378,7 @@ fn remove_directories_of_killed_demos() {
             continue;
         };
         let alive = Path::new("/proc").join(number).exists();
-        // Everybody can create such a directory.
+        // Any user can create a directory with this name, so only touch our own.
         let is_own = entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw());
         if number.parse::<u32>().is_err() || alive || !is_own {
             continue;

@@ -1,5 +1,5 @@
-//! Asks the nodes for the status and the latest events all the time, so that the screen never waits
-//! for a node that is frozen or cut off.
+//! Polls the nodes for status and recent events in the background, so that drawing the screen never
+//! blocks on a frozen or partitioned node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,10 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_millis(900);
 const EVENTS: &str = "/events?limit=20";
 
-/// What the nodes said last.
+/// The result of the most recent poll.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Polled {
-    /// When they were asked.
+    /// When the poll started.
     pub(super) at: Option<Instant>,
     pub(super) status: Option<Status>,
     pub(super) events: Vec<String>,
@@ -37,7 +37,7 @@ impl Polled {
 
 pub(super) struct Poller {
     latest: Arc<Mutex<Polled>>,
-    #[expect(dead_code, reason = "it ends when it is dropped")]
+    #[expect(dead_code, reason = "dropping the handle aborts the task")]
     task: AbortOnDropHandle<()>,
 }
 
@@ -60,8 +60,8 @@ impl Poller {
     }
 }
 
-/// The status from the node that knows the newest epoch. Among those, a node that reaches the Raft
-/// leader is preferred.
+/// Returns the status from the node with the highest epoch. In a tie, a node that can reach the
+/// Raft leader wins.
 async fn poll(addresses: &[String]) -> Polled {
     let at = Some(Instant::now());
     let responses =
@@ -75,7 +75,7 @@ async fn poll(addresses: &[String]) -> Polled {
     Polled { at, status: Some(status), events: events.iter().map(event_line).collect() }
 }
 
-/// Asks one node. The timeout includes the connection, which a node without network never accepts.
+/// Queries one node. The timeout also covers connecting, which hangs if the node is partitioned.
 async fn get<T: DeserializeOwned>(address: &str, path: &str) -> Option<T> {
     let response = timeout(TIMEOUT, HttpRequest::get(path).send(address, None, TIMEOUT)).await;
     serde_json::from_slice(&response.ok()?.ok()?.body).ok()

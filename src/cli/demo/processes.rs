@@ -1,5 +1,5 @@
-//! Finds and signals the processes of a member on this host, for the demo and for the tests. It
-//! reads `/proc` itself, because a host with only Rust and a C compiler has no `pgrep`.
+//! Finds and signals a member's local processes, for the demo and the tests. This module reads
+//! `/proc` directly, because a minimal build host may not have `pgrep`.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,8 @@ use pg_replica_host::guard::{command_line, server_processes};
 use pg_replica_host::postgres::{KillReason, kill_server_blocking};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The processes whose command line names something in `directory`, each with that line.
+/// Returns the PID and command line of every process whose command line contains a path under
+/// `directory`.
 #[must_use]
 pub fn processes_in(directory: &Path) -> Vec<(Pid, String)> {
     let path = format!("{}/", directory.display());
@@ -20,19 +21,20 @@ pub fn processes_in(directory: &Path) -> Vec<(Pid, String)> {
     all.filter(|(_, line)| line.contains(&path)).collect()
 }
 
-/// Sends a signal to the node, the guard and PostgreSQL of the member that has all its files in
-/// `directory`. `data` is its data directory.
+/// Signals a member's node, guard and PostgreSQL processes. `directory` contains all of the
+/// member's files, and `data` is its data directory.
 pub fn signal_member(directory: &Path, data: &Path, signal: Signal) {
     let named: Vec<Pid> = processes_in(directory).into_iter().map(|(pid, _)| pid).collect();
     let server = server_processes(data).unwrap_or_default();
-    // The postmaster's children come first. Otherwise they would tell their clients of its death.
+    // Signal the backends first. Otherwise they would have time to tell their clients that the
+    // postmaster has died.
     for pid in server.iter().filter(|pid| !named.contains(pid)).chain(&named) {
-        // The process may have ended by now.
+        // The process may have exited already.
         let _ = kill_process(*pid, signal);
     }
 }
 
-/// Kills the same processes, also if they are frozen, and waits until PostgreSQL is gone.
+/// Kills all of a member's processes, even if they are frozen, and waits for PostgreSQL to exit.
 pub fn kill_member(directory: &Path, data: &Path) {
     signal_member(directory, data, Signal::KILL);
     kill_server_blocking(data, KillReason::Teardown);

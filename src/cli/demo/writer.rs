@@ -1,4 +1,4 @@
-//! Clients that write all the time, count the acknowledged commits and measure the outages.
+//! Clients that write continuously, count acknowledged commits and measure outages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -13,9 +13,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::nodes::DemoUser;
 
-/// A shorter time between two acknowledged commits is not an outage.
+/// The minimum gap between acknowledged commits that is reported as an outage.
 pub(super) const OUTAGE_MIN: Duration = Duration::from_millis(250);
-/// How long a login may take before the rows are counted, and the count of one client's rows.
+/// The timeout for connecting, and for each query, when checking for lost rows.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -27,7 +27,7 @@ pub(crate) struct WriteResults {
     pub(crate) acknowledged: u64,
     /// The number of acknowledged commits in the last second.
     pub(super) rate: u64,
-    /// The same, measured in the last quarter of a second.
+    /// Commits per second, extrapolated from the last 250 ms.
     pub(super) rate_now: u64,
     /// The time since the last acknowledged commit.
     pub(crate) since_last: Duration,
@@ -39,9 +39,9 @@ pub(crate) struct WriteResults {
     pub(super) since_outage: Option<Duration>,
     /// How many statements and logins have failed.
     pub(crate) errors: u64,
-    /// The last of those errors.
+    /// The most recent error message.
     pub(crate) last_error: Option<String>,
-    /// The number of acknowledged rows that are lost; `None` before they were counted.
+    /// The number of acknowledged rows missing from the database, or `None` if not yet checked.
     pub(crate) lost: Option<u64>,
 }
 
@@ -55,13 +55,13 @@ struct Tally {
     longest_pause: Duration,
     outages: Vec<Duration>,
     last_outage_ended: Option<Instant>,
-    /// The highest number that each writer has tried.
+    /// The highest sequence number that each writer has tried to insert.
     highest: BTreeMap<u32, i64>,
-    /// Rows whose commit was neither acknowledged nor refused: they may exist or not.
+    /// Rows whose commit was never acknowledged, and which therefore may or may not exist.
     in_doubt: BTreeSet<(u32, i64)>,
 }
 
-/// The running clients. They share one tally.
+/// The running clients, which record their results in a shared tally.
 pub(crate) struct Writers {
     tally: Arc<Mutex<Tally>>,
     /// How to connect to the router.
@@ -78,7 +78,7 @@ impl Writers {
         Self::with(writers, config)
     }
 
-    /// They write to the table `written`.
+    /// Starts clients that insert into the table `written`, which must already exist.
     pub(crate) fn with(writers: u32, config: Config) -> Self {
         let tally: Arc<Mutex<Tally>> = Arc::default();
         let write = |writer| tokio::spawn(write_rows(writer, config.clone(), tally.clone()));
@@ -112,13 +112,14 @@ impl Writers {
     /// Stops writing, and compares the rows in the database with the acknowledged ones.
     pub(crate) async fn stop_and_count(&self) -> Result<WriteResults> {
         self.tasks.iter().for_each(AbortOnDropHandle::abort);
-        // Counting takes a while, which must not be reported as a pause between commits.
+        // Capture the results first, so that the time spent counting is not reported as an outage.
         let results = self.results();
         let lost = self.count_lost().await.context("could not count the rows")?;
         Ok(WriteResults { lost: Some(lost), ..results })
     }
 
-    /// How many acknowledged rows the database lacks. The writers may go on.
+    /// Counts the acknowledged rows that are missing from the database. This is safe to call while
+    /// the writers are running.
     pub(super) async fn count_lost(&self) -> Result<u64> {
         let (acknowledged, in_doubt, highest) = {
             let tally = self.tally.lock();
@@ -127,7 +128,8 @@ impl Writers {
         let client = timeout(COUNT_TIMEOUT, connect(&self.config)).await;
         let client =
             client.ok().and_then(Result::ok).context("could not connect to the primary")?;
-        // Without rows in doubt, and without rows that were written after the tally was read.
+        // Exclude in-doubt rows and rows written after the tally was read, because either could
+        // mask a lost row.
         let mut certain = 0;
         for (writer, last) in highest {
             let doubts = in_doubt.iter().filter(|(of, _)| *of == writer);
@@ -146,7 +148,7 @@ impl Writers {
 
 pub(crate) async fn connect(config: &Config) -> Result<Client, Error> {
     let (client, connection) = config.connect(NoTls).await?;
-    // An error of the connection also reaches the pending query.
+    // The task's result can be ignored, because a connection error also fails the pending query.
     drop(tokio::spawn(connection));
     Ok(client)
 }
@@ -155,7 +157,7 @@ pub(crate) fn error_text(error: &Error) -> String {
     error.as_db_error().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// A client as applications are: it has no time limits, and connects again after an error.
+/// Behaves like a typical application, which sets no timeouts and reconnects after an error.
 async fn write_rows(writer: u32, config: Config, tally: Arc<Mutex<Tally>>) {
     let writer_id = i32::try_from(writer).unwrap_or_default();
     let mut number = 0_i64;

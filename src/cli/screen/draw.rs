@@ -1,4 +1,4 @@
-//! Draws a [`Picture`]. It fits into 40 columns, and does not need colours.
+//! Renders a [`Picture`]. The layout remains readable at 40 columns and without colour.
 
 use pg_replica_node::api::{MemberStatus, Status, bytes_text};
 use pg_replica_protocol::control::Mode;
@@ -13,12 +13,12 @@ use ratatui::widgets::{Block, Padding, Paragraph, Row, Table, Widget, Wrap};
 use super::status::can_take_over;
 use super::{Chart, Picture, Sample};
 
-/// From this width on, the table says whether a member can take over.
+/// The minimum width for showing the CAN TAKE OVER column.
 const WIDE: u16 = 90;
 const MEDIUM: u16 = 60;
-/// From this height on, there is room for hints.
+/// The minimum height for showing hints.
 const TALL: u16 = 26;
-/// The height of the chart with its title.
+/// The minimum chart height, including the title.
 const CHART_MIN: u16 = 4;
 const CHART_MAX: u16 = 9;
 const EVENTS_MIN: u16 = 3;
@@ -29,7 +29,7 @@ const GOOD: Style = Style::new().fg(Color::Green).add_modifier(Modifier::BOLD);
 const BAD: Style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
 const MARKED: Style = Style::new().fg(Color::Yellow).add_modifier(Modifier::BOLD);
 
-/// Draws the picture on the whole screen.
+/// Renders the dashboard, filling the whole frame.
 pub fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
     let area = frame.area();
     let members = picture.status.map_or(0, |status| status.members.len());
@@ -75,7 +75,7 @@ pub fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
 
 fn headline(status: Option<&Status>) -> Paragraph<'static> {
     let Some(status) = status else {
-        return Paragraph::new("No node responds yet.").style(BOLD);
+        return Paragraph::new("Waiting for a member to respond…").style(BOLD);
     };
     let style = match status.health.verdict {
         Verdict::Ok => GOOD,
@@ -137,7 +137,7 @@ fn members_table(status: &Status, width: u16) -> Table<'static> {
         .header(Row::new(heading.into_iter().take(columns)).style(FAINT))
 }
 
-/// What would become of the member.
+/// Whether the member can take over, followed by any operation that it has in progress.
 fn failover_readiness(member: &MemberStatus) -> String {
     match &member.in_progress {
         Some(work) => format!("{} ({work})", can_take_over(member)),
@@ -145,7 +145,8 @@ fn failover_readiness(member: &MemberStatus) -> String {
     }
 }
 
-/// One column for each sample, the newest on the right. An outage is marked with its length.
+/// Draws one column per sample, with the newest on the right, and labels each outage with its
+/// duration.
 fn draw_chart(unit: &str, chart: &Chart, area: Rect, buffer: &mut Buffer) {
     const LEVELS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
     if area.height < 3 {
@@ -170,7 +171,7 @@ fn draw_chart(unit: &str, chart: &Chart, area: Rect, buffer: &mut Buffer) {
             buffer.set_string(x, area.bottom() - 2, "×", BAD);
         }
     }
-    // Above the columns, where there is room for it.
+    // Put the labels in the top row, skipping any that would overlap a newer label.
     let mut free_until = area.right();
     for (x, sample) in columns() {
         let Some(outage) = sample.outage else { continue };
@@ -196,7 +197,7 @@ fn last_events(events: &[String], area: Rect) -> Paragraph<'static> {
 
 fn keys(keys: &[(char, String)]) -> Line<'static> {
     let spans = keys.iter().flat_map(|(key, what)| {
-        // Blanks inside of an entry must not become line breaks.
+        // Use non-breaking spaces, so that an entry is never split across lines.
         let what = what.replace(' ', "\u{a0}");
         [Span::styled(format!("[{key}]"), BOLD), Span::raw(format!("\u{a0}{what}  "))]
     });

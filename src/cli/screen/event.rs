@@ -1,14 +1,14 @@
-//! The events of the history as text.
+//! Formats cluster history events.
 
 use pg_replica_protocol::ids::UnixTime;
 use serde_json::Value;
 
-/// An event in one line.
+/// Formats an event as a timestamp followed by a summary.
 pub(crate) fn event_line(event: &Value) -> String {
     format!("{}  {}", time(&event["happened_at"]), event_summary(event))
 }
 
-/// What happened. A request comes before its author, because the end of a line may be cut off.
+/// Summarizes an event. For a request, the sender comes last, because long lines are truncated.
 pub(crate) fn event_summary(event: &Value) -> String {
     let data = &event["data"];
     if event["type"] != "request_submitted" {
@@ -26,7 +26,7 @@ pub(crate) fn cell(value: &Value) -> String {
     }
 }
 
-/// `2026-12-22 21:04:40`, in UTC.
+/// Formats a timestamp in UTC, for example `2026-12-22 21:04:40`.
 pub(crate) fn time(at: &Value) -> String {
     let at = at.as_str().and_then(|text| text.parse::<UnixTime>().ok());
     let text = at.map(|at| UnixTime(at.0 / 1_000 * 1_000).to_string());

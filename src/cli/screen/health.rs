@@ -1,4 +1,4 @@
-//! The verdict and the failing checks as text.
+//! Formats the verdict and the failing health checks.
 
 use std::io::{self, IsTerminal};
 
@@ -9,7 +9,7 @@ use ratatui::crossterm::style::Stylize;
 
 use super::text::{WIDTH, wrapped};
 
-/// Whether the output has colours.
+/// Whether to colour the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Palette {
     Plain,
@@ -17,7 +17,7 @@ pub(crate) enum Palette {
 }
 
 impl Palette {
-    /// Colours on a terminal, unless `NO_COLOR` is set.
+    /// Enables colour if standard output is a terminal and `NO_COLOR` is not set.
     pub(crate) fn of_stdout() -> Self {
         let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         if io::stdout().is_terminal() && !is_disabled { Self::Coloured } else { Self::Plain }
@@ -36,7 +36,7 @@ impl Palette {
     }
 }
 
-/// The verdict, its cause and the next command, on one line of any length.
+/// Formats the verdict, its cause and the suggested command as a single unwrapped line.
 pub(crate) fn verdict_line(status: &Status) -> String {
     let verdict = status.health.verdict;
     match status.health.most_urgent() {
@@ -45,7 +45,7 @@ pub(crate) fn verdict_line(status: &Status) -> String {
     }
 }
 
-/// The first lines of `status`: the verdict, and all about the check that determines it.
+/// Formats the top of the `status` output, which gives the verdict and the most urgent check.
 pub(super) fn headline(status: &Status, palette: Palette) -> String {
     let verdict = status.health.verdict;
     let mut line = verdict_line(status);
@@ -59,7 +59,7 @@ pub(super) fn headline(status: &Status, palette: Palette) -> String {
     lines.join("\n")
 }
 
-/// One failing check.
+/// Formats a failing check with its details and advice.
 pub(crate) fn check_text(check: &HealthCheck, palette: Palette) -> String {
     let title = wrapped(&format!("{} {}: {}", check.severity, check.code, check.summary), 2);
     let title = match check.severity {

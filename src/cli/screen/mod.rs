@@ -1,8 +1,8 @@
-//! The picture of a cluster in a terminal: members, a chart of the writes, and the latest events.
-//! `pg_replica status --watch` and the demo show it.
+//! Terminal output, including the full-screen dashboard used by `pg_replica status --watch` and the
+//! demo. The dashboard shows the members, a chart of write activity, and recent events.
 //!
-//! `draw` is a pure function of a [`Picture`]. `terminal` shows it and reads the keys.
-//! `status`, `health`, `event` and `text` are the same things as plain text.
+//! `draw` renders a [`Picture`] without any I/O, and `terminal` displays the result and reads key
+//! presses. `status`, `health`, `event` and `text` format the same information as plain text.
 
 mod draw;
 mod event;
@@ -28,45 +28,45 @@ pub(crate) use text::{
     headed_table, print, print_error, print_json, print_line, table, truncated, wrapped,
 };
 
-/// How many samples of the chart are kept: more than any terminal has columns.
+/// The number of chart samples to keep, which is enough to fill a very wide terminal.
 const SAMPLES_MAX: usize = 500;
 
-/// Everything that the picture shows.
+/// The contents of one dashboard frame.
 #[derive(Clone, Debug)]
 pub struct Picture<'a> {
-    /// The cluster; `None` while no node responds.
+    /// The cluster status, or `None` if no member is responding.
     pub status: Option<&'a Status>,
-    /// What the chart shows, such as `commits per second`.
+    /// The chart's unit, such as `commits per second`.
     pub unit: &'a str,
-    /// The writes.
+    /// Recent write activity.
     pub chart: &'a Chart,
     /// The latest events, oldest first.
     pub events: &'a [String],
-    /// What happened because of the last key.
+    /// A highlighted message, such as the result of the last key press.
     pub message: &'a str,
-    /// The keys, and what they do.
+    /// The available keys and their labels.
     pub keys: &'a [(char, String)],
-    /// What else may help; the first thing to go if the screen is small.
+    /// Additional help, which is omitted on small screens.
     pub hint: &'a str,
 }
 
-/// The writes of the last minutes. One sample is one column.
+/// Write activity over the last few minutes. Each sample is drawn as one column.
 #[derive(Clone, Debug, Default)]
 pub struct Chart(VecDeque<Sample>);
 
 /// How much was written in one interval.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sample {
-    /// The value.
+    /// The write rate, in [`Picture::unit`].
     pub value: u64,
-    /// Whether nobody could write.
+    /// Whether writes were unavailable.
     pub is_down: bool,
     /// The length of an outage that ended in this interval.
     pub outage: Option<Duration>,
 }
 
 impl Chart {
-    /// Adds the newest sample.
+    /// Appends a sample, discarding the oldest sample if the chart is full.
     pub fn push(&mut self, sample: Sample) {
         self.0.push_back(sample);
         if self.0.len() > SAMPLES_MAX {

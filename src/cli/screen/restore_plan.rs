@@ -1,4 +1,4 @@
-//! The plan of a restore, as `pg_replica restore` prints it.
+//! Formats the restore plan printed by `pg_replica restore`.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ fn member_line((node, member): (&NodeId, &Member)) -> String {
 
 fn backup_line(ListedBackup { backup, integrity, .. }: &ListedBackup) -> String {
     let size = bytes_text(backup.database_bytes);
-    format!("{}, ended {}, {size}, {integrity}", backup.label, backup.ended_at)
+    format!("{}, finished {}, {size}, {integrity}", backup.label, backup.ended_at)
 }
 
 fn end_lines(end: &RecoveryEnd) -> Vec<String> {
@@ -73,7 +73,8 @@ fn settings_lines(cluster: &SavedCluster) -> Vec<String> {
     let settings = &cluster.settings;
     let mut lines = vec![format!("mode = {}", settings.mode)];
     for (name, value) in &settings.parameters {
-        // The plan ends up in logs, and a longer value may be a command with a password.
+        // The plan ends up in logs, so show only single-word values of built-in parameters.
+        // Anything else might contain a password, for example as part of a command.
         let is_word = value.chars().all(|it| it.is_alphanumeric() || "._-,".contains(it));
         let is_shown = is_word && !name.contains('.');
         lines.push(format!("parameters.{name} = {}", if is_shown { value } else { HIDDEN }));
@@ -90,7 +91,7 @@ fn access_lines(plan: &RestorePlan) -> Vec<String> {
         }
         AccessSource::Unknown { known, reason } => vec![
             format!("NOT RESTORED, because {reason}"),
-            format!("to install the rules of a stanza anyway, add --access-from {known}"),
+            format!("to restore the access rules from a stanza anyway, add --access-from {known}"),
         ],
     };
     let cluster = &plan.cluster;
@@ -105,7 +106,8 @@ fn access_lines(plan: &RestorePlan) -> Vec<String> {
     lines
 }
 
-/// The options of an authentication method may contain a password, such as `ldapbindpasswd`.
+/// Hides an HBA rule's authentication options, because some of them (such as `ldapbindpasswd`)
+/// contain passwords.
 fn without_options(rule: &str) -> String {
     let rule = rule.split('#').next().unwrap_or_default();
     let words = rule.split_whitespace().take_while(|word| !word.contains('=')).join(" ");

@@ -1,4 +1,4 @@
-//! The status of a cluster as text, for `pg_replica status` and the demo.
+//! Formats the cluster status for `pg_replica status` and the demo.
 
 use pg_replica_node::api::{
     MemberRole, MemberStatus, PostgresState, Status, bytes_text, duration_text,
@@ -9,7 +9,7 @@ use pg_replica_protocol::postgres::DiskSpace;
 use super::health::{Palette, check_text, headline};
 use super::{headed_table, wrapped};
 
-/// The verdict, a table of the members, and the details.
+/// Formats the verdict, the member table, general notes and any remaining failing checks.
 #[must_use]
 pub(crate) fn status_text(status: &Status, palette: Palette) -> String {
     let heading =
@@ -46,7 +46,8 @@ fn summary(status: &Status) -> String {
 fn mode(status: &Status) -> String {
     match status.mode {
         Mode::Async if status.quorum_sync_after_copy => {
-            "mode async, and quorum-sync as soon as one standby has a copy of the database".into()
+            "mode async, switching to quorum-sync as soon as a standby has a copy of the database"
+                .into()
         }
         Mode::Async => "mode async".to_owned(),
         Mode::QuorumSync => {
@@ -88,7 +89,7 @@ pub(super) fn can_take_over(member: &MemberStatus) -> &'static str {
     }
 }
 
-/// The facts that have no column in the table, and that are not failures.
+/// Informational lines that belong neither in the member table nor in a health check.
 pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();
     lines.extend(status.failover.iter().map(|forecast| forecast.summary.clone()));
@@ -97,7 +98,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     lines.extend(status.switchover.iter().map(|switchover| format!("in progress: {switchover}")));
     if let Some(scheduled) = &status.scheduled_switchover {
         lines.push(format!(
-            "scheduled: a switchover {scheduled}; `pg_replica switchover --cancel` cancels it"
+            "scheduled: a switchover {scheduled}; cancel it with `pg_replica switchover --cancel`"
         ));
     }
     lines.extend(status.members.iter().flat_map(member_notes));
@@ -108,12 +109,12 @@ fn backup_summary(status: &Status) -> Vec<String> {
     let primary = status.members.iter().find(|member| member.is_primary);
     if !status.backups_configured {
         let has_other_tool = primary.is_some_and(|primary| primary.details.archive.is_some());
-        let line = "backups: WAL is archived by your own archive_command, and not verified";
+        let line = "backups: WAL is archived by your own archive_command, and is not verified";
         return Vec::from_iter(has_other_tool.then(|| line.to_owned()));
     }
     let age = status.backup_age_ms.map(|ms| format!("{} ago", duration_text(ms)));
     let mut lines = vec![format!("last backup: {}", age.unwrap_or("NONE".into()))];
-    // Only the primary knows the window.
+    // Only the primary reports the recovery window.
     if primary.is_some() {
         lines.push(recovery_window_line(status));
     }
@@ -130,15 +131,15 @@ pub(crate) fn recovery_window_line(status: &Status) -> String {
 fn member_notes(member: &MemberStatus) -> Vec<String> {
     let mut notes = Vec::from_iter(member.in_progress.clone());
     if member.details.backup.as_ref().is_some_and(|backup| backup.is_running) {
-        notes.push("making a backup, or verifying one".into());
+        notes.push("taking or verifying a backup".into());
     }
     if member.tags.delay_seconds > 0 {
         notes.push(format!(
-            "replays {} s late; after a failover or a restart, the primary has to keep that much \
-             WAL for it",
+            "replay is delayed by {} s; after a failover or restart, the primary must retain \
+             enough WAL to cover the delay",
             member.tags.delay_seconds
         ));
     }
-    notes.extend(member.streams_from.iter().map(|via| format!("streams from {via}")));
+    notes.extend(member.streams_from.iter().map(|via| format!("streaming from {via}")));
     notes.iter().map(|note| format!("{}: {note}", member.member)).collect()
 }

@@ -1,5 +1,5 @@
-//! The terminal: shows the picture, and passes on the keys.
-#![allow(clippy::disallowed_methods, reason = "a person looks at it in real time")]
+//! Full-screen terminal handling, which displays the dashboard and reads key presses.
+#![allow(clippy::disallowed_methods, reason = "the interactive display uses real time")]
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -11,14 +11,14 @@ use tokio::time::timeout;
 
 use super::{Picture, draw};
 
-/// Whether there is a terminal that can show the picture.
+/// Whether standard input and output are attached to a terminal that supports full-screen output.
 #[must_use]
 pub fn is_usable() -> bool {
     let is_dumb = std::env::var("TERM").is_ok_and(|kind| kind == "dumb" || kind.is_empty());
     io::stdout().is_terminal() && io::stdin().is_terminal() && !is_dumb
 }
 
-/// The terminal. When it is dropped, the terminal looks as it did before.
+/// A terminal in full-screen mode. Its previous state is restored on drop.
 #[derive(Debug)]
 pub struct Terminal {
     terminal: DefaultTerminal,
@@ -26,11 +26,11 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Takes over the whole terminal.
+    /// Enters full-screen mode and starts reading key presses.
     pub fn open() -> io::Result<Self> {
         let terminal = ratatui::try_init()?;
         let (sender, keys) = mpsc::unbounded_channel();
-        // It ends with the process: nothing can interrupt the read.
+        // The thread is detached, because its blocking read cannot be interrupted.
         drop(std::thread::spawn(move || {
             while let Ok(event) = event::read() {
                 if let Some(key) = key_of(&event)
@@ -43,17 +43,17 @@ impl Terminal {
         Ok(Self { terminal, keys })
     }
 
-    /// Shows the picture.
+    /// Redraws the whole screen.
     pub fn draw(&mut self, picture: &Picture<'_>) -> io::Result<()> {
         self.terminal.draw(|frame| draw(frame, picture)).map(drop)
     }
 
-    /// Waits until somebody wants to quit.
+    /// Waits for the user to quit, ignoring all other keys.
     pub async fn quit(&mut self) {
         while self.keys.recv().await.is_some_and(|key| key != 'q') {}
     }
 
-    /// Waits for a key, but not longer than this. Ctrl-C counts as `q`.
+    /// Waits up to `wait` for a key press. Esc, Ctrl-C and Ctrl-D are reported as `q`.
     pub async fn key(&mut self, wait: Duration) -> Option<char> {
         timeout(wait, self.keys.recv()).await.ok().flatten()
     }

@@ -1,4 +1,4 @@
-//! The picture in terminals of different sizes, and in the README.
+//! Snapshot tests of the dashboard at various terminal sizes, and of the README's screenshot.
 //!
 //! To accept changes: `INSTA_UPDATE=always cargo test -p pg_replica_cli screen::`.
 
@@ -63,8 +63,8 @@ fn drawn(width: u16, height: u16, status: Option<&Status>) -> TestBackend {
         unit: "commits per second",
         chart: &chart,
         events: &events.map(str::to_owned),
-        message: "You killed PostgreSQL, the node and its guard on the primary n1. Nobody could \
-                  write for 0.7 s. n2 is the new primary, and no acknowledged row was lost.",
+        message: "You killed PostgreSQL, pg_replica and the guard on the primary n1. Writes \
+                  stopped for 0.7 s. n2 is the new primary, and no acknowledged rows were lost.",
         keys: &[
             ('k', "kill the primary's PostgreSQL".into()),
             ('m', "kill all its processes".into()),
@@ -80,7 +80,7 @@ fn drawn(width: u16, height: u16, status: Option<&Status>) -> TestBackend {
     terminal.backend().clone()
 }
 
-/// The same as a vector graphic.
+/// Converts the rendered screen to SVG.
 fn svg(backend: &TestBackend) -> String {
     const BARS: &str = "▁▂▃▄▅▆▇█";
     let cell_width = 8.4;
@@ -158,7 +158,7 @@ fn the_readme_shows_the_current_picture() {
         std::fs::write(path, &current).unwrap();
     }
     let shown = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(shown == current, "docs/demo.svg is out of date; the first lines say how to update it");
+    assert!(shown == current, "docs/demo.svg is out of date; rerun with INSTA_UPDATE=always");
 }
 
 #[test]

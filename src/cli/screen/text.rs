@@ -1,35 +1,35 @@
-//! Plain text in the terminal: lines, JSON and tables.
+//! Helpers for printing lines, JSON and tables.
 
 use std::io::{self, Write};
 
 use itertools::Itertools;
 use serde_json::Value;
 
-/// The number of columns that `status` and `history` use at most.
+/// The maximum line width of `status` and `history` output.
 pub(super) const WIDTH: usize = 100;
 
-/// Prints to the standard output. An error means that nobody reads it any more, which is fine.
+/// Prints to standard output. Unlike `print!`, this does not panic if the reader has closed the
+/// pipe.
 pub(crate) fn print(text: &str) {
     let mut output = io::stdout().lock();
     let _ = output.write_all(text.as_bytes()).and_then(|()| output.flush());
 }
 
-/// Prints text that ends with exactly one line break.
+/// Prints the text followed by exactly one newline.
 pub(crate) fn print_line(text: &str) {
     print(&format!("{}\n", text.trim_end()));
 }
 
-/// Prints JSON.
 pub(crate) fn print_json(value: &Value) {
     print_line(&serde_json::to_string_pretty(value).unwrap_or_else(|_| value.to_string()));
 }
 
-/// Prints an error.
 pub(crate) fn print_error(text: &str) {
     let _ = writeln!(io::stderr().lock(), "pg_replica: {text}");
 }
 
-/// Formats rows as columns, each as wide as its longest cell and two blanks apart.
+/// Formats rows as a table. Each column is as wide as its longest cell, with two spaces between
+/// columns.
 pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
     let rows = Vec::from_iter(rows);
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
@@ -41,7 +41,7 @@ pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>)
     rows.iter().map(line).collect()
 }
 
-/// The same with a heading.
+/// Like [`table`], with a header row.
 pub(crate) fn headed_table<const N: usize>(
     heading: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
@@ -49,8 +49,8 @@ pub(crate) fn headed_table<const N: usize>(
     table(std::iter::once(heading.map(str::to_owned)).chain(rows))
 }
 
-/// Breaks a text into lines of at most [`WIDTH`] columns, and indents all but the first. A command
-/// in backticks stays on one line, so that it can be copied.
+/// Wraps text at [`WIDTH`] columns with a hanging indent. Commands in backticks are never split, so
+/// that they can be copied and pasted.
 pub(crate) fn wrapped(text: &str, indent: usize) -> String {
     let mut is_in_command = false;
     let words = text.split(|letter| {
@@ -70,7 +70,7 @@ pub(crate) fn wrapped(text: &str, indent: usize) -> String {
     lines.join("\n")
 }
 
-/// Cuts a line off at [`WIDTH`] columns.
+/// Truncates a line to [`WIDTH`] columns, marking the cut with an ellipsis.
 pub(crate) fn truncated(line: &str) -> String {
     if line.chars().count() <= WIDTH {
         return line.into();
