@@ -45,25 +45,25 @@ and docs/install/move-from-patroni.md those for a cluster with standbys.";
 impl AdoptArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let loaded = self.config.load()?;
-        let Some(plan) = loaded.postgres_instance()? else {
+        let Some(instance) = loaded.postgres_instance()? else {
             return Err(CliError::usage(
                 "this member is a witness, which has no database; run `pg_replica adopt` on the \
                  host of the database",
             ));
         };
         if self.print_sql {
-            print(&statements_for_roles(&plan));
+            print(&statements_for_roles(&instance));
             return Ok(());
         }
-        let data = plan.data.display().to_string();
+        let data = instance.data.display().to_string();
         let question = format!(
             "Prepare {data} for cluster {}? This adds a line to postgresql.conf, and on a primary \
              creates three roles. From then on, pg_replica starts and stops this PostgreSQL.",
-            plan.cluster
+            instance.cluster
         );
-        warn_of_unlogged_tables(&plan)?;
+        warn_of_unlogged_tables(&instance)?;
         cluster::confirm(&question, self.yes)?;
-        prepare(&loaded, &plan, self.config_dir.as_deref(), self.accept_data_loss)
+        prepare(&loaded, &instance, self.config_dir.as_deref(), self.accept_data_loss)
     }
 }
 
@@ -90,18 +90,18 @@ fn warn_of_unlogged_tables(instance: &PostgresInstance) -> Result<(), CliError> 
 /// Prepares the database, and says what to do next.
 pub(super) fn prepare(
     loaded: &LoadedConfig,
-    plan: &PostgresInstance,
+    instance: &PostgresInstance,
     config_dir: Option<&Path>,
     accept_data_loss: bool,
 ) -> Result<(), CliError> {
     install_log(LogConfig { format: LogFormat::Text, level: LogLevel::Warn });
-    let adopted = adopt(plan, config_dir, accept_data_loss);
+    let adopted = adopt(instance, config_dir, accept_data_loss);
     let adopted = start_runtime(Builder::new_current_thread())?.block_on(adopted)?;
     let system_id = adopted.system_id.0;
     print(&format!(
         "{} is ready: {}, system identifier {system_id}, timeline {}.\n",
-        plan.data.display(),
-        plan.installation,
+        instance.data.display(),
+        instance.installation,
         adopted.timeline.0
     ));
     for (name, value) in &adopted.kept {

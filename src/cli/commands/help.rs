@@ -29,7 +29,7 @@ pub(super) fn command_line() -> Command {
         groups += &format!("{style}{task}:{style:#}\n");
         for command in names.iter().filter_map(|name| built.find_subcommand(name)) {
             let about = command.get_about().cloned().unwrap_or_default();
-            groups += &format!("  {:<10}  {about}\n", command.get_name());
+            groups += &format!("  {:<12}  {about}\n", command.get_name());
         }
         groups.push('\n');
     }
@@ -39,9 +39,10 @@ pub(super) fn command_line() -> Command {
     );
     // The man page lists the commands in the same order.
     let names = GROUPS.iter().flat_map(|(_, names)| *names);
-    let request = |name: &str| names.clone().position(|other| *other == name).unwrap_or(usize::MAX);
+    let position =
+        |name: &str| names.clone().position(|other| *other == name).unwrap_or(usize::MAX);
     Cli::command().help_template(template).mut_subcommands(|command| {
-        let place = request(command.get_name());
-        command.display_order(place)
+        let order = position(command.get_name());
+        command.display_order(order)
     })
 }

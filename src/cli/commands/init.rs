@@ -34,7 +34,7 @@ pub(super) struct InitArgs {
     #[arg(long, value_delimiter = ',', value_name = "[NAME=]HOST,...")]
     hosts: Vec<String>,
     /// For a member that joins later: numbers and hosts of present members. It trusts only these.
-    #[arg(long, value_delimiter = ',', value_name = "NUMBER=HOST,...", value_parser = present)]
+    #[arg(long, value_delimiter = ',', value_name = "NUMBER=HOST,...", value_parser = parse_member)]
     #[arg(requires = "hosts", conflicts_with = "dir")]
     members: Vec<(u64, String)>,
     /// Networks from which clients may connect, such as 10.0.0.0/24. They need TLS and a password.
@@ -58,7 +58,7 @@ pub(super) struct InitArgs {
     join: bool,
 }
 
-fn present(text: &str) -> Result<(u64, String), &'static str> {
+fn parse_member(text: &str) -> Result<(u64, String), &'static str> {
     let parsed = text.split_once('=').and_then(|(n, host)| Some((n.parse().ok()?, host.into())));
     parsed.ok_or("expected a member's number and its host, such as 1=10.0.0.1")
 }
@@ -73,7 +73,7 @@ impl InitArgs {
             };
         }
         self.check_hosts()?;
-        let text = template(&self.outline(self.member));
+        let text = template(&self.template_input(self.member));
         let output = self.output.display().to_string();
         // Write the file only if the arguments lead to a valid configuration.
         let config = read(&output, &text, &Overrides::default())
@@ -89,8 +89,8 @@ impl InitArgs {
         let create = match &config.tls.secret_file {
             Some(file) => format!("(umask 077; openssl rand -hex 32 > {})", file.display()),
             None => {
-                let (cluster, nodes) =
-                    (&config.cluster, config.members.keys().map(|node| node.0).join(","));
+                let cluster = &config.cluster;
+                let nodes = config.members.keys().map(|node| node.0).join(",");
                 format!("pg_replica certs --cluster {cluster} --members {nodes} --dir DIR")
             }
         };
@@ -104,11 +104,16 @@ impl InitArgs {
         Ok(())
     }
 
-    fn outline(&self, member: u64) -> TemplateInput {
-        let Self { cluster, hosts, clients, mode, .. } = self;
-        let (cluster, hosts, clients) = (cluster.clone(), hosts.clone(), clients.clone());
+    fn template_input(&self, member: u64) -> TemplateInput {
         let present = self.members.iter().filter(|(it, _)| *it != member).cloned().collect();
-        TemplateInput { cluster, member, hosts, present, clients, mode: *mode }
+        TemplateInput {
+            cluster: self.cluster.clone(),
+            member,
+            hosts: self.hosts.clone(),
+            present,
+            clients: self.clients.clone(),
+            mode: self.mode,
+        }
     }
 
     /// Writes a directory for each member, with the files for `/etc/pg_replica`, and the directory
@@ -121,7 +126,7 @@ impl InitArgs {
             )));
         }
         let nodes = 1..=self.hosts.len() as u64;
-        let texts: Vec<String> = nodes.map(|node| template(&self.outline(node))).collect();
+        let texts: Vec<String> = nodes.map(|node| template(&self.template_input(node))).collect();
         let copies = write_members(directory, &texts)?;
         print(&format!(
             "{shown} was written. Next steps:\n\
@@ -148,30 +153,33 @@ impl InitArgs {
             .filter_map(config_of)
             .sorted_by_key(|(it, _)| it.member)
             .collect_vec();
-        let Some((last, model)) = written.last().filter(|_| directory.join("tls/ca.key").exists())
-        else {
-            return Err(CliError::usage(format!(
-                "{shown} lacks tls/ca.key or the directories of the members; name the directory that \
-                 `pg_replica init --dir` has written for this cluster"
-            )));
+        let (last, model) = match written.last() {
+            Some(newest) if directory.join("tls/ca.key").exists() => newest,
+            _ => {
+                return Err(CliError::usage(format!(
+                    "{shown} is missing tls/ca.key or the member directories; specify the \
+                     directory that `pg_replica init --dir` created for this cluster"
+                )));
+            }
         };
         let number = |it: fs::DirEntry| it.path().file_stem()?.to_str()?.parse::<NodeId>().ok();
         let highest =
             entries(&directory.join("tls")).filter_map(number).fold(last.member, NodeId::max);
-        let mut outline = self.outline(highest.0 + 1);
+        let mut input = self.template_input(highest.0 + 1);
         // A later member with the same name or host has replaced the earlier one.
         let mut taken: Vec<&str> = self.hosts[0].split('=').collect();
         for (config, _) in written.iter().rev() {
-            let (host, name) = (config.me().peers.host(), config.me().name.as_deref());
+            let host = config.me().peers.host();
+            let name = config.me().name.as_deref();
             if !taken.iter().any(|it| *it == host || Some(*it) == name) {
-                outline.present.insert(config.member.0, host.to_owned());
+                input.present.insert(config.member.0, host.to_owned());
             }
             taken.extend([host].into_iter().chain(name));
         }
-        if outline.present.is_empty() {
-            outline.present.insert(last.member.0, last.me().peers.host().to_owned());
+        if input.present.is_empty() {
+            input.present.insert(last.member.0, last.me().peers.host().to_owned());
         }
-        let text = for_new_member(model, &outline);
+        let text = for_new_member(model, &input);
         let copy = write_members(directory, &[text])?;
         print(&format!(
             "Next steps:\n\
@@ -222,7 +230,8 @@ fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError>
     let mut copies = String::new();
     for (config, text) in configs.iter().zip(texts) {
         let member = directory.join(config.names().of(config.member));
-        let (shown, host) = (member.display(), config.me().peers.host());
+        let shown = member.display();
+        let host = config.me().peers.host();
         // The directory of the member that is being replaced.
         let old = sibling(&member, &format!("before-{}", config.member.0));
         let moved = if member.exists() { fs::rename(&member, old) } else { Ok(()) };

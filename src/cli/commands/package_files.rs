@@ -25,8 +25,8 @@ impl PackageFilesArgs {
     }
 
     fn write(self) -> io::Result<()> {
-        let (manual, completions) =
-            (self.directory.join("man1"), self.directory.join("completions"));
+        let manual = self.directory.join("man1");
+        let completions = self.directory.join("completions");
         create_dir_all(&manual)?;
         create_dir_all(&completions)?;
         clap_mangen::generate_to(command_line(), manual)?;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::pin::pin;
 
+use anyhow::{Context, Result};
 use clap::Args;
 use futures_util::future::select;
 use pg_replica_protocol::address::Address;
@@ -20,7 +21,7 @@ pub(super) struct RouterArgs {
     /// Members with data, separated by commas. PORT is that of the HTTP API (default: 8008). The
     /// router learns the other members from them.
     #[arg(long, required = true, value_name = "HOST[:PORT]", value_delimiter = ',')]
-    #[arg(env = "PG_REPLICA_ROUTER_MEMBERS", hide_env_values = true, value_parser = member)]
+    #[arg(env = "PG_REPLICA_ROUTER_MEMBERS", hide_env_values = true, value_parser = parse_member)]
     members: Vec<String>,
     /// CA certificate of the cluster (ca.crt).
     #[arg(long, value_name = "FILE", env = "PG_REPLICA_ROUTER_CA", hide_env_values = true)]
@@ -28,10 +29,10 @@ pub(super) struct RouterArgs {
     /// Where clients reach the primary: HOST:PORT, or the path of a Unix socket. Sessions move only
     /// on a loopback address or a Unix socket.
     #[arg(long, value_name = "ADDRESS", default_value = "localhost:5432", value_delimiter = ',')]
-    #[arg(env = "PG_REPLICA_ROUTER_LISTEN", hide_env_values = true, value_parser = listen)]
+    #[arg(env = "PG_REPLICA_ROUTER_LISTEN", hide_env_values = true, value_parser = parse_listen)]
     listen: Vec<Listen>,
     /// Where clients reach a standby, or the primary if there is none. These sessions do not move.
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = listen)]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_listen)]
     #[arg(env = "PG_REPLICA_ROUTER_LISTEN_STANDBYS", hide_env_values = true)]
     listen_standbys: Vec<Listen>,
     /// Offer TLS with a self-signed certificate at --listen, for clients with sslmode=require.
@@ -63,17 +64,17 @@ pub(super) struct RouterArgs {
     key: Option<PathBuf>,
 }
 
-fn member(text: &str) -> Result<String, String> {
+fn parse_member(text: &str) -> Result<String> {
     let text = text.strip_prefix("https://").unwrap_or(text);
     let address = text.parse::<Address>().or_else(|_| format!("{text}:{API_PORT}").parse());
-    address.map(|it| it.to_string()).map_err(|_| "expected HOST or HOST:PORT".into())
+    address.map(|it| it.to_string()).ok().context("expected HOST or HOST:PORT")
 }
 
-fn listen(text: &str) -> Result<Listen, String> {
+fn parse_listen(text: &str) -> Result<Listen> {
     if text.starts_with('/') {
         return Ok(Listen::Unix(text.into()));
     }
-    text.parse().map(Listen::Tcp).map_err(|_| "expected HOST:PORT, or an absolute path".into())
+    text.parse().map(Listen::Tcp).ok().context("expected HOST:PORT or an absolute path")
 }
 
 impl RouterArgs {
@@ -94,9 +95,9 @@ impl RouterArgs {
         };
         install_log(LogConfig::default());
         start_runtime(Builder::new_current_thread())?.block_on(async {
-            let on = |kind| signal(kind).map_err(|why| CliError::failed(why.to_string()));
-            // The first process of a container ignores the signals that it does not handle.
-            let (mut term, mut int) = (on(SignalKind::terminate())?, on(SignalKind::interrupt())?);
+            // Handlers are required in a container, because PID 1 ignores unhandled signals.
+            let mut term = signal(SignalKind::terminate()).context("could not handle SIGTERM")?;
+            let mut int = signal(SignalKind::interrupt()).context("could not handle SIGINT")?;
             let router =
                 Router::open(options).await.map_err(|why| CliError::usage(format!("{why:#}")))?;
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);

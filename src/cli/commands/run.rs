@@ -39,7 +39,7 @@ impl RunArgs {
                 std::thread::sleep(PAUSE_AFTER_FAILURE);
                 Err(CliError::failed(""))
             }
-            ended => ended,
+            result => result,
         }
     }
 }

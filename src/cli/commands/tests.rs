@@ -48,7 +48,8 @@ fn collect_help(command: &Command, text: &mut String) {
 fn the_reference_lists_every_command() {
     let mut program = command_line();
     program.build();
-    let (mut commands, mut shared) = (String::new(), Vec::new());
+    let mut commands = String::new();
+    let mut shared = Vec::new();
     for name in GROUPS.iter().flat_map(|(_, names)| *names) {
         commands += &describe_command(program.find_subcommand(name).unwrap(), &mut shared);
     }
@@ -63,16 +64,19 @@ fn describe_command(command: &Command, shared: &mut Vec<String>) -> String {
         return command.get_subcommands().map(|it| describe_command(it, shared)).collect();
     }
     let name = command.get_bin_name().unwrap();
-    let (mut required, mut optional, mut own) = (vec![name.to_owned()], Vec::new(), String::new());
+    let mut required = vec![name.to_owned()];
+    let mut optional = Vec::new();
+    let mut own = String::new();
     for arg in command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help") {
-        let (line, long) = (describe_argument(arg), arg.get_long().unwrap_or_default());
+        let line = describe_argument(arg);
+        let long = arg.get_long().unwrap_or_default();
         if arg.is_positional() || arg.is_required_set() {
             required.push(arg.to_string());
         }
         if arg.get_help_heading() == Some("Connection") {
             optional.push("[CONNECTION]".into());
             shared.push(line);
-        } else if ["config", "set", "yes"].contains(&long) || line.ends_with(": Print JSON.\n") {
+        } else if ["config", "set", "yes"].contains(&long) || arg.is_global_set() {
             optional.push(format!("[--{long}]"));
             shared.push(line);
         } else {
@@ -81,14 +85,19 @@ fn describe_command(command: &Command, shared: &mut Vec<String>) -> String {
     }
     let usage = required.iter().chain(&optional).unique().join(" ");
     let about = command.get_long_about().or(command.get_about()).unwrap().to_string();
-    let (title, about) = (name.trim_start_matches("pg_replica "), about.trim_end_matches('.'));
+    let title = name.trim_start_matches("pg_replica ");
+    let about = about.trim_end_matches('.');
     format!("\n## {title}\n\n`{usage}`\n\n{about}.\n\n{own}").trim_end().to_owned() + "\n"
 }
 
 fn describe_argument(arg: &Arg) -> String {
     let variable = arg.get_env().map(|name| format!(", `{}`", name.to_string_lossy()));
-    let default = arg.get_default_values().first().filter(|_| arg.get_action().takes_values());
-    let default = default.map(|value| format!(" [default: {}]", value.to_string_lossy()));
-    let (variable, default) = (variable.unwrap_or_default(), default.unwrap_or_default());
+    let variable = variable.unwrap_or_default();
+    let default = match arg.get_default_values().first() {
+        Some(value) if arg.get_action().takes_values() => {
+            format!(" [default: {}]", value.to_string_lossy())
+        }
+        _ => String::new(),
+    };
     format!("- `{arg}`{variable}: {}{default}.\n", arg.get_help().unwrap())
 }

@@ -44,21 +44,23 @@ pub(crate) async fn wait(
     member: Option<&str>,
     limit: Duration,
 ) -> Result<Status, ClientError> {
-    let (begun, mut said) = (OsClock.now(), None);
-    let mut not_before = begun;
+    let started = OsClock.now();
+    let mut last_printed = None;
+    let mut not_before = started;
     loop {
         let now = OsClock.now();
         match client.status().await.and_then(|status| check(&status, member).map(|()| status)) {
             Ok(status) if is_newer_than(&status, now.since(not_before)) => return Ok(status),
             Ok(_) => {}
-            Err(why) if now.since(begun) >= limit || matches!(why, ClientError::Usage(_)) => {
+            Err(why) if now.since(started) >= limit || matches!(why, ClientError::Usage(_)) => {
                 return Err(why);
             }
             Err(why) => {
-                if said.as_ref() != Some(&why) {
+                if last_printed.as_ref() != Some(&why) {
                     print_error(&format!("waiting: {why}"));
                 }
-                (said, not_before) = (Some(why), now);
+                last_printed = Some(why);
+                not_before = now;
             }
         }
         OsClock.sleep_until(now + POLL_INTERVAL).await;
@@ -67,7 +69,7 @@ pub(crate) async fn wait(
 
 fn check(status: &Status, member: Option<&str>) -> Result<(), ClientError> {
     if status.raft_leader_unreachable.is_some() || status.epoch == 0 {
-        let why = "no Raft leader answers, or the cluster has not begun; see `pg_replica status`";
+        let why = "no Raft leader answers, or the cluster has not started; see `pg_replica status`";
         return Err(ClientError::Refused(why.into()));
     }
     let unknown =
@@ -82,7 +84,7 @@ fn check(status: &Status, member: Option<&str>) -> Result<(), ClientError> {
 
 /// A member that has died just before the question still counts as alive. So each of those has to
 /// have reported since.
-fn is_newer_than(status: &Status, question: Duration) -> bool {
+fn is_newer_than(status: &Status, age_max: Duration) -> bool {
     let mut alive = status.members.iter().filter(|it| it.state != PostgresState::Unknown);
-    alive.all(|it| it.report_age_ms.map(Duration::from_millis) < Some(question))
+    alive.all(|it| it.report_age_ms.map(Duration::from_millis) < Some(age_max))
 }

@@ -64,7 +64,7 @@ pub(super) async fn run(command: ConfigCommand, client: &ApiClient) -> Result<()
         ConfigCommand::Show => return client.show("/config", text).await,
         ConfigCommand::Hba => return client.show("/config/hba", hba_text).await,
         ConfigCommand::Set { settings, restart, yes } => {
-            let patch = patch(&settings).map_err(ClientError::Usage)?;
+            let patch = patch(&settings)?;
             let response = send_confirmed(Configure, patch, yes, client).await?;
             client.print_outcome(&response);
             restart
@@ -139,18 +139,23 @@ fn plain(value: &Value) -> String {
 }
 
 /// Converts `KEY=VALUE` arguments into the body of `PATCH /config`.
-pub(super) fn patch(settings: &[String]) -> Result<Value, String> {
-    let (mut patch, mut rules) = (json!({}), Vec::new());
+pub(super) fn patch(settings: &[String]) -> Result<Value, ClientError> {
+    let mut patch = json!({});
+    let mut rules = Vec::new();
     for setting in settings {
         let Some((key, value)) = setting.split_once('=') else {
-            return Err(format!("{setting} is not KEY=VALUE, such as mode=quorum-sync"));
+            return Err(ClientError::Usage(format!(
+                "invalid setting \"{setting}\"; expected KEY=VALUE, such as mode=quorum-sync"
+            )));
         };
         let key = key.trim();
         // A prefix usually ends with the space that separates it from the message.
         let is_prefix = key.eq_ignore_ascii_case("parameters.log_line_prefix");
         let value = if is_prefix { value } else { value.trim() };
         let Some((group, name)) = key.split_once('.') else {
-            rules.extend(Some(value).filter(|rule| key == "hba" && !rule.is_empty()));
+            if key == "hba" && !value.is_empty() {
+                rules.push(value);
+            }
             patch[key] = if key == "hba" { json!(rules) } else { scalar(value) };
             continue;
         };

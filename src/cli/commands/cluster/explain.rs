@@ -21,8 +21,8 @@ pub(crate) struct ExplainArgs {
 pub(super) async fn run(args: &ExplainArgs, client: &ApiClient) -> Result<(), ClientError> {
     let status = client.status().await?;
     let Some(member) = status.member(&args.member) else {
-        let (cluster, names) =
-            (&status.cluster, status.members.iter().map(|it| &it.member).join(", "));
+        let cluster = &status.cluster;
+        let names = status.members.iter().map(|it| &it.member).join(", ");
         let why =
             format!("cluster {cluster} has no member {}; its members are {names}", args.member);
         return Err(ClientError::Usage(why));

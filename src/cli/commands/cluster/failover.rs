@@ -33,7 +33,8 @@ pub(super) async fn run(args: &FailoverArgs, client: &ApiClient) -> Result<(), C
 }
 
 pub(super) fn question(args: &FailoverArgs, status: &Status) -> String {
-    let (to, cluster) = (&args.to, &status.cluster);
+    let to = &args.to;
+    let cluster = &status.cluster;
     let change = match &status.primary {
         Some(primary) => format!("Replace {primary} by {to} as primary of cluster {cluster}"),
         None => format!("Cluster {cluster} has no primary. Make {to} the primary"),

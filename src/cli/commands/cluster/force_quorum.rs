@@ -61,7 +61,8 @@ async fn await_primary(
     lost: &[String],
     epoch_before: u64,
 ) -> Result<String, ClientError> {
-    let (limit, mut blocker) = (OsClock.now() + WAIT_LIMIT, None);
+    let limit = OsClock.now() + WAIT_LIMIT;
+    let mut blocker = None;
     while OsClock.now() < limit {
         // Containers with empty volumes join again at once, under the names of the lost members.
         if let Ok(status) = client.status().await

@@ -16,7 +16,7 @@ use super::replace::{self, ReplaceArgs, number_of_node};
 use crate::client::{ApiClient, ClientError};
 use crate::screen::{headed_table, print_json};
 
-const VOTERS_CHANGE_WITHIN: Duration = Duration::from_secs(30);
+const VOTER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The subcommands of `pg_replica members`.
@@ -146,8 +146,11 @@ pub(super) async fn run(command: MembersCommand, client: &ApiClient) -> Result<(
 
 /// Raft goes on counting a member's vote for a moment after the member was removed or tagged
 /// `no_vote`. Its host must not be switched off before, so the command succeeds only afterwards.
-pub(super) async fn await_end_of_vote(client: &ApiClient, name: &str) -> Result<(), ClientError> {
-    let limit = OsClock.now() + VOTERS_CHANGE_WITHIN;
+pub(super) async fn wait_for_voter_removal(
+    client: &ApiClient,
+    name: &str,
+) -> Result<(), ClientError> {
+    let limit = OsClock.now() + VOTER_REMOVAL_TIMEOUT;
     let mut why = format!("it is unknown whether {name} still votes");
     while OsClock.now() <= limit {
         match client.status().await.ok().and_then(|status| votes(&status, name)) {
@@ -180,7 +183,7 @@ async fn shown_name(client: &ApiClient, node: &str) -> Result<String, ClientErro
 async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> {
     let name = shown_name(client, &node).await?;
     let response = client.send_request(RemoveMember(node)).await?;
-    await_end_of_vote(client, &name).await?;
+    wait_for_voter_removal(client, &name).await?;
     Ok(response)
 }
 
@@ -216,11 +219,11 @@ async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, Clie
         return Err(ClientError::Usage("nothing to change: --help lists the options".into()));
     }
     check_name(&request.member)?;
-    let takes_vote = request.change.no_vote == Some(true);
+    let removes_vote = request.change.no_vote == Some(true);
     let node = request.change.name.clone().unwrap_or_else(|| request.member.clone());
     let response = client.send_request(request).await?;
-    if takes_vote {
-        await_end_of_vote(client, &shown_name(client, &node).await?).await?;
+    if removes_vote {
+        wait_for_voter_removal(client, &shown_name(client, &node).await?).await?;
     }
     Ok(response)
 }

@@ -116,27 +116,34 @@ pub(crate) struct WithSubcommand<S: Subcommand> {
 
 /// Runs a subcommand.
 pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
-    let client = ApiClient::new;
     match subcommand {
-        ClusterCommand::Status(args) => status::run(&args, &client(&args.api)).await,
-        ClusterCommand::History(args) => history::run(&args, &client(&args.api)).await,
-        ClusterCommand::Switchover(args) => switchover::run(&args, &client(&args.api)).await,
-        ClusterCommand::Failover(args) => failover::run(&args, &client(&args.api)).await,
-        ClusterCommand::ForceQuorum(args) => force_quorum::run(&args, &client(&args.api)).await,
-        ClusterCommand::Pause(api) => pause(true, &client(&api)).await,
-        ClusterCommand::Resume(api) => pause(false, &client(&api)).await,
-        ClusterCommand::CanStop(args) => can_stop::run(&args, &client(&args.api)).await,
-        ClusterCommand::Backup(args) => backup::run(args.command, &client(&args.api)).await,
-        ClusterCommand::Restart(args) => restart::run(&args, &client(&args.api)).await,
+        ClusterCommand::Status(args) => status::run(&args, &ApiClient::new(&args.api)).await,
+        ClusterCommand::History(args) => history::run(&args, &ApiClient::new(&args.api)).await,
+        ClusterCommand::Switchover(args) => {
+            switchover::run(&args, &ApiClient::new(&args.api)).await
+        }
+        ClusterCommand::Failover(args) => failover::run(&args, &ApiClient::new(&args.api)).await,
+        ClusterCommand::ForceQuorum(args) => {
+            force_quorum::run(&args, &ApiClient::new(&args.api)).await
+        }
+        ClusterCommand::Pause(api) => pause(true, &ApiClient::new(&api)).await,
+        ClusterCommand::Resume(api) => pause(false, &ApiClient::new(&api)).await,
+        ClusterCommand::CanStop(args) => can_stop::run(&args, &ApiClient::new(&args.api)).await,
+        ClusterCommand::Backup(args) => backup::run(args.command, &ApiClient::new(&args.api)).await,
+        ClusterCommand::Restart(args) => restart::run(&args, &ApiClient::new(&args.api)).await,
         ClusterCommand::Reload(args) => member_request::reload(args).await,
         ClusterCommand::Reinit(args) => member_request::reinitialise(args).await,
         ClusterCommand::Purge(args) => member_request::purge(args).await,
-        ClusterCommand::Config(args) => config::run(args.command, &client(&args.api)).await,
-        ClusterCommand::Members(args) => members::run(args.command, &client(&args.api)).await,
-        ClusterCommand::Access(args) => access::run(args.command, &client(&args.api)).await,
-        ClusterCommand::Release(args) => release::run(args.command, &client(&args.api)).await,
-        ClusterCommand::Upgrade(args) => upgrade::run(&args, &client(&args.api)).await,
-        ClusterCommand::Explain(args) => explain::run(&args, &client(&args.api)).await,
+        ClusterCommand::Config(args) => config::run(args.command, &ApiClient::new(&args.api)).await,
+        ClusterCommand::Members(args) => {
+            members::run(args.command, &ApiClient::new(&args.api)).await
+        }
+        ClusterCommand::Access(args) => access::run(args.command, &ApiClient::new(&args.api)).await,
+        ClusterCommand::Release(args) => {
+            release::run(args.command, &ApiClient::new(&args.api)).await
+        }
+        ClusterCommand::Upgrade(args) => upgrade::run(&args, &ApiClient::new(&args.api)).await,
+        ClusterCommand::Explain(args) => explain::run(&args, &ApiClient::new(&args.api)).await,
     }
 }
 

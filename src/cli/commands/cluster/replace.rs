@@ -11,7 +11,7 @@ use pg_replica_protocol::ids::NodeId;
 use serde_json::{Value, json};
 
 use super::confirm;
-use super::members::await_end_of_vote;
+use super::members::wait_for_voter_removal;
 use crate::client::{ApiClient, ClientError};
 use crate::config::{API_PORT, Address};
 use crate::replacement::{
@@ -19,7 +19,7 @@ use crate::replacement::{
 };
 use crate::screen::print_error;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The arguments of `pg_replica members replace`.
@@ -44,7 +44,7 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
     let host = replacement.address.host();
     let old = replacement.old.0;
     confirm(&format!("Replace {name} (number {old}) by the new node at {host}?"), args.yes)?;
-    let mut said = String::new();
+    let mut last_printed = String::new();
     loop {
         let status = client.status().await?;
         let new = status.members.iter().find(|it| it.number == replacement.new);
@@ -54,7 +54,7 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
                 return Err(ClientError::Refused(format!("somebody has removed {name} meanwhile")));
             }
             ReplacementStep::Done => {
-                await_end_of_vote(client, &name_after(&name, replacement.old)).await?;
+                wait_for_voter_removal(client, &name_after(&name, replacement.old)).await?;
                 let rest = if is_copying { ", and is copying the database" } else { "" };
                 return Ok(json!({ "message": format!("{name} is now at {host}{rest}") }));
             }
@@ -76,16 +76,19 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
             }
             ReplacementStep::Wait => {}
         }
-        if let Some(news) = new.and_then(|new| news_of(&status, new)).filter(|news| *news != said) {
-            print_error(&format!("{name}: {news}"));
-            news.clone_into(&mut said);
+        if let Some(progress) = new
+            .and_then(|new| progress_of(&status, new))
+            .filter(|progress| *progress != last_printed)
+        {
+            print_error(&format!("{name}: {progress}"));
+            progress.clone_into(&mut last_printed);
         }
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
     }
 }
 
 /// What the operator who waits for the new member should know.
-fn news_of(status: &Status, new: &MemberStatus) -> Option<String> {
+fn progress_of(status: &Status, new: &MemberStatus) -> Option<String> {
     if new.report_age_ms.is_some() && !is_alive(new) {
         return Some("the new node has stopped answering; start it again".into());
     }
@@ -97,11 +100,11 @@ fn news_of(status: &Status, new: &MemberStatus) -> Option<String> {
 async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacement), ClientError> {
     // Numbers only grow, so an older member of that name is not the successor of another.
     let holder = status.member(&args.member).map(|it| it.number);
-    let is_begun = |it: &&MemberStatus| {
+    let is_being_replaced = |it: &&MemberStatus| {
         name_before(it) == args.member && holder.is_none_or(|holder| holder > it.number)
     };
-    let begun = status.members.iter().find(is_begun);
-    let old = begun.or_else(|| status.member(&args.member)).ok_or_else(|| {
+    let in_progress = status.members.iter().find(is_being_replaced);
+    let old = in_progress.or_else(|| status.member(&args.member)).ok_or_else(|| {
         let why = format!("{} is not a member; see `pg_replica members list`", args.member);
         ClientError::Usage(why)
     })?;
@@ -157,8 +160,8 @@ pub(super) async fn number_of_node(
     let parsed = address.parse::<Address>();
     let parsed = parsed.map_err(|why| ClientError::Usage(format!("{address:?} {why}")))?;
     let api = parsed.at_port(API_PORT).to_string();
-    let answer = HttpRequest::get("/route").send(&api, None, ANSWER_TIMEOUT).await;
-    let page = answer.ok().and_then(|it| serde_json::from_slice::<RoutePage>(&it.body).ok());
+    let response = HttpRequest::get("/route").send(&api, None, RESPONSE_TIMEOUT).await;
+    let page = response.ok().and_then(|it| serde_json::from_slice::<RoutePage>(&it.body).ok());
     page.map(|page| page.member).ok_or_else(|| {
         ClientError::Refused(format!(
             "no node answers at {api}; start the new node first, or give its number with --number"

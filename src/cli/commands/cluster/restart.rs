@@ -27,7 +27,7 @@ const PROBLEM_AFTER: Duration = Duration::from_secs(10);
 /// A restart that takes longer than this is reported.
 const RESTART_LIMIT: Duration = Duration::from_mins(2);
 /// How long a restart waits until the cluster can do without the member.
-const NEEDED_LIMIT: Duration = Duration::from_secs(20);
+const CAN_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The arguments of `pg_replica restart`.
 #[derive(Debug, Args)]
@@ -62,20 +62,20 @@ pub(super) async fn run(args: &RestartArgs, client: &ApiClient) -> Result<(), Cl
     confirm(&format!("Restart PostgreSQL on {node}? Its clients are disconnected."), args.yes)?;
     // For a member that is not well, the restart may be the remedy.
     let status = client.status().await?;
-    let is_well = status.member(node).is_some_and(|it| {
+    let is_healthy = status.member(node).is_some_and(|it| {
         it.state == PostgresState::Streaming
             && it.can_take_over == Some(true)
             && status.health.blocker_of(&it.member).is_none()
     });
-    if is_well && status.is_writable() && status.mode == Mode::QuorumSync && !args.force {
-        wait_until_spare(client, node).await?;
+    if is_healthy && status.is_writable() && status.mode == Mode::QuorumSync && !args.force {
+        wait_until_stoppable(client, node).await?;
     }
     restart(client, node).await
 }
 
-async fn wait_until_spare(client: &ApiClient, node: &str) -> Result<Status, ClientError> {
-    let spare = can_stop::wait(client, Some(node), NEEDED_LIMIT).await;
-    spare.map_err(|why| {
+async fn wait_until_stoppable(client: &ApiClient, node: &str) -> Result<Status, ClientError> {
+    let result = can_stop::wait(client, Some(node), CAN_STOP_TIMEOUT).await;
+    result.map_err(|why| {
         ClientError::Refused(format!(
             "{why}; `pg_replica restart --force` accepts a pause of the writes"
         ))
@@ -96,7 +96,7 @@ async fn restart_all(yes: bool, force: bool, client: &ApiClient) -> Result<(), C
             silent.member
         )));
     }
-    let restart = RollingRestart { members: in_restart_request(servers()), force, is_stuck: false };
+    let restart = RollingRestart { members: in_restart_order(servers()), force, is_stuck: false };
     restart.run(yes, client).await
 }
 
@@ -141,12 +141,12 @@ impl RollingRestart {
                 let mut status = client.status().await?;
                 let is_remedy = is_stuck && has_stuck_primary(&status);
                 if !force && !is_remedy {
-                    status = wait_until_spare(client, node).await?;
+                    status = wait_until_stoppable(client, node).await?;
                 }
-                let can_hand_over = status
+                let can_switch_over = status
                     .member(node)
                     .is_some_and(|it| it.is_primary && it.stop_blocker.is_none());
-                if can_hand_over && pending(&status).iter().all(|other| other == node) {
+                if can_switch_over && pending(&status).iter().all(|other| other == node) {
                     client
                         .request(Switchover { leader: Some(node.clone()), ..Switchover::default() })
                         .await?;
@@ -172,7 +172,8 @@ impl RollingRestart {
 /// whether the primary was stuck during all that time.
 async fn pending_when_settled(client: &ApiClient) -> Result<(Vec<String>, bool), ClientError> {
     let mut status = client.status().await?;
-    let (mut since, mut is_stuck) = (OsClock.now(), has_stuck_primary(&status));
+    let mut since = OsClock.now();
+    let mut is_stuck = has_stuck_primary(&status);
     while OsClock.now().since(since) < REPORTED_AFTER {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let before = std::mem::replace(&mut status, client.status().await?);
@@ -194,27 +195,29 @@ fn has_stuck_primary(status: &Status) -> bool {
 /// The members that need a restart. One that is down picks up the changes when it starts.
 fn pending(status: &Status) -> Vec<String> {
     let waiting = status.members.iter().filter(|member| member.details.needs_restart());
-    in_restart_request(waiting.filter(|member| member.state != PostgresState::Unknown))
+    in_restart_order(waiting.filter(|member| member.state != PostgresState::Unknown))
 }
 
 /// The primary goes last. A standby that is not needed goes first, because the others may be needed
 /// only while it is unfit.
-fn in_restart_request<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
+fn in_restart_order<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
     let in_order = members.sorted_by_key(|it| (it.is_primary, it.stop_blocker.is_some()));
     in_order.map(|member| member.member.clone()).collect()
 }
 
 /// Waits until the restarted PostgreSQL runs again, so that the next member can be restarted.
 async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), ClientError> {
-    let begun = OsClock.now();
+    let started = OsClock.now();
     let mut runs_since = None;
-    while OsClock.now().since(begun) < RESTART_LIMIT {
+    while OsClock.now().since(started) < RESTART_LIMIT {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let Ok(status) = client.status().await else { continue };
         // The member may also report a problem that it had before, until the next attempt.
         let problem =
             status.member(node).and_then(|member| status.health.blocker_of(&member.member));
-        if let Some(problem) = problem.filter(|_| OsClock.now().since(begun) > PROBLEM_AFTER) {
+        if let Some(problem) = problem
+            && OsClock.now().since(started) > PROBLEM_AFTER
+        {
             return Err(ClientError::Refused(problem.to_string()));
         }
         let runs = status.member(node).is_some_and(|member| {

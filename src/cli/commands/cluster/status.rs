@@ -72,7 +72,7 @@ async fn watch(client: &ApiClient, interval: Duration) -> Result<(), ClientError
     let mut terminal = Terminal::open().map_err(failed)?;
     let shown = pin!(show_in(&mut terminal, client, interval));
     match select(shown, pin!(terminate.recv())).await {
-        Either::Left((ended, _)) => ended.map_err(failed),
+        Either::Left((result, _)) => result.map_err(failed),
         Either::Right(_) => Ok(()),
     }
 }
@@ -85,8 +85,8 @@ async fn show_in(
     let mut chart = Chart::default();
     let mut written: Option<(u64, Moment)> = None;
     loop {
-        let (status, events) = match select(pin!(look(client)), pin!(terminal.quit())).await {
-            Either::Left((looked, _)) => looked,
+        let (status, events) = match select(pin!(fetch(client)), pin!(terminal.quit())).await {
+            Either::Left((fetched, _)) => fetched,
             Either::Right(_) => return Ok(()),
         };
         let message = status.as_ref().map_or_else(ToString::to_string, notes);
@@ -118,7 +118,7 @@ async fn show_in(
 }
 
 /// The status and the latest events.
-async fn look(client: &ApiClient) -> (Result<Status, ClientError>, Vec<String>) {
+async fn fetch(client: &ApiClient) -> (Result<Status, ClientError>, Vec<String>) {
     let status = client.status().await;
     let events = client.get::<Vec<Value>>("/events?limit=50").await.unwrap_or_default();
     (status, events.iter().map(screen::event_line).collect())

@@ -73,7 +73,7 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
         wait: None,
     });
     match select(pin!(request), pin!(show_progress(client))).await {
-        Either::Left((ended, _)) => ended,
+        Either::Left((result, _)) => result,
         Either::Right((never, _)) => match never {},
     }
 }

@@ -15,7 +15,7 @@ use super::confirm;
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_error;
 
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the command waits for the next primary.
 const ELECTION_LIMIT: Duration = Duration::from_mins(1);
 
@@ -61,13 +61,13 @@ pub(crate) struct UpgradeArgs {
 pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), ClientError> {
     let Some(version) = args.to else { return client.request(CancelUpgrade).await };
     let before = client.status().await?;
-    let way_back = args.keep.as_ref().map(|keep| format!("the directory that {keep} keeps"));
+    let rollback_source = args.keep.as_ref().map(|keep| format!("the directory that {keep} keeps"));
     let question = format!(
         "Upgrade cluster {} to PostgreSQL {version}? Clients wait for up to {} s, and unlogged \
          tables are emptied. Afterwards, the only way back is {}, which lacks all newer writes.",
         before.cluster,
         args.max_pause,
-        way_back.as_deref().unwrap_or("an earlier backup")
+        rollback_source.as_deref().unwrap_or("an earlier backup")
     );
     super::warn_of_unlogged_tables(&before, "the upgrade");
     confirm(&question, args.yes || args.check)?;
@@ -81,7 +81,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         archive_command: args.archive_command.clone(),
     });
     let response = match select(pin!(request), pin!(show_steps(client))).await {
-        Either::Left((ended, _)) => ended?,
+        Either::Left((result, _)) => result?,
         Either::Right((never, _)) => match never {},
     };
     if args.check {
@@ -96,7 +96,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
                  `pg_replica status`"
             )));
         }
-        OsClock.sleep_until(OsClock.now() + ASK_INTERVAL).await;
+        OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
     }
     client.print(&response, &format!("Clients write on PostgreSQL {version}.\n{NEXT_STEPS}"));
     Ok(())
@@ -105,7 +105,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
 async fn show_steps(client: &ApiClient) -> Infallible {
     let mut shown = String::new();
     loop {
-        OsClock.sleep_until(OsClock.now() + ASK_INTERVAL).await;
+        OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let step = client.status().await.ok().and_then(|status| status.switchover);
         if let Some(step) = step.filter(|step| *step != shown) {
             print_error(&step);

@@ -25,11 +25,9 @@ struct CommandLine {
     subcommand: ClusterCommand,
 }
 
-fn parse(line: &str) -> Result<ClusterCommand, String> {
+fn parse(line: &str) -> Result<ClusterCommand, clap::Error> {
     let words = std::iter::once("pg_replica").chain(line.split(' '));
-    CommandLine::try_parse_from(words)
-        .map(|parsed| parsed.subcommand)
-        .map_err(|error| error.to_string())
+    CommandLine::try_parse_from(words).map(|parsed| parsed.subcommand)
 }
 
 #[test]
@@ -51,7 +49,7 @@ fn settings_are_shown_with_the_keys_that_set_accepts() {
         "parameters": { "a.b": "x=y", "gone": null },
     });
     assert_eq!(patch, expected);
-    assert!(config::patch(&["mode".into()]).unwrap_err().contains("KEY=VALUE"));
+    assert!(config::patch(&["mode".into()]).unwrap_err().to_string().contains("KEY=VALUE"));
 }
 
 #[test]
@@ -97,7 +95,8 @@ fn client(addresses: &[&str], token_file: Option<PathBuf>) -> ApiClient {
 
 #[tokio::test]
 async fn a_client_certificate_without_its_key_is_refused() {
-    let (api, cert) = (vec![CLOSED_PORT.into()], Some("n1.crt".into()));
+    let api = vec![CLOSED_PORT.into()];
+    let cert = Some("n1.crt".into());
     let args = ApiArgs { api, cert, ..ApiArgs::default() };
     let refused = ApiClient::new(&args).get::<Value>("/status").await.unwrap_err();
     assert_eq!(refused.exit_code(), 2);
@@ -135,8 +134,8 @@ async fn a_frozen_node_is_skipped() {
 
 #[tokio::test]
 async fn a_request_has_the_same_id_at_every_node() {
-    let ((one, first), (two, second)) =
-        (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
+    let (one, first) = node(Access::ForDatabase).await;
+    let (two, second) = node(Access::ForDatabase).await;
     *first.end.lock().unwrap() = Some(RequestEnd::Unknown("repeat the request".into()));
     let client_of_all = client(&[CLOSED_PORT, &one, &two], None);
     let response = client_of_all.send_request(Switchover::default()).await.unwrap();
@@ -152,8 +151,8 @@ async fn a_request_has_the_same_id_at_every_node() {
 
 #[tokio::test]
 async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
-    let ((one, first), (two, second)) =
-        (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
+    let (one, first) = node(Access::ForDatabase).await;
+    let (two, second) = node(Access::ForDatabase).await;
     let why = String::from("n2 knows no Raft leader");
     *first.end.lock().unwrap() = Some(RequestEnd::NotAccepted(why.clone()));
     let request = |nodes: &[&str]| {
@@ -176,8 +175,8 @@ async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
 
 #[tokio::test]
 async fn a_restart_that_may_have_happened_is_not_requested_again() {
-    let ((one, first), (two, second)) =
-        (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
+    let (one, first) = node(Access::ForDatabase).await;
+    let (two, second) = node(Access::ForDatabase).await;
     let client = client(&[&one, &two], None);
     let restart = DirectRequest { member: "n8".into(), request: MemberRequest::Restart };
     let end = client.send_request(restart).await.unwrap_err();

@@ -94,7 +94,8 @@ async fn standby_that_cannot_take_over() {
     let mut node = healthy();
     let mut control = cluster();
     let tagged = control.members.get_mut(&NodeId(3)).unwrap();
-    (tagged.priority, tagged.no_failover) = (1, true);
+    tagged.priority = 1;
+    tagged.no_failover = true;
     node.step(1_200, Event::Control(Arc::new(control)));
     let starting = Observation { process: Process::Starting, receiver: None, ..standby(250) };
     let mut third = report(3, &starting);
