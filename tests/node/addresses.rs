@@ -108,7 +108,7 @@ fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
     let refused = cluster.ask(1, "force-quorum --lost db2 --yes").unwrap_err();
     assert_contains(&refused, "db3 is not responding");
     for _ in 0..2 {
-        assert_contains(&cluster.ask(1, recover).expect("it works"), "db1 is primary");
+        assert_contains(&cluster.ask(1, recover).expect("it works"), "db1 is now the primary");
     }
     assert_contains(&cluster.ask(1, "config show").expect("it answers"), "7MB");
 

@@ -52,5 +52,8 @@ fn a_file_is_applied_whole_or_not_at_all(cluster: &Cluster) {
     assert_contains(&differences, "parameters.work_mem: (hidden) -> (not set)");
     assert_eq!(apply(cluster, RULE, "").expect("it is valid"), differences);
     (1..=3).for_each(|host| cluster.await_psql(host, "show work_mem", "4MB"));
-    assert_contains(&apply(cluster, RULE, "").expect("it is valid"), "The settings equal the file");
+    assert_contains(
+        &apply(cluster, RULE, "").expect("it is valid"),
+        "The settings already match the file",
+    );
 }

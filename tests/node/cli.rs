@@ -87,7 +87,7 @@ fn init_writes_a_valid_configuration_and_does_not_overwrite_it() {
     let file = directory.path("node.toml");
     run(0, &["init", "--cluster", "shop", "--member", "2", "--output", &file]);
     let text = read(&file);
-    assert_contains(&run(2, &["init", "--output", &file]), "exists already and was not changed");
+    assert_contains(&run(2, &["init", "--output", &file]), "already exists and was not changed");
     assert_eq!(read(&file), text);
     create_secret(&directory, &file);
     let checked = run(0, &["check", "--config", &file]);

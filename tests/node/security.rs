@@ -135,7 +135,9 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
     values_of_parameters_are_for_administrators(&cluster);
     cluster.must("admin", "access grant operator alice.c.pg-replica");
     cluster.must("alice", "reload n2");
-    assert!(cluster.run("alice", "purge n2 --yes").unwrap_err().contains("requires the admin role"));
+    assert!(
+        cluster.run("alice", "purge n2 --yes").unwrap_err().contains("requires the admin role")
+    );
     let recorded = "certificate alice.c.pg-replica at 127.0.0.1 (claims to be";
     within(LIMIT, "the history has the request", || {
         let history = cluster.must("n1", "history --json");
@@ -283,7 +285,7 @@ fn renewal_covers_the_current_members_and_keeps_their_names_and_addresses() {
     let new = cluster.directory.path("new");
 
     let refusal = cluster.run("admin", &format!("renew --dir {new}")).unwrap_err();
-    assert_contains(&refusal, "cannot read the current certificate");
+    assert_contains(&refusal, "could not read the current certificate");
     assert!(!Path::new(&new).exists());
     let renew = format!("renew --dir {new} --skip n3");
     eventually(LIMIT, "the renewal", || cluster.run("admin", &renew));

@@ -1,4 +1,4 @@
-//! `pg_replica adopt`: prepares an existing database for the bootstrap of a cluster.
+//! `pg_replica adopt`: prepares an existing database for bootstrapping a cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -20,14 +20,15 @@ use super::cluster;
 pub(super) struct AdoptArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Directory of postgresql.conf and pg_hba.conf, if they are neither in the data directory nor
-    /// in /etc/postgresql.
+    /// Directory containing postgresql.conf and pg_hba.conf, if they are neither in the data
+    /// directory nor in /etc/postgresql.
     #[arg(long, value_name = "DIR")]
     config_dir: Option<PathBuf>,
-    /// Only print the SQL that creates the roles. A standby needs them from its primary.
+    /// Print the SQL that creates pg_replica's roles, and exit. To adopt a standby, first run this
+    /// SQL on its primary.
     #[arg(long)]
     print_sql: bool,
-    /// Let this standby become the first primary, even if it may lack the last commits.
+    /// Allow this standby to become the first primary even if it may be missing recent commits.
     #[arg(long)]
     accept_data_loss: bool,
     /// Skip the confirmation prompt.
@@ -36,11 +37,10 @@ pub(super) struct AdoptArgs {
 }
 
 const PREPARATION: &str = "\
-Shut down PostgreSQL first: the primary, and then its standbys. Then run this command on each host
-whose data you want to keep. In the configuration file, postgres.data_dir must be its data
-directory. The other members will copy the database.
-docs/install/existing-database.md has all steps,
-and docs/install/move-from-patroni.md those for a cluster with standbys.";
+First shut down the primary, and then its standbys. Run this command on each host whose data you
+want to keep, with postgres.data_dir set to the existing data directory. The other members will
+copy the database. See docs/install/existing-database.md for the full procedure, or
+docs/install/move-from-patroni.md if you already have standbys.";
 
 impl AdoptArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
@@ -48,7 +48,7 @@ impl AdoptArgs {
         let Some(instance) = loaded.postgres_instance()? else {
             return Err(CliError::usage(
                 "this member is a witness, which has no database; run `pg_replica adopt` on the \
-                 host of the database",
+                 database host",
             ));
         };
         if self.print_sql {
@@ -57,8 +57,9 @@ impl AdoptArgs {
         }
         let data = instance.data.display().to_string();
         let question = format!(
-            "Prepare {data} for cluster {}? This adds a line to postgresql.conf, and on a primary \
-             creates three roles. From then on, pg_replica starts and stops this PostgreSQL.",
+            "Prepare {data} for cluster {}? This adds a line to postgresql.conf and, on a \
+             primary, creates three roles. From then on, pg_replica will start and stop this \
+             server.",
             instance.cluster
         );
         warn_of_unlogged_tables(&instance)?;
@@ -87,7 +88,7 @@ fn warn_of_unlogged_tables(instance: &PostgresInstance) -> Result<(), CliError> 
     Ok(())
 }
 
-/// Prepares the database, and says what to do next.
+/// Prepares the database and prints the next steps.
 pub(super) fn prepare(
     loaded: &LoadedConfig,
     instance: &PostgresInstance,
@@ -105,25 +106,30 @@ pub(super) fn prepare(
         adopted.timeline.0
     ));
     for (name, value) in &adopted.kept {
-        print(&format!("It keeps {name} = {value}, which `pg_replica config set` can change.\n"));
+        print(&format!(
+            "Keeping {name} = {value}. You can change this with `pg_replica config set`.\n"
+        ));
     }
     if adopted.lacks_commits {
         print(
-            "This standby has not seen its primary shut down, so it may lack commits: it will \
-             follow a member that has them all, and if there is none, repeat this with \
-             --accept-data-loss.\n",
+            "This standby did not see its primary shut down, so it may be missing commits. It \
+             will follow a member that has all commits. If there is no such member, rerun this \
+             command with --accept-data-loss.\n",
         );
     }
     if adopted.is_standby && !loaded.config.wait_for_first_standby {
         print(
-            "For quorum-sync from the first write, set `wait_for_first_standby = true` everywhere.\n",
+            "To use quorum-sync from the very first write, set `wait_for_first_standby = true` on \
+             every member.\n",
         );
     }
     let what = if loaded.config.adopt == Some(adopted.system_id) {
-        "The configuration of this member names the database already"
+        "This member's configuration already contains the required line"
     } else {
-        "Add this line to the configuration of each initial member, above all sections"
+        "Add this line to each initial member's configuration file, before the first section"
     };
-    print(&format!("{what}:\n\nadopt = \"{system_id}\"\n\nThen start the nodes: pg_replica run\n"));
+    print(&format!(
+        "{what}:\n\nadopt = \"{system_id}\"\n\nThen start each member: pg_replica run\n"
+    ));
     Ok(())
 }

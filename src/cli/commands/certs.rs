@@ -1,5 +1,5 @@
-//! `pg_replica certs`: creates the certificate authority (CA) of a cluster, and the certificates of
-//! its members and of people.
+//! `pg_replica certs`: creates a cluster's certificate authority (CA) and issues member and user
+//! certificates.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use crate::config::read_secret;
 use crate::error::CliError;
 use crate::screen::print;
 
-/// Names that are valid in every certificate, for clients on the same host.
+/// Host names included in every member certificate, so that local clients can verify it.
 pub(super) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// The arguments of `pg_replica certs`.
@@ -27,17 +27,17 @@ pub(super) struct CertsArgs {
     /// Directory to write the files to.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// More host names or addresses to write into the certificates, for HTTP clients that check
-    /// them, such as curl: `2=db2.example.org` for one member, `db.example.org` for all.
-    /// `pg_replica` itself does not need them.
+    /// Additional host names or addresses to include in the certificates, for HTTP clients such as
+    /// curl that verify them. Use `2=db2.example.org` for one member, or `db.example.org` for all
+    /// members. pg_replica itself does not need these names.
     #[arg(long, value_delimiter = ',', value_name = "[N=]HOST,...")]
     hosts: Vec<String>,
-    /// People or tools that need a certificate of their own, such as alice. It has no rights until
-    /// `pg_replica access grant` gives it some.
+    /// Users or tools to create certificates for, such as alice. A certificate has no privileges
+    /// until you assign it a role with `pg_replica access grant`.
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     users: Vec<String>,
-    /// Derive the CA from the secret in this file, as members with `tls.secret_file` do. For a
-    /// witness of such a cluster, which must not have the secret.
+    /// Derive the CA from the secret in this file, as members configured with `tls.secret_file` do.
+    /// Use this to issue a certificate to a witness, which must not be given the secret itself.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
 }
@@ -69,10 +69,11 @@ impl CertsArgs {
             print(&format!("{action}  {}\n", provided.file.display()));
         }
         print(
-            "The private key of a certificate is in the .key file next to it.\n\
-             Copy to each member: ca.crt and its own files (n1.*).\n\
-             People need ca.crt and their own files. admin.crt has the role admin.\n\
-             Keep ca.key in a safe place, and not on a member.\n",
+            "Each certificate's private key is in the matching .key file.\n\
+             Give each member ca.crt and its own certificate and key (for example n1.*).\n\
+             Give each user ca.crt and their own certificate and key.\n\
+             admin.crt has the admin role.\n\
+             Keep ca.key in a safe place, and do not copy it to any member.\n",
         );
         Ok(())
     }
@@ -85,7 +86,8 @@ impl CertsArgs {
         let number = number.parse().ok().filter(|number| self.members.contains(number));
         let number = number.ok_or_else(|| {
             CliError::usage(format!(
-                "--hosts assigns {host} to a member that is not in --members; correct its number"
+                "--hosts assigns {host} to a member that is not in --members; check the member \
+                 number"
             ))
         })?;
         Ok((Some(NodeId(number)), host.to_owned()))

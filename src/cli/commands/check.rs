@@ -1,4 +1,4 @@
-//! `pg_replica check`: checks the configuration file and shows what it means.
+//! `pg_replica check`: validates the configuration file and prints the effective settings.
 
 use std::fmt::Write;
 
@@ -25,7 +25,7 @@ impl CheckArgs {
     }
 }
 
-/// The meaning of the configuration, so that the operator can compare it with the intention.
+/// Summarizes the effective configuration, so that operators can confirm it is what they intended.
 fn summary(loaded: &LoadedConfig) -> String {
     let config = &loaded.config;
     let mut text = format!("{} is valid.\n", loaded.file.display());
@@ -69,7 +69,7 @@ fn summary(loaded: &LoadedConfig) -> String {
 
 fn cluster(config: &Config) -> String {
     if config.join {
-        return format!("{}; this member joins it later", config.cluster);
+        return format!("{}; this member will join the existing cluster", config.cluster);
     }
     let members = config.members.iter().map(|(node, member)| match member.kind {
         MemberKind::Data => format!("n{} at {}", node.0, member.peers),
@@ -87,12 +87,12 @@ fn kind(kind: MemberKind) -> &'static str {
 }
 
 fn api(config: &Config) -> String {
-    let token = if config.api.token_file.is_some() { "; has a token of its own" } else { "" };
+    let token = if config.api.token_file.is_some() { "; uses a local token file" } else { "" };
     format!("listens on {}{token}", config.api_listen())
 }
 
-/// The configuration may be checked on another host than the one that it is for, so a missing
-/// PostgreSQL is not an error here.
+/// Describes the PostgreSQL installation. A missing installation is not an error, because the
+/// configuration may be intended for a different host.
 fn installation(loaded: &LoadedConfig) -> String {
     match loaded.postgres_instance() {
         Ok(Some(plan)) => {

@@ -13,19 +13,20 @@ use crate::error::{CliError, start_runtime};
 /// The arguments of `pg_replica guard`.
 #[derive(Args)]
 pub(super) struct GuardArgs {
-    /// Socket on which the guard listens for its node.
+    /// Socket on which the guard accepts connections from pg_replica.
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
     /// Data directory of the PostgreSQL server to kill.
     #[arg(long, value_name = "DIR", required_unless_present = "shut_down")]
     data: Option<PathBuf>,
-    /// Watchdog device of the kernel, such as /dev/watchdog.
+    /// Kernel watchdog device, such as /dev/watchdog.
     #[arg(long, value_name = "DEVICE")]
     watchdog: Option<PathBuf>,
-    /// Kill PostgreSQL and exit as soon as the node is gone.
+    /// Kill PostgreSQL and exit as soon as pg_replica exits.
     #[arg(long)]
     with_node: bool,
-    /// Instead, let the guard at this socket kill its PostgreSQL and exit.
+    /// Instead of starting a guard, tell the guard listening on --socket to kill PostgreSQL and
+    /// exit.
     #[arg(long)]
     shut_down: bool,
 }

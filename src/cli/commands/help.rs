@@ -1,14 +1,14 @@
-//! The program's own help: its commands, grouped by task.
+//! The top-level help, which groups the commands by task.
 //!
-//! `clap` can only list all commands under one heading, so this module writes the list.
+//! `clap` supports only a single heading for subcommands, so this module formats the list itself.
 
 use clap::{Command, CommandFactory};
 
 use super::Cli;
 
-/// The commands by task. Every command that is not hidden has to be in one group.
+/// The help's headings and their commands. Every visible command must appear in exactly one group.
 pub(super) const GROUPS: [(&str, &[&str]); 8] = [
-    ("See what the cluster does", &["status", "explain", "history"]),
+    ("Inspect the cluster", &["status", "explain", "history"]),
     ("Change the primary", &["switchover", "failover", "force-quorum", "pause", "resume", "drill"]),
     ("Change the cluster", &["config", "members", "access", "renew", "release", "upgrade"]),
     ("Maintain one member", &["can-stop", "restart", "reload", "reinit", "purge"]),
@@ -18,9 +18,9 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Other commands", &["demo", "event-log", "version", "help"]),
 ];
 
-/// The whole command line, for parsing, man pages and shell completions.
+/// The complete command-line definition, used for parsing, man pages and shell completions.
 pub(super) fn command_line() -> Command {
-    // Only a built command has the subcommand `help`.
+    // `clap` does not add the `help` subcommand until `build` is called.
     let mut built = Cli::command();
     built.build();
     let style = *built.get_styles().get_header();

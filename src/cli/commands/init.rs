@@ -1,5 +1,5 @@
-//! `pg_replica init`: writes a configuration file with explanations, or everything that the members
-//! of a new cluster need.
+//! `pg_replica init`: generates a commented configuration file, or the configuration files and
+//! certificates for a whole cluster.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -25,35 +25,38 @@ pub(super) struct InitArgs {
     /// Name of the cluster.
     #[arg(long, default_value = "main")]
     cluster: String,
-    /// Number of this member: its position in --hosts, or a number that the cluster never used.
+    /// This member's number. For an initial member, this is its position in --hosts. For a member
+    /// joining later, choose a number that the cluster has never used.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=999_999))]
     member: u64,
-    /// Hosts of the initial members, in the order of their numbers. For a member that joins later,
-    /// only its own host. A member is called after its host; to name one that has an IP address,
-    /// write `db1=10.0.0.1`. Without this option, the file describes three members on this host.
+    /// Hosts of the initial members, in member number order. For a member joining later, list only
+    /// its own host. Members are named after their hosts; to give a name to an IP address, write
+    /// `db1=10.0.0.1`. Without this option, the file describes three members on this host.
     #[arg(long, value_delimiter = ',', value_name = "[NAME=]HOST,...")]
     hosts: Vec<String>,
-    /// For a member that joins later: numbers and hosts of present members. It trusts only these.
+    /// Numbers and hosts of the existing members, when joining a running cluster. The new member
+    /// initially trusts only these members.
     #[arg(long, value_delimiter = ',', value_name = "NUMBER=HOST,...", value_parser = parse_member)]
     #[arg(requires = "hosts", conflicts_with = "dir")]
     members: Vec<(u64, String)>,
-    /// Networks from which clients may connect, such as 10.0.0.0/24. They need TLS and a password.
-    /// This is the initial value of the cluster's setting `hba`.
+    /// Networks from which clients may connect using TLS and a password, such as 10.0.0.0/24. This
+    /// sets the initial value of the `hba` cluster setting.
     #[arg(long, value_delimiter = ',', value_name = "NETWORK,...", requires = "hosts")]
     #[arg(conflicts_with = "members")]
     clients: Vec<String>,
-    /// Whether commits wait for standbys: quorum-sync (the default) or async.
+    /// Replication mode, either quorum-sync (the default, in which commits wait for standbys) or
+    /// async.
     #[arg(long)]
     mode: Option<Mode>,
     /// File to write. An existing file is never overwritten.
     #[arg(long, value_name = "FILE", default_value = "pg_replica.toml")]
     output: PathBuf,
-    /// Instead of one file, write a directory with the configuration files and certificates of all
-    /// members.
+    /// Write the configuration files and certificates for all members to this directory, instead of
+    /// writing a single file.
     #[arg(long, value_name = "DIR", requires = "hosts", conflicts_with_all = ["member", "output"])]
     dir: Option<PathBuf>,
-    /// Add the files of one more member to that directory, for `pg_replica members add` or
-    /// `members replace`. It gets the configuration of the member that was written last.
+    /// Add files for a new member to an existing --dir, in preparation for `pg_replica members add`
+    /// or `members replace`. The configuration is copied from the most recently added member.
     #[arg(long, requires = "dir", conflicts_with_all = ["clients", "mode", "cluster"])]
     join: bool,
 }
@@ -75,16 +78,17 @@ impl InitArgs {
         self.check_hosts()?;
         let text = template(&self.template_input(self.member));
         let output = self.output.display().to_string();
-        // Write the file only if the arguments lead to a valid configuration.
+        // Write the file only if the arguments produce a valid configuration.
         let config = read(&output, &text, &Overrides::default())
             .map_err(|bad| CliError::usage(format!("{output} was not written: {}", bad.what)))?;
         write_new(&self.output, &text).map_err(|error| {
             if error.kind() == ErrorKind::AlreadyExists {
                 return CliError::usage(format!(
-                    "{output} exists already and was not changed; choose another file with --output"
+                    "{output} already exists and was not changed; choose another file with \
+                     --output"
                 ));
             }
-            CliError::failed(format!("cannot write {output}: {error}"))
+            CliError::failed(format!("could not write {output}: {error}"))
         })?;
         let create = match &config.tls.secret_file {
             Some(file) => format!("(umask 077; openssl rand -hex 32 > {})", file.display()),
@@ -95,11 +99,10 @@ impl InitArgs {
             }
         };
         print(&format!(
-            "{output} was written. Next steps:\n\
-             1. Create what it names in [tls], readable for the user that runs the node:\n    \
+            "Created {output}. Next steps:\n\
+             1. Create the files listed under [tls], readable by the service's user:\n    \
              {create}\n\
-             2. Check it:\n    \
-             pg_replica check --config {output}\n"
+             2. Check the configuration:\n    pg_replica check --config {output}\n"
         ));
         Ok(())
     }
@@ -116,33 +119,34 @@ impl InitArgs {
         }
     }
 
-    /// Writes a directory for each member, with the files for `/etc/pg_replica`, and the directory
-    /// `tls` with everything that the certificate authority has.
+    /// Creates one directory per member, containing the files for `/etc/pg_replica`, and a `tls`
+    /// directory containing the CA and all certificates and keys.
     fn create_cluster(&self, directory: &Path) -> Result<(), CliError> {
         let shown = directory.display();
         if directory.exists() {
             return Err(CliError::usage(format!(
-                "{shown} exists already and was not changed; choose another directory with --dir"
+                "{shown} already exists and was not changed; choose another directory with --dir"
             )));
         }
         let nodes = 1..=self.hosts.len() as u64;
         let texts: Vec<String> = nodes.map(|node| template(&self.template_input(node))).collect();
         let copies = write_members(directory, &texts)?;
         print(&format!(
-            "{shown} was written. Next steps:\n\
-             1. Copy the configuration and the certificates to the hosts:\n{copies}\
-             2. Start the node on each host:\n    systemctl enable --now pg_replica\n\
-             3. Keep {shown} in a safe place: you need it to add a member.\n"
+            "Created {shown}. Next steps:\n\
+             1. Copy the configuration and the certificates to the hosts:\n\
+             {copies}\
+             2. Start pg_replica on each host:\n    systemctl enable --now pg_replica\n\
+             3. Keep {shown} in a safe place, because you will need it to add members.\n"
         ));
         Ok(())
     }
 
-    /// Writes the directory of a member that joins, with a number for which no certificate was
-    /// made.
+    /// Creates the directory for a joining member. Its number is higher than that of any
+    /// certificate issued so far, because member numbers must not be reused.
     fn add_member(&self, directory: &Path) -> Result<(), CliError> {
         let shown = directory.display();
         if self.hosts.len() != 1 {
-            return Err(CliError::usage("with --join, --hosts names only the new host"));
+            return Err(CliError::usage("with --join, --hosts must list only the new host"));
         }
         let config_of = |entry: fs::DirEntry| {
             let text = fs::read_to_string(entry.path().join("pg_replica.toml")).ok()?;
@@ -166,7 +170,7 @@ impl InitArgs {
         let highest =
             entries(&directory.join("tls")).filter_map(number).fold(last.member, NodeId::max);
         let mut input = self.template_input(highest.0 + 1);
-        // A later member with the same name or host has replaced the earlier one.
+        // Skip members that have been replaced by a newer member with the same name or host.
         let mut taken: Vec<&str> = self.hosts[0].split('=').collect();
         for (config, _) in written.iter().rev() {
             let host = config.me().peers.host();
@@ -183,14 +187,15 @@ impl InitArgs {
         let copy = write_members(directory, &[text])?;
         print(&format!(
             "Next steps:\n\
-             1. Copy the configuration and the certificates to the host:\n{copy}\
-             2. Start the node there:\n    systemctl enable --now pg_replica\n\
+             1. Copy the configuration and the certificates to the host:\n\
+             {copy}\
+             2. Start pg_replica on that host:\n    systemctl enable --now pg_replica\n\
              3. Run `pg_replica members add` or `pg_replica members replace`.\n"
         ));
         Ok(())
     }
 
-    /// Other members connect to the host that this file names for this member, so it must be there.
+    /// Checks that `--hosts` includes this member, because the other members need its address.
     fn check_hosts(&self) -> Result<(), CliError> {
         let Self { member, hosts, .. } = self;
         let named = hosts.len() as u64;
@@ -198,14 +203,15 @@ impl InitArgs {
             return Ok(());
         }
         Err(CliError::usage(format!(
-            "--hosts has no host for member {member}; if the member joins later, name only its own \
-             host, and present members: --member {member} --hosts 10.0.0.9 --members 1=10.0.0.1"
+            "--hosts does not include a host for member {member}; to join an existing cluster, \
+             list only the new host and give the existing members in --members, for example \
+             --member {member} --hosts 10.0.0.9 --members 1=10.0.0.1"
         )))
     }
 }
 
-/// Writes a directory with its name for the member of each configuration, and the certificates.
-/// Returns the commands that copy the directories to the hosts.
+/// Issues a certificate for each configuration, and writes both to a directory named after the
+/// member. Returns the shell commands for copying the files to the hosts.
 fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError> {
     let configs = texts.iter().map(|text| read("pg_replica.toml", text, &Overrides::default()));
     let configs = configs.collect::<Result<Vec<_>, _>>();
@@ -213,7 +219,7 @@ fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError>
         configs.map_err(|bad| CliError::usage(format!("nothing was written: {}", bad.what)))?;
     if configs.iter().any(|config| config.me().name.as_deref() == Some("tls")) {
         return Err(CliError::usage(
-            "`tls` is the directory of the certificates; choose another name",
+            "the name \"tls\" is reserved for the certificate directory; choose another name",
         ));
     }
     let local = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned()));
@@ -232,13 +238,13 @@ fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError>
         let member = directory.join(config.names().of(config.member));
         let shown = member.display();
         let host = config.me().peers.host();
-        // The directory of the member that is being replaced.
+        // When replacing a member, keep its old directory under a different name.
         let old = sibling(&member, &format!("before-{}", config.member.0));
         let moved = if member.exists() { fs::rename(&member, old) } else { Ok(()) };
         let written = moved.and_then(|()| write_member(&member, &tls, config.member.0, text));
-        written.map_err(|why| CliError::failed(format!("cannot write {shown}: {why}")))?;
-        // `scp -r` would clear the setgid bit of the host's `tls` directory, and keys that are
-        // copied there later would be unreadable for `postgres`.
+        written.map_err(|why| CliError::failed(format!("could not write {shown}: {why}")))?;
+        // `scp -r` would clear the setgid bit on the host's `tls` directory, so `postgres` would be
+        // unable to read any keys copied there later.
         copies.push_str(&format!(
             "    scp -p {shown}/pg_replica.toml root@{host}:/etc/pg_replica/\n    \
              scp -p {shown}/tls/* root@{host}:/etc/pg_replica/tls/\n"
@@ -247,7 +253,7 @@ fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError>
     Ok(copies)
 }
 
-/// Writes a new file, or nothing if that fails.
+/// Creates a file that must not already exist, and removes it again if the write fails.
 fn write_new(file: &Path, text: &str) -> io::Result<()> {
     let mut new = OpenOptions::new().write(true).create_new(true).open(file)?;
     let written = new.write_all(text.as_bytes()).and_then(|()| new.sync_all());
@@ -257,7 +263,7 @@ fn write_new(file: &Path, text: &str) -> io::Result<()> {
     written
 }
 
-/// The files of one member.
+/// Writes one member's configuration file, certificate and key, plus the CA certificate.
 fn write_member(directory: &Path, tls: &Path, node: u64, text: &str) -> io::Result<()> {
     let own = directory.join("tls");
     fs::create_dir_all(&own)?;
@@ -268,7 +274,7 @@ fn write_member(directory: &Path, tls: &Path, node: u64, text: &str) -> io::Resu
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     }
     for file in [format!("n{node}.crt"), format!("n{node}.key"), "ca.crt".to_owned()] {
-        // The copy has the same mode.
+        // `fs::copy` preserves the key's restrictive permissions.
         fs::copy(tls.join(&file), own.join(&file))?;
     }
     Ok(())

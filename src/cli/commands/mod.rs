@@ -1,8 +1,8 @@
-//! The command line of `pg_replica`: one file per subcommand.
+//! The `pg_replica` command line, with one file per subcommand.
 //!
-//! A subcommand is a struct of its arguments with a method `run`. To add one, write its file and
-//! name it in [`CliCommand`] and in [`CliCommand::run`]. The work itself is done in other modules,
-//! mostly in `src/host`.
+//! Each subcommand is an argument struct with a `run` method. To add a subcommand, create its file
+//! and list it in [`CliCommand`], [`CliCommand::run`] and `help::GROUPS`. The actual work belongs
+//! in other modules, mostly in `src/host`.
 
 mod adopt;
 mod certs;
@@ -43,40 +43,41 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum CliCommand {
-    /// Start a three-node demo cluster on this host.
+    /// Start a three-member demo cluster on this host.
     ///
-    /// It runs three nodes with PostgreSQL in a temporary directory, and clients that write all the
-    /// time. Ctrl-C stops it and deletes the directory.
+    /// Runs three members in a temporary directory, along with clients that write continuously.
+    /// Press Ctrl-C to stop the demo and delete the directory.
     Demo(DemoArgs),
-    /// Run the node of this host. This is the command for the service manager.
+    /// Run this host's member. Normally started by the service manager.
     Run(run::RunArgs),
-    /// Lead the sessions of an application to the primary, also through a failover.
+    /// Route an application's sessions to the primary, even across a failover.
     ///
-    /// Run it on the application's host, and let the application connect to localhost.
+    /// Run the router on the application's host, and point the application at localhost.
     Router(router::RouterArgs),
-    /// Write a configuration file with explanations.
+    /// Generate a commented configuration file.
     Init(init::InitArgs),
     /// Check the configuration file and print the resulting settings.
     Check(check::CheckArgs),
     /// Prepare an existing database for a new cluster.
     Adopt(adopt::AdoptArgs),
-    /// Test a crash and a switchover, and show what a client notices.
+    /// Rehearse a crash and a switchover, and report the impact on a client.
     ///
-    /// Run it on the primary's host. It writes numbered rows through a router, into a table of its
-    /// own. Then it drops the table, and switches back. Other clients notice the faults, too.
+    /// Run this command on the primary's host. During both faults it writes numbered rows to a
+    /// scratch table through a router. Afterwards it switches back to the original primary and
+    /// drops the table. The faults are real, so they also affect your other clients.
     Drill(drill::DrillArgs),
-    /// Restore a backup, for a new cluster or a standby.
+    /// Restore a backup to create a new cluster or a standby.
     Restore(restore::RestoreArgs),
     /// Run pgBackRest on this host, with the cluster's repository, stanza and keys.
     #[command(name = "pgbackrest")]
     PgBackRest(pgbackrest::PgBackRestArgs),
-    /// Create the TLS certificates of a cluster, for its members and for people.
+    /// Create TLS certificates for a cluster's members and users.
     Certs(certs::CertsArgs),
     /// Create new certificates for all members of a running cluster.
     ///
-    /// Each certificate contains the member's addresses, and all host names and addresses of the
-    /// certificate that the member is using now. The command only writes files. To install them,
-    /// see docs/tasks/certificates.md.
+    /// Each new certificate covers the member's addresses, plus all host names and addresses in its
+    /// current certificate. This command only writes the files. To install them, see
+    /// docs/tasks/certificates.md.
     Renew(renew::RenewArgs),
     /// Kill PostgreSQL when its lease expires. Started automatically by `pg_replica run`.
     #[command(hide = true)]
@@ -88,14 +89,14 @@ enum CliCommand {
     /// Write the man pages and the shell completions.
     #[command(hide = true)]
     PackageFiles(package_files::PackageFilesArgs),
-    /// Start PostgreSQL in a container. The entrypoint of the container image.
+    /// Start PostgreSQL in a container (the image's entrypoint).
     Container(ContainerArgs),
     /// The subcommands that talk to a running cluster.
     #[command(flatten)]
     Cluster(cluster::ClusterCommand),
-    /// Print the SQL script that creates an event log for your own programs.
+    /// Print the SQL script that creates an event log for your own applications.
     ///
-    /// To create the event log in the database `app`: `pg_replica event-log | psql -d app`.
+    /// To create the event log in the database `app`, run `pg_replica event-log | psql -d app`.
     EventLog,
     /// Print the versions of pg_replica, its data format and its protocol.
     Version,
@@ -106,7 +107,7 @@ To try it out on this host:
     pg_replica demo
 To set up a member of your own cluster:
     pg_replica init --help
-To watch a simulated network partition, in a checkout of the source code:
+To watch a simulated network partition (from a source checkout):
     cargo run -p sim -- run scenarios/quorum/quorum-partitioned-primary.toml --trace";
 
 impl CliCommand {
@@ -144,7 +145,7 @@ impl CliCommand {
     }
 }
 
-/// Runs the program with the arguments of this process.
+/// Parses the command line and runs the requested subcommand.
 #[must_use]
 pub fn main() -> ExitCode {
     let mut command_line = help::command_line();
@@ -153,7 +154,7 @@ pub fn main() -> ExitCode {
         Some(subcommand) => subcommand,
         None if is_called_node() => CliCommand::Demo(DemoArgs::default()),
         None => {
-            // An error means that nobody reads the output any more.
+            // Ignore write errors, such as a closed pipe.
             let _ = command_line.print_help();
             return ExitCode::SUCCESS;
         }
@@ -169,8 +170,9 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Whether the program was started as `node`, as by `cargo run --bin node`. The name decides, so
-/// that a copy of `node` that is installed as `pg_replica` does not start a demo by surprise.
+/// Whether the binary was invoked as `node`, for example by `cargo run --bin node`. This is checked
+/// at run time, so that a copy of `node` installed as `pg_replica` does not unexpectedly start a
+/// demo.
 fn is_called_node() -> bool {
     std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("node"))
 }

@@ -1,5 +1,4 @@
-//! `pg_replica package-files`: writes the man pages and the shell completions, for those who build
-//! packages.
+//! `pg_replica package-files`: generates man pages and shell completions for packaging.
 
 use std::fs::create_dir_all;
 use std::io;
@@ -21,7 +20,8 @@ pub(super) struct PackageFilesArgs {
 impl PackageFilesArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let directory = self.directory.display().to_string();
-        self.write().map_err(|why| CliError::failed(format!("cannot write to {directory}: {why}")))
+        self.write()
+            .map_err(|why| CliError::failed(format!("could not write to {directory}: {why}")))
     }
 
     fn write(self) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! `pg_replica pgbackrest`: runs pgBackRest itself, with the cluster's configuration.
+//! `pg_replica pgbackrest`: runs pgBackRest directly with the cluster's configuration.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -16,7 +16,7 @@ use crate::error::CliError;
 pub(super) struct PgBackRestArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// A command of pgBackRest, and its options.
+    /// The pgBackRest command and its options.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }
@@ -30,10 +30,14 @@ Examples:
 impl PgBackRestArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let Some(instance) = self.config.load()?.postgres_instance()? else {
-            return Err(CliError::usage("this member is a witness; use a member with data"));
+            return Err(CliError::usage(
+                "this member is a witness; run the command on a data member",
+            ));
         };
         let why =
             pgbackrest_for_operator(&instance, &self.arguments)?.stdin(Stdio::inherit()).exec();
-        Err(CliError::failed(format!("cannot run pgbackrest: {why}; install its package")))
+        Err(CliError::failed(format!(
+            "could not run pgbackrest: {why}; check that pgBackRest is installed"
+        )))
     }
 }

@@ -1,8 +1,8 @@
 //! `pg_replica renew`: creates new certificates for the members of a running cluster.
 //!
-//! Everything comes from the cluster rather than from the operator's files, which may be stale or
-//! lost. Member numbers change with each replacement, and clients such as Prometheus stop working
-//! if a certificate loses the name under which they connect.
+//! All input comes from the running cluster, because the operator's files may be stale or lost.
+//! Stale input would do real harm, since member numbers change with each replacement, and clients
+//! such as Prometheus fail if a new certificate omits the host name that they connect to.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -34,33 +34,34 @@ use super::certs::LOCAL_HOSTS;
 /// The arguments of `pg_replica renew`.
 #[derive(Args)]
 pub(super) struct RenewArgs {
-    /// Directory for the new files. A new CA is created unless it contains ca.crt and ca.key.
+    /// Directory for the new files. A new CA is created unless the directory contains ca.crt and
+    /// ca.key.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// People or tools that also need a new certificate, such as alice.
+    /// Users or tools that also need a new certificate, such as alice.
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     users: Vec<String>,
-    /// Members that get no certificate, because they are permanently lost.
+    /// Members to skip because they are permanently lost.
     #[arg(long, value_delimiter = ',', value_name = "MEMBER,...")]
     skip: Vec<String>,
     #[command(flatten)]
     api: ApiArgs,
 }
 
-/// The new certificate of one member.
+/// The certificate to be issued to one member.
 #[derive(Serialize)]
 struct Renewal {
     member: String,
     number: NodeId,
     /// Where to install the certificate.
     host: String,
-    /// The host names and addresses for which it is valid.
+    /// The host names and addresses for which the certificate is valid.
     valid_for: BTreeSet<String>,
 }
 
 impl RenewArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
-        // The responses decide what the CA signs, so they have to be authenticated.
+        // The responses determine what the CA signs, so they have to be authenticated.
         let client = ApiClient::new(&self.api).requiring_tls();
         let runtime = start_runtime(Builder::new_current_thread())?;
         let status = runtime.block_on(client.status())?;
@@ -90,7 +91,7 @@ impl RenewArgs {
             ensure!(!file.exists(), "{} already exists; choose another --dir", file.display());
             let renewal = plan_member(client, &status.cluster, member).await.map_err(|why| {
                 anyhow::anyhow!(
-                    "cannot read the current certificate of {name}\n\
+                    "could not read the current certificate of {name}\n\
                      DETAIL: {why:#}\n\
                      HINT: Start {name}. If it is permanently lost, add --skip {name}.",
                     name = member.member
@@ -102,7 +103,8 @@ impl RenewArgs {
         Ok(renewals)
     }
 
-    /// Also writes the file `members`, from which a shell loop can distribute the certificates.
+    /// Issues the certificates, and lists them in a `members` file so that a shell loop can
+    /// distribute them.
     fn write(&self, cluster: &str, renewals: &[Renewal]) -> Result<(), CliError> {
         let mut plan = CertificatePlan {
             cluster: cluster.to_owned(),
@@ -118,7 +120,7 @@ impl RenewArgs {
         }
         provide(&plan)?;
         let file = self.dir.join("members");
-        fs::write(&file, list).with_context(|| format!("cannot write {}", file.display()))?;
+        fs::write(&file, list).with_context(|| format!("could not write {}", file.display()))?;
         Ok(())
     }
 }
@@ -140,7 +142,7 @@ async fn plan_member(client: &ApiClient, cluster: &str, member: &MemberStatus) -
     // Another CA may have signed a name that ours refuses, such as a wildcard.
     for name in valid_for.extract_if(.., |name| !is_certifiable(name)) {
         print_error(&format!(
-            "WARNING: the certificate of {} cannot contain {name}",
+            "WARNING: omitting unsupported name \"{name}\" from the certificate for {}",
             member.member
         ));
     }

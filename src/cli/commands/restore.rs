@@ -1,4 +1,4 @@
-//! `pg_replica restore`: recovers a backup, for a new cluster or for a standby.
+//! `pg_replica restore`: restores a backup to create a new cluster or a standby.
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -22,16 +22,16 @@ use super::cluster::confirm;
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     choice: BackupChoice,
-    /// Only show the plan, verify the backup, and list what would block the restore. This changes
-    /// nothing, so the old cluster may keep running.
+    /// Show the plan, verify the backup and list any blockers, without restoring. Nothing is
+    /// changed, so the old cluster can keep running.
     #[arg(long, requires = "from")]
     check: bool,
-    /// Prepare the backup as a standby of the running cluster [default: as the first database of a
-    /// new cluster].
+    /// Restore the backup as a standby of the running cluster, rather than as the initial database
+    /// of a new cluster.
     #[arg(long, conflicts_with_all = ["target", "target_timeline", "no_backups", "config_members"])]
     standby: bool,
-    /// For the backup of another tool, which you have copied to the data directory: PostgreSQL's
-    /// `restore_command` [default: what that tool has written to postgresql.auto.conf].
+    /// The `restore_command` for a backup that was taken by another tool and is already in the data
+    /// directory [default: the command that the tool wrote to postgresql.auto.conf].
     #[arg(long, value_name = "COMMAND", conflicts_with = "from")]
     restore_command: Option<String>,
     /// Skip the confirmation prompt.
@@ -42,9 +42,9 @@ pub(super) struct RestoreArgs {
 }
 
 const PREPARATION: &str = "\
-Run this command with --check first, while the old cluster is still up. Then run it on the first
-member's host, before any node of the new cluster has started, and start all nodes.
-docs/tasks/restore.md has examples.";
+Run this command with --check first, while the old cluster is still up. Then run the restore on
+the first member's host before starting any member of the new cluster. Finally, start all members.
+See docs/tasks/restore.md for examples.";
 
 impl RestoreArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
@@ -97,8 +97,8 @@ impl RestoreArgs {
         }
         let hosts = if self.standby { "this host" } else { "every member" };
         print_line(&format!(
-            "The restore can begin after you have stopped pg_replica on {hosts}, and moved these \
-             directories away there:"
+            "The restore can begin after you stop pg_replica on {hosts} and move these \
+             directories out of the way:"
         ));
         in_use.iter().for_each(|directory| print_line(&format!("  {}", directory.display())));
         Ok(())
@@ -115,7 +115,7 @@ impl RestoreArgs {
             restored::check_members(&loaded.config, &plan.cluster)?;
         }
         restored::check_host(plan, &instance).await?;
-        self.confirm(&format!("of {}", plan.stanza()), &instance)?;
+        self.confirm(&format!("from stanza {}", plan.stanza()), &instance)?;
         let data = instance.data.display().to_string();
         if self.standby {
             plan.run(&instance, print_line).await?;
@@ -159,14 +159,15 @@ impl RestoreArgs {
     }
 
     fn confirm(&self, which: &str, instance: &PostgresInstance) -> Result<(), CliError> {
-        let role = if self.standby { "a standby of" } else { "the first database of a new" };
+        let role = if self.standby { "a standby of" } else { "the initial database of the new" };
         let question =
-            format!("Recover the backup {which} as {role} cluster {}?", instance.cluster);
+            format!("Restore the backup {which} as {role} cluster {}?", instance.cluster);
         Ok(confirm(&question, self.yes)?)
     }
 }
 
-/// The members of a cluster that has begun cannot go back in time.
+/// Refuses to restore into a cluster that has already been bootstrapped, because its members cannot
+/// be rolled back to an earlier state.
 async fn check_cluster_is_new(loaded: &LoadedConfig) -> Result<()> {
     let config = &loaded.config;
     let api = config.api_urls().iter().map(|url| url.replace("http://", "https://")).collect();
@@ -174,8 +175,8 @@ async fn check_cluster_is_new(loaded: &LoadedConfig) -> Result<()> {
         ApiClient::with_certificate(api, loaded.credentials.tls.member.pem()).status().await;
     ensure!(
         !config.store_dir().exists() && !status.is_ok_and(|status| status.epoch > 0),
-        "the cluster {} exists already; restore on other hosts, or first stop all its nodes and \
-         move their state and data directories away",
+        "cluster {} already exists; restore onto other hosts, or first stop all its members and \
+         move their state and data directories out of the way",
         config.cluster
     );
     Ok(())

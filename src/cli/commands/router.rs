@@ -1,4 +1,4 @@
-//! `pg_replica router`: the process beside an application that leads its sessions to the primary.
+//! `pg_replica router`: runs alongside an application and routes its sessions to the primary.
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -18,47 +18,50 @@ use crate::service::install_log;
 /// The arguments of `pg_replica router`.
 #[derive(Args)]
 pub(super) struct RouterArgs {
-    /// Members with data, separated by commas. PORT is that of the HTTP API (default: 8008). The
-    /// router learns the other members from them.
+    /// Comma-separated list of data members, from which the router discovers the rest of the
+    /// cluster. PORT is the HTTP API port (default: 8008).
     #[arg(long, required = true, value_name = "HOST[:PORT]", value_delimiter = ',')]
     #[arg(env = "PG_REPLICA_ROUTER_MEMBERS", hide_env_values = true, value_parser = parse_member)]
     members: Vec<String>,
-    /// CA certificate of the cluster (ca.crt).
+    /// The cluster's CA certificate (ca.crt).
     #[arg(long, value_name = "FILE", env = "PG_REPLICA_ROUTER_CA", hide_env_values = true)]
     ca: PathBuf,
-    /// Where clients reach the primary: HOST:PORT, or the path of a Unix socket. Sessions move only
-    /// on a loopback address or a Unix socket.
+    /// Address to listen on for connections to the primary, as HOST:PORT or a Unix socket path.
+    /// Sessions are moved to a new primary only if they use a loopback address or a Unix socket.
     #[arg(long, value_name = "ADDRESS", default_value = "localhost:5432", value_delimiter = ',')]
     #[arg(env = "PG_REPLICA_ROUTER_LISTEN", hide_env_values = true, value_parser = parse_listen)]
     listen: Vec<Listen>,
-    /// Where clients reach a standby, or the primary if there is none. These sessions do not move.
+    /// Address to listen on for connections to a standby, or to the primary if no standby is
+    /// available. These sessions are never moved to another server.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_listen)]
     #[arg(env = "PG_REPLICA_ROUTER_LISTEN_STANDBYS", hide_env_values = true)]
     listen_standbys: Vec<Listen>,
-    /// Offer TLS with a self-signed certificate at --listen, for clients with sslmode=require.
+    /// Offer TLS with a self-signed certificate on the --listen addresses, for clients with
+    /// sslmode=require.
     #[arg(long, env = "PG_REPLICA_ROUTER_LISTEN_TLS", hide_env_values = true)]
     listen_tls: bool,
-    /// Refuse clients beyond this number.
+    /// Maximum number of concurrent client sessions.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     #[arg(env = "PG_REPLICA_ROUTER_MAX_SESSIONS", hide_env_values = true)]
     #[arg(default_value_t = SESSIONS_MAX)]
     max_sessions: u32,
-    /// Send a password in clear text (inside TLS) or by MD5 if the server asks for that, as it
-    /// does for LDAP and PAM.
+    /// Allow MD5 and cleartext password authentication (inside TLS) if the server requests it. LDAP
+    /// and PAM require cleartext passwords.
     #[arg(long, env = "PG_REPLICA_ROUTER_ALLOW_WEAK_LOGINS", hide_env_values = true)]
     allow_weak_logins: bool,
-    /// Where Prometheus finds `/metrics`.
+    /// Address on which to serve Prometheus metrics, at `/metrics`.
     #[arg(long, value_name = "HOST:PORT")]
     #[arg(env = "PG_REPLICA_ROUTER_METRICS", hide_env_values = true)]
     metrics: Option<Address>,
-    /// CA certificate of PostgreSQL's certificates, if the members have separate ones for clients.
+    /// CA certificate for verifying PostgreSQL, if the members use separate certificates for client
+    /// connections.
     #[arg(long, value_name = "FILE", env = "PG_REPLICA_ROUTER_SERVER_CA", hide_env_values = true)]
     server_ca: Option<PathBuf>,
-    /// Client certificate for PostgreSQL. Everybody who can reach the router can log in with it.
+    /// Client certificate for PostgreSQL. Anyone who can reach the router can log in with it.
     #[arg(long, value_name = "FILE", requires = "key")]
     #[arg(env = "PG_REPLICA_ROUTER_CERT", hide_env_values = true)]
     cert: Option<PathBuf>,
-    /// Private key of the client certificate.
+    /// Private key for the client certificate.
     #[arg(long, value_name = "FILE", requires = "cert")]
     #[arg(env = "PG_REPLICA_ROUTER_KEY", hide_env_values = true)]
     key: Option<PathBuf>,

@@ -1,4 +1,4 @@
-//! `pg_replica run`: the node of this host, as the service manager starts it.
+//! `pg_replica run`: runs this host's node, normally under a service manager.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::config::ConfigArgs;
 use crate::error::CliError;
 use crate::service;
 
-/// systemd starts a node again after 300 ms, for the sake of one that was killed. One that has
-/// failed would fill the log at that rate.
+/// systemd restarts the service after only 300 ms, so that a killed node comes back quickly. A node
+/// that keeps failing would flood the log at that rate, so it waits this long before exiting.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
 
 /// The arguments of `pg_replica run`.
@@ -18,24 +18,24 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
 pub(super) struct RunArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Shut down when the standard input is closed, and so when the parent process ends.
+    /// Shut down when standard input is closed, which happens when the parent process exits.
     #[arg(long, hide = true)]
     with_parent: bool,
 }
 
 impl RunArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
-        // Before the program gives up root, which may be what allows it.
+        // Raising the priority may require root, so do it before dropping privileges.
         priority::raise();
         let or_last_good = |error| self.config.last_good(&error).ok_or(error);
-        // After the exit code of this error, systemd does not start the node again.
+        // An error here exits with code 2, which tells systemd not to restart the service.
         let loaded =
             self.config.load_in_two_steps().or_else(|error| or_last_good(error).map(Ok))?;
         let loaded = loaded.or_else(or_last_good).map_err(CliError::from);
         match loaded.and_then(|loaded| service::run_until_stopped(loaded, self.with_parent)) {
             Err(error) if std::env::var_os("NOTIFY_SOCKET").is_some() => {
                 eprintln!("{}", error.message);
-                #[allow(clippy::disallowed_methods, reason = "no node runs any more")]
+                #[allow(clippy::disallowed_methods, reason = "the node has already stopped")]
                 std::thread::sleep(PAUSE_AFTER_FAILURE);
                 Err(CliError::failed(""))
             }

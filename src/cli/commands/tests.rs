@@ -1,6 +1,6 @@
-//! A snapshot of the complete help, and the list in `docs/reference/commands.md`.
+//! Checks the complete help against a snapshot and against `docs/reference/commands.md`.
 //!
-//! To accept changed texts: `INSTA_UPDATE=always cargo test -p pg_replica_cli commands::`.
+//! To accept changes, run `INSTA_UPDATE=always cargo test -p pg_replica_cli commands::`.
 
 use clap::{Arg, Command};
 use itertools::Itertools;
@@ -23,10 +23,10 @@ fn every_visible_command_is_in_one_group_of_the_help() {
     assert_eq!(grouped[0], "status");
     visible.sort_unstable();
     grouped.sort_unstable();
-    assert_eq!(visible, grouped, "name the command in `GROUPS` of help.rs, or hide it");
+    assert_eq!(visible, grouped, "add the command to `GROUPS` in help.rs, or hide it");
 }
 
-/// `--help` of the program and of every subcommand, as users see it.
+/// Captures the `--help` output of every command as users see it.
 #[test]
 fn help() {
     let mut program = command_line();
@@ -56,7 +56,8 @@ fn the_reference_lists_every_command() {
     assert_reference("commands.md", &(shared.into_iter().unique().join("") + &commands));
 }
 
-/// The section of a command, or those of its subcommands. Shared options go to `shared`.
+/// Generates the reference section for a command, or for each of its subcommands. Common options
+/// are collected in `shared`, so that they are documented only once.
 fn describe_command(command: &Command, shared: &mut Vec<String>) -> String {
     if command.get_name() == "help" {
         return String::new();

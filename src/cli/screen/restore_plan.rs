@@ -65,7 +65,7 @@ fn backup_line(ListedBackup { backup, integrity, .. }: &ListedBackup) -> String 
 fn end_lines(end: &RecoveryEnd) -> Vec<String> {
     let time = end.time.map(|time| format!(", written at {time}")).unwrap_or_default();
     let mut lines = vec![format!("at LSN {}{time}", end.lsn)];
-    lines.extend(end.next_commit.map(|next| format!("before the commit of {next}")));
+    lines.extend(end.next_commit.map(|next| format!("before the commit at {next}")));
     lines
 }
 

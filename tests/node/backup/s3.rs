@@ -66,7 +66,9 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
     points.push(RestorePoint::mark(&cluster));
 
     let _backup = cluster.background("backup", &mut cluster.admin_command("backup now --full"));
-    within(LIMIT, "a backup is running", || cluster.admin("status").contains("making a backup"));
+    within(LIMIT, "a backup is running", || {
+        cluster.admin("status").contains("taking or verifying a backup")
+    });
     storage.set_stalled(&mut cluster, true);
     fail_over(&mut cluster, &ledger);
     storage.set_stalled(&mut cluster, false);

@@ -1,4 +1,4 @@
-//! `pg_replica access`: who may look at the cluster, and who may change it.
+//! `pg_replica access`: controls who may view or change the cluster.
 
 use clap::Subcommand;
 use pg_replica_host::OsEntropy;
@@ -13,32 +13,32 @@ use crate::screen::{cell, headed_table};
 
 pub(super) const ROLES: &str = "\
 Roles:
-  viewer    read the pages and the metrics, without the values of parameters
+  viewer    read status and metrics, but not parameter values
   operator  also switch over, fail over without losing data, pause, restart and reload
-  admin     also change members, settings and rights, accept data loss, reinit and purge
-The certificate of a member with data always has the role admin.";
+  admin     also change members, settings and access, accept data loss, reinit and purge
+A data member's certificate always has the admin role.";
 
 /// The subcommands of `pg_replica access`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessCommand {
-    /// Show the names that have a role.
+    /// List the granted roles.
     List,
-    /// Give a role to a name, replacing its earlier role.
+    /// Grant a role to a certificate or token, replacing any previous role.
     #[command(after_help = ROLES)]
     Grant {
-        /// viewer, operator or admin.
+        /// The role to grant: viewer, operator or admin.
         role: AccessRole,
-        /// The DNS name in a certificate, such as alice.main.pg-replica; or a name for the token;
-        /// or `anonymous`, for callers without either.
+        /// A certificate's DNS name (such as alice.main.pg-replica), a name for the new token, or
+        /// `anonymous` for unauthenticated callers.
         name: String,
-        /// Create a token and print it. The cluster keeps only its hash. An earlier token with this
-        /// name stops working.
+        /// Generate and print a token. The cluster stores only its hash. Any previous token with
+        /// this name is revoked.
         #[arg(long)]
         token: bool,
     },
-    /// Take the role away from a name, at once and on all members.
+    /// Revoke a role, with immediate effect on all members.
     Revoke {
-        /// The name, as `pg_replica access list` shows it.
+        /// The name, as shown by `pg_replica access list`.
         name: String,
     },
     /// Show which role your own certificate or token has.
@@ -64,9 +64,11 @@ pub(super) async fn run(command: AccessCommand, client: &ApiClient) -> Result<()
                 .map(|_| client.print(&json!({ "token": token }), &token))
         }
         AccessCommand::Revoke { name } => {
-            // The name becomes a part of the request's path.
+            // Validate the name here, because it becomes part of the URL path.
             if !name.chars().all(|it| it.is_ascii_alphanumeric() || ".-_".contains(it)) {
-                return Err(ClientError::Usage(format!("{name:?} cannot have a role")));
+                return Err(ClientError::Usage(format!(
+                    "{name:?} is not a valid certificate or token name"
+                )));
             }
             client.request(RevokeRole(name)).await
         }
@@ -76,8 +78,8 @@ pub(super) async fn run(command: AccessCommand, client: &ApiClient) -> Result<()
 fn list(grants: &Value) -> String {
     let row = |grant: &Value| {
         let proof = if grant["token"] == true { "token" } else { "certificate" };
-        let proof = if grant["name"] == ANONYMOUS { "nothing" } else { proof };
+        let proof = if grant["name"] == ANONYMOUS { "none" } else { proof };
         [cell(&grant["name"]), cell(&grant["role"]), proof.to_owned()]
     };
-    headed_table(["NAME", "ROLE", "PROVEN BY"], grants.as_array().into_iter().flatten().map(row))
+    headed_table(["NAME", "ROLE", "CREDENTIAL"], grants.as_array().into_iter().flatten().map(row))
 }

@@ -1,4 +1,4 @@
-//! `pg_replica backup`: makes a backup, or lists them.
+//! `pg_replica backup`: takes a backup, or lists existing backups.
 
 use std::time::Duration;
 
@@ -18,18 +18,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) const HOW_TO_ENABLE: &str = "\
 To enable backups: pg_replica config set backup.repository=/backup --restart
-docs/tasks/backup.md has the settings for S3, the schedule and the retention.";
+See docs/tasks/backup.md for the S3, schedule and retention settings.";
 
 /// The subcommands of `pg_replica backup`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Make a backup, and wait until it is complete.
+    /// Take a backup and wait for it to finish.
     Now {
-        /// Copy all files [default: those that have changed, unless a full backup is due].
+        /// Take a full backup [default: incremental, unless a full backup is due].
         #[arg(long)]
         full: bool,
     },
-    /// List the backups, and the times that can be restored.
+    /// List the backups and the recovery window.
     List,
 }
 
@@ -57,7 +57,7 @@ async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
             status.epoch == before.epoch && it.requests >= earlier + u64::from(has_begun)
         }) else {
             return Err(ClientError::Unknown(format!(
-                "{member} was interrupted; repeat the command"
+                "the backup on {member} was interrupted; run the command again"
             )));
         };
         has_begun = now.requests > earlier;
@@ -71,7 +71,7 @@ async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
 
 fn text(list: &BackupList, status: &Status) -> String {
     if list.backups.is_empty() {
-        return "There is no backup yet.".into();
+        return "There are no backups yet.".into();
     }
     let rows = list.backups.iter().map(|ListedBackup { backup, integrity, .. }| {
         let kind = if backup.is_full { "full" } else { "incremental" };
@@ -86,7 +86,7 @@ fn text(list: &BackupList, status: &Status) -> String {
             format!("{integrity}{pages}"),
         ]
     });
-    let headings = ["ENDED", "TYPE", "TIMELINE", "DATABASE", "STORED", "LABEL", "STATE"];
+    let headings = ["FINISHED", "TYPE", "TIMELINE", "DATABASE", "STORED", "LABEL", "STATE"];
     let mut lines = vec![headed_table(headings, rows), format!("The stanza is {}.", list.stanza)];
     lines.push(recovery_window_line(status));
     let gaps = status.recovery_window.iter().flat_map(|window| &window.gaps);

@@ -1,4 +1,4 @@
-//! `pg_replica can-stop`: whether writes would go on without a member.
+//! `pg_replica can-stop`: checks whether writes would continue without a member.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The arguments of `pg_replica can-stop`.
 #[derive(Debug, Args)]
 pub(crate) struct CanStopArgs {
-    /// Name of the member, such as db2 [default: any one of the members].
+    /// Name of the member, such as db2 [default: check each member individually].
     member: Option<String>,
-    /// Wait for so many seconds until the answer is yes.
+    /// Wait up to this many seconds for the member to become safe to stop.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     wait: u32,
     #[command(flatten)]
@@ -38,7 +38,8 @@ pub(super) async fn run(args: &CanStopArgs, client: &ApiClient) -> Result<(), Cl
     Ok(())
 }
 
-/// Waits until this member can stop; with `None`, until any one can.
+/// Waits until the named member is safe to stop. With `None`, waits until the cluster could
+/// tolerate stopping any single member.
 pub(crate) async fn wait(
     client: &ApiClient,
     member: Option<&str>,
@@ -69,11 +70,12 @@ pub(crate) async fn wait(
 
 fn check(status: &Status, member: Option<&str>) -> Result<(), ClientError> {
     if status.raft_leader_unreachable.is_some() || status.epoch == 0 {
-        let why = "no Raft leader answers, or the cluster has not started; see `pg_replica status`";
+        let why = "the Raft leader is unreachable, or the cluster has not been bootstrapped yet; \
+                   see `pg_replica status`";
         return Err(ClientError::Refused(why.into()));
     }
     let unknown =
-        |name| ClientError::Usage(format!("{name} is no member; see `pg_replica status`"));
+        |name| ClientError::Usage(format!("{name} is not a member; see `pg_replica status`"));
     let named = member.map(|name| status.member(name).ok_or_else(|| unknown(name))).transpose()?;
     let mut asked = status.members.iter().filter(|it| named.is_none_or(|named| named == *it));
     let needed = asked.find_map(|it| Some((&it.member, it.stop_blocker.as_ref()?)));
@@ -82,8 +84,11 @@ fn check(status: &Status, member: Option<&str>) -> Result<(), ClientError> {
     })
 }
 
-/// A member that has died just before the question still counts as alive. So each of those has to
-/// have reported since.
+/// Whether every live member has reported within `age_max`.
+///
+/// A member that has just died still appears to be alive until its last report expires. If n2
+/// crashed a moment before `can-stop n3` was run, we could wrongly approve stopping n3. The caller
+/// therefore requires reports that are newer than the command itself.
 fn is_newer_than(status: &Status, age_max: Duration) -> bool {
     let mut alive = status.members.iter().filter(|it| it.state != PostgresState::Unknown);
     alive.all(|it| it.report_age_ms.map(Duration::from_millis) < Some(age_max))

@@ -1,4 +1,4 @@
-//! `pg_replica config`: the settings of the cluster.
+//! `pg_replica config`: shows and changes cluster-wide settings.
 
 use std::path::{Path, PathBuf};
 
@@ -21,33 +21,33 @@ use super::restart::restart_pending;
 pub(crate) enum ConfigCommand {
     /// Show all settings.
     Show,
-    /// Show the client access rules in force on a member, and where each one comes from.
+    /// Show the client access rules in effect on a member, and where each one comes from.
     Hba,
     /// Change settings, for example: mode=quorum-sync max_lag_bytes=10MB timing.lease_ms=3000
     /// parameters.jit=off backup.repository=/backup
     Set {
-        /// Settings to change. An empty value removes a parameter or a setting of backups. Repeat
-        /// hba=RULE for each rule of pg_hba.conf; these replace all earlier ones.
+        /// Settings to change. An empty value removes a parameter or backup setting. Repeat
+        /// hba=RULE for each pg_hba.conf rule; the new list replaces the previous one.
         #[arg(required = true, value_name = "KEY=VALUE")]
         settings: Vec<String>,
-        /// Then run `pg_replica restart --pending --yes`.
+        /// Run `pg_replica restart --pending --yes` afterwards.
         #[arg(long)]
         restart: bool,
         /// Confirm a change that endangers backups, their encryption or the WAL archive.
         #[arg(long)]
         yes: bool,
     },
-    /// Make the settings equal to a file. A setting that the file lacks gets its default.
+    /// Apply the settings in a file. Settings that are not in the file are reset to their defaults.
     Apply {
-        /// A file in TOML or JSON, with the keys of `pg_replica config show`.
+        /// A TOML or JSON file that uses the keys shown by `pg_replica config show`.
         file: PathBuf,
-        /// Only check the file, and show what would change.
+        /// Validate the file and show what would change, without applying it.
         #[arg(long, conflicts_with = "restart")]
         dry_run: bool,
         /// Print the values of parameters and access rules, which may contain passwords.
         #[arg(long)]
         show_values: bool,
-        /// Then run `pg_replica restart --pending --yes`.
+        /// Run `pg_replica restart --pending --yes` afterwards.
         #[arg(long)]
         restart: bool,
         /// Confirm a change that endangers backups, their encryption or the WAL archive.
@@ -86,7 +86,8 @@ fn explain_hidden_text(mut error: ClientError) -> ClientError {
     error
 }
 
-/// Sends the settings, and asks the operator if the cluster wants a confirmation.
+/// Sends the settings. If the cluster requires confirmation, prompts the operator and sends them
+/// again.
 async fn send_confirmed<R: Into<ApiRequest>>(
     request: fn(Value) -> R,
     mut settings: Value,
@@ -111,7 +112,10 @@ async fn apply(
     settings.insert("dry_run".into(), dry_run.into());
     let response = send_confirmed(ApplySettings, settings.into(), yes, client).await?;
     let lines = response["differences"].as_array().into_iter().flatten().map(plain).join("\n");
-    client.print(&response, if lines.is_empty() { "The settings equal the file." } else { &lines });
+    client.print(
+        &response,
+        if lines.is_empty() { "The settings already match the file." } else { &lines },
+    );
     Ok(())
 }
 
@@ -149,7 +153,7 @@ pub(super) fn patch(settings: &[String]) -> Result<Value, ClientError> {
             )));
         };
         let key = key.trim();
-        // A prefix usually ends with the space that separates it from the message.
+        // Do not trim `log_line_prefix`, because its trailing space is significant.
         let is_prefix = key.eq_ignore_ascii_case("parameters.log_line_prefix");
         let value = if is_prefix { value } else { value.trim() };
         let Some((group, name)) = key.split_once('.') else {
@@ -159,7 +163,7 @@ pub(super) fn patch(settings: &[String]) -> Result<Value, ClientError> {
             patch[key] = if key == "hba" { json!(rules) } else { scalar(value) };
             continue;
         };
-        // An earlier argument may have given the group itself a value.
+        // An earlier argument such as `timing=1` may have set the group to a scalar.
         if !patch[group].is_object() {
             patch[group] = json!({});
         }

@@ -16,7 +16,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), ClientError> {
     check_consent(question, yes, io::stdin().is_terminal(), ask)
 }
 
-/// Without a terminal nobody can confirm, so a script has to pass `--yes`.
+/// Prompting requires a terminal, so scripts have to pass `--yes`.
 fn check_consent(
     question: &str,
     yes: bool,
@@ -28,7 +28,8 @@ fn check_consent(
     }
     if !is_terminal {
         return Err(ClientError::Usage(format!(
-            "{question} Nothing was done: without a terminal for the confirmation, use --yes"
+            "{question} Nothing was done, because there is no terminal to prompt on; use --yes to \
+             confirm"
         )));
     }
     match ask(question) {

@@ -1,4 +1,4 @@
-//! `pg_replica explain`: whether a member can take over, and what it is waiting for.
+//! `pg_replica explain`: shows whether a member can take over, and what it is waiting for.
 
 use clap::Args;
 use itertools::Itertools;
@@ -56,11 +56,15 @@ pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
     }
     lines.push(match member.can_take_over {
         _ if member.is_primary => format!("{node} is the primary of epoch {}.", status.epoch),
-        _ if member.no_failover => format!("{node} is tagged no_failover, so it never takes over."),
-        _ if member.tags.no_vote => format!("{node} is tagged no_vote, so it never takes over."),
+        _ if member.no_failover => {
+            format!("{node} is tagged no_failover, so it will never be promoted.")
+        }
+        _ if member.tags.no_vote => {
+            format!("{node} is tagged no_vote, so it will never be promoted.")
+        }
         Some(true) => format!("If the primary failed now, {node} could take over."),
         Some(false) => format!("If the primary failed now, {node} could not take over."),
-        None => format!("Whether {node} could take over is unknown."),
+        None => format!("It is not known whether {node} could take over."),
     });
     if !member.waiting_for.is_empty() {
         lines.push(format!("{node} is waiting for:"));

@@ -1,4 +1,4 @@
-//! `pg_replica failover`: replaces a primary that is down or does not respond.
+//! `pg_replica failover`: replaces a primary that is down or unresponsive.
 
 use clap::Args;
 use pg_replica_node::api::requests::Failover;
@@ -10,7 +10,7 @@ use crate::client::{ApiArgs, ApiClient, ClientError};
 /// The arguments of `pg_replica failover`.
 #[derive(Debug, Args)]
 pub(crate) struct FailoverArgs {
-    /// Standby that becomes the primary, such as db2.
+    /// Standby to promote, such as db2.
     #[arg(long, value_name = "MEMBER")]
     pub to: String,
     /// Accept the loss of all commits that the new primary does not have. The old primary's data
@@ -36,19 +36,20 @@ pub(super) fn question(args: &FailoverArgs, status: &Status) -> String {
     let to = &args.to;
     let cluster = &status.cluster;
     let change = match &status.primary {
-        Some(primary) => format!("Replace {primary} by {to} as primary of cluster {cluster}"),
+        Some(primary) => format!("Replace {primary} with {to} as the primary of cluster {cluster}"),
         None => format!("Cluster {cluster} has no primary. Make {to} the primary"),
     };
     if !args.accept_data_loss {
         return format!(
-            "{change}? This is refused if more data would be lost than an automatic failover may \
-             lose."
+            "{change}? The request will be refused if it would lose more data than an automatic \
+             failover is allowed to."
         );
     }
     let target = status.members.iter().find(|member| member.member == *to);
     let lag = target.and_then(|member| member.flush_lag_bytes);
     let lag = lag.map_or_else(|| "an unknown amount".into(), bytes_text);
     format!(
-        "{change} and LOSE ALL COMMITS that {to} does not have? It is behind the primary by {lag}."
+        "{change} and LOSE ALL COMMITS that {to} does not have? {to} is behind the primary by \
+         {lag}."
     )
 }

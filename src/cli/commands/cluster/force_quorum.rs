@@ -1,4 +1,4 @@
-//! `pg_replica force-quorum`: goes on with the remaining members after a majority is lost.
+//! `pg_replica force-quorum`: continues with the surviving members after a majority is lost.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use super::{confirm, warn_of_unlogged_tables};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_error;
 
-/// How long the command waits for the new primary. A crash recovery may take longer.
+/// How long the command waits for the new primary. Crash recovery may take longer.
 const WAIT_LIMIT: Duration = Duration::from_mins(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The arguments of `pg_replica force-quorum`.
 #[derive(Debug, Args)]
 pub(crate) struct ForceQuorumArgs {
-    /// All members that are gone for good, such as db1,db2.
+    /// All permanently lost members, such as db1,db2.
     #[arg(long, value_name = "MEMBER,...", value_delimiter = ',', required = true)]
     lost: Vec<String>,
     /// Skip the confirmation prompt.
@@ -37,25 +37,29 @@ pub(super) async fn run(args: &ForceQuorumArgs, client: &ApiClient) -> Result<()
     let kept = send(!args.yes).await?;
     print_error(kept["message"].as_str().unwrap_or_default());
     print_error(
-        "Settings and access rules may also go back to what the remaining members last knew. \
-         Check `pg_replica access list` and `pg_replica config show` afterwards.",
+        "Recent changes to settings and access rules may also be lost if they did not reach the \
+         surviving members. Check `pg_replica access list` and `pg_replica config show` \
+         afterwards.",
     );
     if let Ok(status) = &before {
-        warn_of_unlogged_tables(status, "the recovery");
+        warn_of_unlogged_tables(status, "forcing a quorum");
     }
     if !args.yes {
-        let question = format!("Are the hosts of {lost} switched off, and shall the rest go on?");
+        let question =
+            format!("The lost members ({lost}) must be powered off. Continue without them?");
         confirm(&question, false)?;
         send(false).await?;
     }
     print_error("Waiting for the new primary.");
     let primary = await_primary(client, &args.lost, epoch_before).await?;
-    let message = format!("{primary} is primary; add new members with `pg_replica members add`");
+    let message =
+        format!("{primary} is now the primary; add new members with `pg_replica members add`");
     client.print_outcome(&json!({ "outcome": "done", "primary": primary, "message": message }));
     Ok(())
 }
 
-/// The nodes begin again, so they do not answer for a moment.
+/// Waits for a writable primary. Errors are ignored, because the nodes are briefly unreachable
+/// while they restart with the new Raft group.
 async fn await_primary(
     client: &ApiClient,
     lost: &[String],
@@ -64,7 +68,9 @@ async fn await_primary(
     let limit = OsClock.now() + WAIT_LIMIT;
     let mut blocker = None;
     while OsClock.now() < limit {
-        // Containers with empty volumes join again at once, under the names of the lost members.
+        // The lost members' names may never disappear from the status, because containers with
+        // empty volumes immediately rejoin under the same names. A higher epoch is therefore also
+        // accepted as proof that the status is current.
         if let Ok(status) = client.status().await
             && (status.epoch > epoch_before || lost.iter().all(|it| status.member(it).is_none()))
         {
@@ -78,6 +84,7 @@ async fn await_primary(
     }
     let why = blocker.map(|why| format!(", because {why}")).unwrap_or_default();
     Err(ClientError::Unknown(format!(
-        "the recovery goes on by itself, but clients cannot write yet{why}; see `pg_replica status`"
+        "the quorum was forced, but clients cannot write yet{why}; pg_replica will keep trying, \
+         and `pg_replica status` shows its progress"
     )))
 }

@@ -1,5 +1,4 @@
-//! `pg_replica history`: what happened to the cluster, how long clients could not write, and
-//! who requested what.
+//! `pg_replica history`: shows past events, outages and requests.
 
 use clap::Args;
 use itertools::Itertools;
@@ -12,11 +11,11 @@ use crate::screen::{cell, event_summary, headed_table, time, truncated};
 /// The arguments of `pg_replica history`.
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
-    /// Show the newest NUMBER events, outages and requests.
+    /// Show the NUMBER most recent events, outages and requests.
     #[arg(long, value_name = "NUMBER", default_value_t = 20)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(super) limit: u32,
-    /// Do not shorten lines, and also list the requests with their authors and outcomes.
+    /// Do not truncate lines, and also list each request with its sender and outcome.
     #[arg(long)]
     pub(super) full: bool,
     #[command(flatten)]
@@ -27,7 +26,7 @@ pub(super) async fn run(args: &HistoryArgs, client: &ApiClient) -> Result<(), Cl
     let limit = args.limit;
     let history: Value = match client.get(&format!("/audit?limit={limit}")).await {
         Ok(history) => history,
-        // No member can read its event log. The latest events are known without it.
+        // No member can read the event log, but recent events are also kept in the control state.
         Err(why) => {
             let events: Value = client.get(&format!("/events?limit={limit}")).await?;
             eprintln!("only the latest events are available: {why}");
@@ -38,7 +37,7 @@ pub(super) async fn run(args: &HistoryArgs, client: &ApiClient) -> Result<(), Cl
     Ok(())
 }
 
-/// One table for each part that is not empty, the oldest rows first.
+/// Formats each non-empty section as a table, oldest rows first.
 pub(super) fn text(history: &Value, is_full: bool) -> String {
     let months = ["MONTH", "AVAILABLE", "WITHOUT WRITES", "OUTAGES", "SWITCHOVERS"];
     let months = part(&history["availability"], months, |of| {
@@ -52,7 +51,7 @@ pub(super) fn text(history: &Value, is_full: bool) -> String {
             cell(&of["switchovers"]),
         ]
     });
-    let outages = ["NO WRITES SINCE (UTC)", "FOR", "PRIMARY", "BECAUSE"];
+    let outages = ["NO WRITES SINCE (UTC)", "DURATION", "PRIMARY", "CAUSE"];
     let outages = part(&history["outages"], outages, |outage| {
         let next = outage["next_primary"].as_str().unwrap_or("none yet");
         let primaries = format!("{} -> {next}", cell(&outage["former_primary"]));

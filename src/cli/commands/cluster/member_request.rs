@@ -1,4 +1,4 @@
-//! `pg_replica reload`, `reinit` and `purge`: requests to the PostgreSQL of one member.
+//! `pg_replica reload`, `reinit` and `purge`: operations on a single member's PostgreSQL server.
 
 use clap::Args;
 use pg_replica_node::api::requests::DirectRequest;
@@ -7,7 +7,7 @@ use pg_replica_protocol::ha::MemberRequest;
 use super::confirm;
 use crate::client::{ApiArgs, ApiClient, ClientError};
 
-/// The arguments of these subcommands.
+/// The arguments shared by `reload`, `reinit` and `purge`.
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
     /// Name of the member, such as db2.
@@ -25,9 +25,9 @@ pub(super) async fn reload(args: MemberArgs) -> Result<(), ClientError> {
 
 pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
     let question = format!(
-        "Delete the old data directories and WAL that were retained on {}? They may contain \
-         rows that the cluster does not have. If there are none, and a base backup waits for \
-         room, the data directory that it replaces is deleted.",
+        "Delete the old data directories and WAL retained on {}? They may contain rows that are \
+         missing from the cluster. If nothing was retained and a base backup is waiting for disk \
+         space, the current data directory will be deleted instead.",
         args.member
     );
     confirm(&question, args.yes)?;
@@ -37,8 +37,8 @@ pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
 pub(super) async fn reinitialise(args: MemberArgs) -> Result<(), ClientError> {
     let member = &args.member;
     let question = format!(
-        "Replace the data of {member} with a new base backup? The old data directory is retained, \
-         and {member} cannot take over until the backup is complete."
+        "Rebuild {member} from a new base backup? The old data directory will be retained, and \
+         {member} cannot take over until the backup is complete."
     );
     confirm(&question, args.yes)?;
     request(args, MemberRequest::Reinitialise).await

@@ -1,4 +1,4 @@
-//! `pg_replica members`: the members of the cluster.
+//! `pg_replica members`: lists and changes the cluster's membership.
 
 use std::time::Duration;
 
@@ -24,36 +24,40 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) enum MembersCommand {
     /// Show the members with their addresses and tags.
     List,
-    /// Add a member. Its node must be running (`pg_replica init --join` writes its files).
-    Add(AddArgs),
-    /// Replace a member by a new node, which gets its name and its tags.
+    /// Add a member.
     ///
-    /// The new node must be running (`pg_replica init --join` writes its files). A dead member is
-    /// removed at once, and a living one as soon as the new member has caught up. If the command is
-    /// interrupted, run it again.
+    /// pg_replica must already be running on the new host. Use `pg_replica init --join` to generate
+    /// its files.
+    Add(AddArgs),
+    /// Replace a member with a new one that inherits its name and tags.
+    ///
+    /// pg_replica must already be running on the new host; use `pg_replica init --join` to generate
+    /// its files. If the old member is down, it is removed immediately. Otherwise it is removed
+    /// once the new member has caught up. If the command is interrupted, run it again.
     Replace(ReplaceArgs),
-    /// Change the name of a member, or what it is used for.
+    /// Change a member's name, priority or tags.
     Tag(TagArgs),
-    /// Change the addresses at which the others reach a member. Change them in its own
-    /// configuration file, too, and restart its node.
+    /// Change a member's advertised addresses.
+    ///
+    /// You must also update the member's configuration file and restart pg_replica on its host.
     Move {
         /// Name of the member, such as db4.
         member: String,
-        /// New address of its node (`peers` in its configuration file).
+        /// New peer address (`peers` in the member's configuration file).
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
-        /// New address of its PostgreSQL.
+        /// New PostgreSQL address.
         #[arg(long, value_name = "HOST:PORT")]
         postgres: Option<String>,
-        /// Change the address even if the node of this member does not respond there.
+        /// Change the address even if the member does not respond there.
         #[arg(long)]
         force: bool,
     },
-    /// Remove a member for good. The primary cannot be removed; switch over
-    /// first. While there is no primary, only a witness can be removed.
+    /// Remove a member permanently.
     ///
-    /// Switch its host off only if the exit code is 0. With exit code 3, the cluster may still need
-    /// its vote.
+    /// To remove the primary, switch over first. While there is no primary, only a witness can be
+    /// removed. Shut down the member's host only if the exit code is 0. Exit code 3 means that the
+    /// cluster may still need the member's vote.
     Remove {
         /// Name of the member, such as db4.
         member: String,
@@ -68,25 +72,27 @@ pub(crate) enum MembersCommand {
 pub(crate) struct AddArgs {
     /// Name of the new member, such as db4.
     member: String,
-    /// Address at which the other members reach its node (`peers` in its configuration file).
+    /// Address that the other members connect to (`peers` in the new member's configuration file).
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// Address at which members and clients reach its PostgreSQL. A witness has none.
+    /// PostgreSQL address that members and clients connect to. Omit this for a witness.
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "witness")]
     postgres: Option<String>,
-    /// Add a witness, which votes and stores no data.
+    /// Add a witness, which votes but stores no data.
     #[arg(long)]
     witness: bool,
-    /// If several standbys have the same WAL, the one with the highest priority is elected.
+    /// Failover priority. Among equally up-to-date standbys, the highest priority wins.
     #[arg(long)]
     priority: Option<u32>,
-    /// This member must not become primary, not even by a switchover.
+    /// Never promote this member, not even in a switchover.
     #[arg(long)]
     no_failover: bool,
-    /// This member does not vote and does not become primary, so its loss stops nothing.
+    /// Add a non-voting member, which is never promoted and whose failure does not affect the
+    /// quorum.
     #[arg(long)]
     no_vote: bool,
-    /// The number in its configuration file [default: ask the node, on port 8008].
+    /// The new member's number, as set in its configuration file [default: query its API on port
+    /// 8008].
     #[arg(long, value_name = "N")]
     number: Option<u64>,
 }
@@ -96,26 +102,26 @@ pub(crate) struct AddArgs {
 pub(crate) struct TagArgs {
     /// Name of the member, such as db4.
     member: String,
-    /// Its new name.
+    /// New name for the member.
     #[arg(long)]
     name: Option<String>,
-    /// If several standbys have the same WAL, the one with the highest priority is elected.
+    /// Failover priority. Among equally up-to-date standbys, the highest priority wins.
     #[arg(long)]
     priority: Option<u32>,
-    /// `true`: this member must not become primary, not even by a switchover. `false`: it may.
+    /// If `true`, this member is never promoted, not even in a switchover.
     #[arg(long)]
     no_failover: Option<bool>,
-    /// `true`: `/replica` returns 503, so that load balancers send no queries to this member.
+    /// If `true`, `/replica` returns 503, so that load balancers send no queries to this member.
     #[arg(long)]
     no_load_balance: Option<bool>,
-    /// `true`: commits wait for this member only while too few other standbys are connected.
+    /// If `true`, commits wait for this member only while too few other standbys are connected.
     #[arg(long)]
     no_sync: Option<bool>,
-    /// `true`: this member does not vote and does not become primary, so its loss stops
-    /// nothing.
+    /// If `true`, this member does not vote and is never promoted, so its failure does not affect
+    /// the quorum.
     #[arg(long)]
     no_vote: Option<bool>,
-    /// Replay each commit only so many seconds after it was made. Needs the tag no_vote.
+    /// Delay WAL replay by this many seconds. Requires the no_vote tag.
     #[arg(long, value_name = "SECONDS")]
     delay_seconds: Option<u32>,
 }
@@ -133,8 +139,8 @@ pub(super) async fn run(command: MembersCommand, client: &ApiClient) -> Result<(
         MembersCommand::Remove { member, yes } => {
             check_name(&member)?;
             let question = format!(
-                "Remove {member} from the cluster? Its data directory is kept, but it can only \
-                 come back as a new member."
+                "Remove {member} from the cluster? Its data directory will be kept, but the host \
+                 can only rejoin as a new member."
             );
             confirm(&question, yes)?;
             remove(client, member).await?
@@ -144,37 +150,40 @@ pub(super) async fn run(command: MembersCommand, client: &ApiClient) -> Result<(
     Ok(())
 }
 
-/// Raft goes on counting a member's vote for a moment after the member was removed or tagged
-/// `no_vote`. Its host must not be switched off before, so the command succeeds only afterwards.
+/// Waits until the member is no longer a Raft voter.
+///
+/// A member remains in the Raft configuration for a short time after it is removed or tagged
+/// `no_vote`. Shutting down its host during that time could cost the cluster its quorum, so the
+/// command must not report success any earlier.
 pub(super) async fn wait_for_voter_removal(
     client: &ApiClient,
     name: &str,
 ) -> Result<(), ClientError> {
     let limit = OsClock.now() + VOTER_REMOVAL_TIMEOUT;
-    let mut why = format!("it is unknown whether {name} still votes");
+    let mut why = format!("{name} may still be a Raft voter");
     while OsClock.now() <= limit {
         match client.status().await.ok().and_then(|status| votes(&status, name)) {
             Some(false) => return Ok(()),
-            Some(true) => why = format!("{name} still votes"),
+            Some(true) => why = format!("{name} is still a Raft voter"),
             None => {}
         }
         OsClock.sleep_until(OsClock.now() + CHECK_INTERVAL).await;
     }
     Err(ClientError::Unknown(format!(
-        "the change is saved, but {why}; start or replace the members that are down, and keep \
-         {name} running as long as `pg_replica status` says that it still votes"
+        "the change was saved, but {why}; start or replace the members that are down, and keep \
+         {name} running until `pg_replica status` no longer reports it as a voter"
     )))
 }
 
-/// Whether this member votes; `None` if the node that has answered cannot know. Without a Raft
-/// leader, it knows only about itself.
+/// Whether the named member is a Raft voter, or `None` if the status is inconclusive. A node that
+/// cannot reach the Raft leader is reliable only about its own vote.
 fn votes(status: &Status, name: &str) -> Option<bool> {
     let knows = status.raft_leader_unreachable.is_none() || status.member == name;
     let voters = &status.raft_voters;
     (knows && !voters.is_empty()).then(|| voters.iter().any(|voter| voter == name))
 }
 
-/// The name under which the status shows a member. The user may have given its number.
+/// Resolves a member name or number to the name used in the status.
 async fn shown_name(client: &ApiClient, node: &str) -> Result<String, ClientError> {
     let status = client.status().await?;
     Ok(status.member(node).map_or(node, |member| &member.member).to_owned())
@@ -190,7 +199,7 @@ async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> 
 async fn add(args: AddArgs, client: &ApiClient) -> Result<Value, ClientError> {
     let AddArgs { member, address, postgres, witness, priority, no_failover, no_vote, number } =
         args;
-    // The user may have named the new member by its number.
+    // The user may have given a member number instead of a name.
     let (member, name) = match member.parse::<NodeId>() {
         Ok(number) => (number.to_string(), None),
         Err(_) => (number_of_node(&address, number).await?.to_string(), Some(member)),
@@ -216,7 +225,9 @@ async fn tag(args: TagArgs, client: &ApiClient) -> Result<Value, ClientError> {
 
 async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, ClientError> {
     if request.change == MemberChange::default() {
-        return Err(ClientError::Usage("nothing to change: --help lists the options".into()));
+        return Err(ClientError::Usage(
+            "nothing to change; see --help for the available options".into(),
+        ));
     }
     check_name(&request.member)?;
     let removes_vote = request.change.no_vote == Some(true);
@@ -228,7 +239,7 @@ async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, Clie
     Ok(response)
 }
 
-/// The name becomes a part of the request's path.
+/// Validates the name on the client side, because it becomes part of the URL path.
 fn check_name(node: &str) -> Result<(), ClientError> {
     if node.parse::<NodeId>().is_ok() {
         return Ok(());

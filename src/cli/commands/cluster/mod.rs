@@ -1,7 +1,7 @@
-//! The subcommands that talk to a running cluster, through the HTTP API of any node.
+//! The subcommands that manage a running cluster through any member's HTTP API.
 //!
-//! They ask for confirmation where needed, send a request, and print the response: tables for
-//! people, JSON for programs. All decisions and explanations come from the node.
+//! Each subcommand prompts for confirmation if necessary, sends a request, and prints the response
+//! as text or JSON. All decisions and explanations come from the server.
 
 mod access;
 mod backup;
@@ -32,80 +32,82 @@ use crate::client::{ApiArgs, ApiClient, ClientError};
 pub(super) use confirm::confirm;
 pub(super) use unlogged::warn_of_unlogged_tables;
 
-const EPOCH: &str =
-    "The epoch counts the elections of a primary. Each failover or switchover adds 1.";
+const EPOCH: &str = "The epoch increases by one whenever a primary is elected, such as in a \
+                     failover or switchover.";
 
-/// The subcommands with their arguments.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the health of the cluster, what to do next, and the state of each member.
     #[command(after_help = EPOCH)]
     Status(status::StatusArgs),
-    /// Show what happened to the cluster.
+    /// Show the cluster's history.
     ///
-    /// Lists outages and their causes, requests and who gave them, the latest events, and the
-    /// availability of each month.
+    /// Lists outages and their causes, requests and who made them, recent events, and monthly
+    /// availability.
     #[command(after_help = EPOCH)]
     History(history::HistoryArgs),
     /// Make a standby the primary, without losing data.
     Switchover(switchover::SwitchoverArgs),
-    /// Replace a failed primary by hand, when automatic failover is off or refused.
+    /// Fail over manually when automatic failover is paused or blocked.
     Failover(failover::FailoverArgs),
-    /// Go on with the remaining members after a majority is lost for good.
+    /// Continue with the surviving members after permanently losing the majority.
     ///
-    /// The remaining members keep their data, settings and history. Commits that only the lost
-    /// members have are lost. Switch the lost hosts off first: if they run and reach no remaining
-    /// member, there are two primaries.
+    /// The surviving members keep their data, settings and history, but commits that exist only on
+    /// the lost members are lost. Power off the lost hosts first. If they are still running and
+    /// cannot reach a surviving member, you will have two primaries.
     ForceQuorum(force_quorum::ForceQuorumArgs),
-    /// Switch off automatic failover.
+    /// Pause automatic failover.
     ///
     /// A primary that loses contact with the majority of the members is still stopped, so that
     /// there are never two primaries.
     Pause(ApiArgs),
-    /// Switch on automatic failover again.
+    /// Resume automatic failover.
     Resume(ApiArgs),
-    /// Say whether writes would go on if a member stopped now.
+    /// Check whether a member can be stopped without blocking writes.
     ///
-    /// Run it before you restart a node or reboot a host. The exit code is 0 for yes.
+    /// Run this before restarting pg_replica or rebooting a host. The exit code is 0 if it is safe
+    /// to stop the member.
     CanStop(can_stop::CanStopArgs),
-    /// Make a backup now, or list the backups.
+    /// Take a backup, or list existing backups.
     #[command(after_help = backup::HOW_TO_ENABLE)]
     Backup(WithSubcommand<backup::BackupCommand>),
     /// Restart PostgreSQL on one member, or on all members one at a time.
     Restart(restart::RestartArgs),
-    /// Reload the configuration of PostgreSQL on a member.
+    /// Reload the PostgreSQL configuration on a member.
     Reload(member_request::MemberArgs),
-    /// Replace the data of a standby with a new base backup.
+    /// Rebuild a standby from a new base backup.
     ///
-    /// This is refused unless a primary is running, because the standby may have the best copy.
+    /// This is refused unless a primary is running, because the standby might hold the best
+    /// remaining copy of the data.
     Reinit(member_request::MemberArgs),
-    /// Delete the data directories and WAL that a base backup or a rewind has retained.
+    /// Delete old data directories and WAL retained after a base backup or rewind.
     ///
-    /// If nothing was retained, and a base backup is waiting for disk space, this deletes the
+    /// If nothing was retained and a base backup is waiting for disk space, this deletes the
     /// standby's current data directory instead, to make room for the new copy.
     Purge(member_request::MemberArgs),
-    /// Show or change the settings that all members share.
+    /// Show or change cluster-wide settings.
     Config(WithSubcommand<config::ConfigCommand>),
     /// Show, add, replace, tag or remove members.
     Members(WithSubcommand<members::MembersCommand>),
-    /// Show, grant or revoke the roles of people and tools.
+    /// Show, grant or revoke roles for users and tools.
     #[command(after_help = access::ROLES)]
     Access(WithSubcommand<access::AccessCommand>),
     /// Show which release of pg_replica each member runs, or finalize a new release.
     ///
-    /// Install a new release on one member after the other, as in docs/tasks/minor-update.md. Until
-    /// you finish the update, each member can go back in the same way.
+    /// Install a new release on one member at a time, as described in docs/tasks/minor-update.md.
+    /// Until you finalize the release, you can roll members back in the same way.
     Release(WithSubcommand<release::ReleaseCommand>),
-    /// Change to a newer major version of PostgreSQL, with a pause of seconds.
+    /// Upgrade to a new major version of PostgreSQL with seconds of downtime.
     ///
-    /// The primary runs `pg_upgrade --link`, and the standbys keep their table files. If any step
-    /// fails, the old version serves again by itself. docs/tasks/major-upgrade.md has the details.
+    /// The primary runs `pg_upgrade --link`, and the standbys reuse their existing table files. If
+    /// any step fails, the cluster automatically rolls back to the old version. See
+    /// docs/tasks/major-upgrade.md for details.
     Upgrade(upgrade::UpgradeArgs),
     /// Explain whether a member can take over, and what it is waiting for.
     Explain(explain::ExplainArgs),
 }
 
-/// The arguments of a subcommand that has subcommands itself.
+/// Adds the connection options to a group of nested subcommands.
 #[derive(Debug, Args)]
 pub(crate) struct WithSubcommand<S: Subcommand> {
     #[command(subcommand)]
@@ -114,7 +116,6 @@ pub(crate) struct WithSubcommand<S: Subcommand> {
     api: ApiArgs,
 }
 
-/// Runs a subcommand.
 pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
     match subcommand {
         ClusterCommand::Status(args) => status::run(&args, &ApiClient::new(&args.api)).await,
@@ -149,9 +150,9 @@ pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
 
 async fn pause(pause: bool, client: &ApiClient) -> Result<(), ClientError> {
     let text = if pause {
-        "Automatic failover is off. To switch it on again: pg_replica resume"
+        "Automatic failover is paused. Run `pg_replica resume` to enable it again."
     } else {
-        "Automatic failover is on again."
+        "Automatic failover has been resumed."
     };
     client.send_request(Pause(pause)).await.map(|response| client.print(&response, text))
 }

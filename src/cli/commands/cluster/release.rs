@@ -35,7 +35,7 @@ async fn show_status(client: &ApiClient) -> Result<(), ClientError> {
     let mut lines = vec![format!("cluster {} needs {} or later", status.cluster, status.needs)];
     lines.extend(status.members.iter().map(|member| match &member.release {
         Some(release) => format!("{} runs {release}", member.member),
-        None => format!("{} does not report", member.member),
+        None => format!("{} is not reporting", member.member),
     }));
     let unfinished = status.health.failing(HealthCode::ReleaseNotFinalized);
     lines.extend(unfinished.map(|check| format!("{check}\n{}", check.hint)));

@@ -1,4 +1,4 @@
-//! `pg_replica members replace`: a new node takes the place of a member.
+//! `pg_replica members replace`: replaces a member with a newly installed one.
 
 use std::time::Duration;
 
@@ -27,10 +27,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct ReplaceArgs {
     /// Name of the member, such as db3.
     member: String,
-    /// Host of the new node, which uses the same ports [default: the host of the member].
+    /// Host of the new member, which must use the same ports [default: the old member's host].
     #[arg(long)]
     host: Option<String>,
-    /// The number in its configuration file [default: ask the node, on port 8008].
+    /// The new member's number, as set in its configuration file [default: query its API on port
+    /// 8008].
     #[arg(long, value_name = "N")]
     number: Option<u64>,
     /// Skip the confirmation prompt.
@@ -43,7 +44,7 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
     let (name, replacement) = plan(args, &status).await?;
     let host = replacement.address.host();
     let old = replacement.old.0;
-    confirm(&format!("Replace {name} (number {old}) by the new node at {host}?"), args.yes)?;
+    confirm(&format!("Replace {name} (number {old}) with the new member at {host}?"), args.yes)?;
     let mut last_printed = String::new();
     loop {
         let status = client.status().await?;
@@ -51,7 +52,9 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
         let is_copying = new.is_some_and(|new| new.is_joining && status.primary.is_some());
         match replacement.next_step(&status) {
             ReplacementStep::Done if new.is_none() => {
-                return Err(ClientError::Refused(format!("somebody has removed {name} meanwhile")));
+                return Err(ClientError::Refused(format!(
+                    "{name} was removed while the replacement was in progress"
+                )));
             }
             ReplacementStep::Done => {
                 wait_for_voter_removal(client, &name_after(&name, replacement.old)).await?;
@@ -61,7 +64,7 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
             ReplacementStep::Send(request) => {
                 let is_removal = request.method == "DELETE";
                 match client.send_request(request).await {
-                    // The outcome names the secrets that the old host still holds.
+                    // The response lists the secrets that the old host still holds.
                     Ok(response) if is_removal => {
                         print_error(response["message"].as_str().unwrap_or_default());
                     }
@@ -87,18 +90,22 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
     }
 }
 
-/// What the operator who waits for the new member should know.
+/// Describes the new member's current activity or blocker for the waiting operator.
 fn progress_of(status: &Status, new: &MemberStatus) -> Option<String> {
     if new.report_age_ms.is_some() && !is_alive(new) {
-        return Some("the new node has stopped answering; start it again".into());
+        return Some(
+            "the new member has stopped responding; start pg_replica on its host again".into(),
+        );
     }
     let blocker = status.health.blocker_of(&new.member);
     blocker.map(ToString::to_string).or_else(|| new.in_progress.clone())
 }
 
-/// Checks what can be checked before the first request. Returns the member's name, too.
+/// Validates the replacement before anything is changed. Returns the member's name and the plan.
 async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacement), ClientError> {
-    // Numbers only grow, so an older member of that name is not the successor of another.
+    // Look for an interrupted replacement, in which the old member has already been renamed. Member
+    // numbers always increase, so the current holder of the name can be its successor only if the
+    // holder has a higher number.
     let holder = status.member(&args.member).map(|it| it.number);
     let is_being_replaced = |it: &&MemberStatus| {
         name_before(it) == args.member && holder.is_none_or(|holder| holder > it.number)
@@ -119,37 +126,43 @@ async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacemen
         format!("{name} is the primary; switch over to another member first")
     } else if let Some(other) = successor.filter(|it| it.number != new) {
         format!(
-            "the node at {} is replacing {name} already; to use another one, first run \
-             `pg_replica members remove {name}`",
+            "{name} is already being replaced by the member at {}; to use a different host, first \
+             run `pg_replica members remove {name}`",
             other.address
         )
     } else if new == old.number && is_alive(old) {
         format!(
-            "the node at {host} is {name} already; to replace it, name another host with --host"
+            "{host} is still running the current {name}; specify the replacement host with --host"
         )
     } else if successor.is_none() && new.0 < status.next_number {
         format!(
-            "the node at {host} has the number {}, and a new member needs {} or more; give it new \
-             files from `pg_replica init --join`, and empty directories",
+            "pg_replica at {host} is configured with member number {}, but a new member needs {} \
+             or higher; generate new files with `pg_replica init --join`, and start it with empty \
+             directories",
             new.0, status.next_number
         )
     } else if is_alive(old) && old.address == address.to_string() {
-        format!("{name} has just reported from {host}; stop it, or name the new host with --host")
+        format!(
+            "{name} was running on {host} a moment ago; stop it, or specify the new host with \
+             --host"
+        )
     } else {
         return Ok((name, Replacement { old: old.number, new, address, postgres }));
     };
     Err(ClientError::Refused(refusal))
 }
 
-/// The port of `address` on another host.
+/// Combines `host` with the port from `address`.
 fn at_host(host: &str, address: &str) -> Result<Address, ClientError> {
     let port = address.rsplit(':').next().unwrap_or_default();
     let at = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    at.parse().map_err(|_| ClientError::Usage(format!("{host:?} is no host name or IP address")))
+    at.parse()
+        .map_err(|_| ClientError::Usage(format!("{host:?} is not a valid host name or IP address")))
 }
 
-/// The number of the node at `address`, unless it is `given`. The answer needs no trust: the
-/// cluster adds a node only if its certificate has that number.
+/// Returns the `given` member number, or else queries the node at `address` for it. The response
+/// need not be authenticated, because the cluster admits a node only if its certificate matches the
+/// number.
 pub(super) async fn number_of_node(
     address: &str,
     given: Option<u64>,
@@ -164,7 +177,8 @@ pub(super) async fn number_of_node(
     let page = response.ok().and_then(|it| serde_json::from_slice::<RoutePage>(&it.body).ok());
     page.map(|page| page.member).ok_or_else(|| {
         ClientError::Refused(format!(
-            "no node answers at {api}; start the new node first, or give its number with --number"
+            "pg_replica is not responding at {api}; start the new member first, or specify its \
+             number with --number"
         ))
     })
 }

@@ -16,17 +16,17 @@ use super::{can_stop, confirm, warn_of_unlogged_tables};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_line;
 
-/// How often the status is read during a restart.
+/// How often the status is polled during a restart.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// By then all members have reported which parameters wait for a restart.
+/// How long members need to report that a parameter change requires a restart.
 const REPORTED_AFTER: Duration = Duration::from_secs(2);
-/// PostgreSQL runs again if the status has said so for this long.
+/// A restart is complete once PostgreSQL has been reported as running for this long.
 const SETTLED_AFTER: Duration = Duration::from_secs(1);
-/// A problem that the member reports this long after the request will not go away by itself.
+/// A blocker that is still reported this long after the restart request is treated as a failure.
 const PROBLEM_AFTER: Duration = Duration::from_secs(10);
-/// A restart that takes longer than this is reported.
+/// How long to wait for PostgreSQL to come back before reporting an error.
 const RESTART_LIMIT: Duration = Duration::from_mins(2);
-/// How long a restart waits until the cluster can do without the member.
+/// How long to wait for a member to become safe to stop.
 const CAN_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The arguments of `pg_replica restart`.
@@ -35,14 +35,14 @@ pub(crate) struct RestartArgs {
     /// Name of the member, such as db2.
     #[arg(required_unless_present_any = ["pending", "all"])]
     pub member: Option<String>,
-    /// Restart PostgreSQL on all members: the standbys one at a time, then the primary by a
-    /// switchover.
+    /// Restart PostgreSQL on all members. The standbys are restarted one at a time, and the primary
+    /// last, using a switchover.
     #[arg(long, conflicts_with_all = ["member", "pending"])]
     pub all: bool,
-    /// Like --all, but only where changed parameters or updated binaries need a restart.
+    /// Like --all, but restart only members with pending parameter changes or updated binaries.
     #[arg(long, conflicts_with = "member")]
     pub pending: bool,
-    /// Go on even if writes have to wait for the restart, as with only one standby.
+    /// Restart even if that blocks writes, for example when there is only one standby.
     #[arg(long)]
     pub force: bool,
     /// Skip the confirmation prompt.
@@ -59,8 +59,8 @@ pub(super) async fn run(args: &RestartArgs, client: &ApiClient) -> Result<(), Cl
     let Some(node) = &args.member else {
         return restart_pending(args.yes, args.force, client).await;
     };
-    confirm(&format!("Restart PostgreSQL on {node}? Its clients are disconnected."), args.yes)?;
-    // For a member that is not well, the restart may be the remedy.
+    confirm(&format!("Restart PostgreSQL on {node}? Its clients will be disconnected."), args.yes)?;
+    // Skip the safety check for an unhealthy member, because the restart may be what fixes it.
     let status = client.status().await?;
     let is_healthy = status.member(node).is_some_and(|it| {
         it.state == PostgresState::Streaming
@@ -77,7 +77,8 @@ async fn wait_until_stoppable(client: &ApiClient, node: &str) -> Result<Status, 
     let result = can_stop::wait(client, Some(node), CAN_STOP_TIMEOUT).await;
     result.map_err(|why| {
         ClientError::Refused(format!(
-            "{why}; `pg_replica restart --force` accepts a pause of the writes"
+            "{why}; to restart anyway and accept a pause in writes, use `pg_replica restart \
+             --force`"
         ))
     })
 }
@@ -117,23 +118,27 @@ pub(super) async fn restart_pending(
 struct RollingRestart {
     members: Vec<String>,
     force: bool,
-    /// Whether commits were blocked from the beginning; see [`has_stuck_primary`].
+    /// Whether commits were already blocked before the restart; see [`has_stuck_primary`].
     is_stuck: bool,
 }
 
 impl RollingRestart {
-    /// A standby cannot have a lower `max_connections` than the primary, for example. If that value
-    /// was lowered, the standbys still wait after their restart, and a switchover would not help.
-    /// The primary then restarts in place, and the standbys restart again.
+    /// Restarts the members in up to two passes.
+    ///
+    /// The second pass is needed for parameters that cannot be lower on a standby than on the
+    /// primary. Suppose that `max_connections` is lowered from 200 to 100. The standbys have to
+    /// keep 200 for as long as the primary does, so their restart is still pending after the first
+    /// pass, and switching over to one of them would not help. The primary is therefore restarted
+    /// in place, and the second pass applies the new value on the standbys.
     async fn run(self, yes: bool, client: &ApiClient) -> Result<(), ClientError> {
         let Self { members: mut nodes, force, is_stuck } = self;
         let question = format!(
-            "Restart PostgreSQL on {}? Direct clients are disconnected.",
+            "Restart PostgreSQL on {}? Direct clients will be disconnected.",
             nodes.join(", then on ")
         );
         let before = client.status().await?;
         if before.primary.as_ref().is_some_and(|primary| nodes.contains(primary)) {
-            warn_of_unlogged_tables(&before, "restarting the primary by a switchover");
+            warn_of_unlogged_tables(&before, "the switchover needed to restart the primary");
         }
         confirm(&question, yes)?;
         for _ in 0..2 {
@@ -161,15 +166,16 @@ impl RollingRestart {
             return Ok(());
         }
         Err(ClientError::Refused(format!(
-            "still waiting for a restart: {}; `pg_replica status` says why",
+            "a restart is still pending on {}; see `pg_replica status`",
             nodes.join(", ")
         )))
     }
 }
 
-/// A parameter may have been changed just now, and the members need a moment to report that it
-/// waits for a restart. Reads the status until it has stayed the same for a while. Also returns
-/// whether the primary was stuck during all that time.
+/// Returns the members that need a restart, and whether the primary was stuck for the whole wait.
+///
+/// After a parameter change, members take a moment to report that a restart is pending, so this
+/// polls until the list has stopped changing.
 async fn pending_when_settled(client: &ApiClient) -> Result<(Vec<String>, bool), ClientError> {
     let mut status = client.status().await?;
     let mut since = OsClock.now();
@@ -185,34 +191,36 @@ async fn pending_when_settled(client: &ApiClient) -> Result<(Vec<String>, bool),
     Ok((pending(&status), is_stuck))
 }
 
-/// Whether a promoted primary runs, and clients still cannot write. New parameters may be the
-/// remedy for that, whereas a restart would only delay an election or a promotion.
+/// Whether commits are blocked even though a promoted primary is running. Restarting with new
+/// parameters may fix that state, whereas restarting during an election or promotion would only
+/// prolong the outage.
 fn has_stuck_primary(status: &Status) -> bool {
     status.health.failing(HealthCode::CommitsBlocked).is_some()
         && status.members.iter().any(|member| member.is_primary)
 }
 
-/// The members that need a restart. One that is down picks up the changes when it starts.
+/// The members that need a restart. Members that are down are skipped, because they will pick up
+/// the changes when they start.
 fn pending(status: &Status) -> Vec<String> {
     let waiting = status.members.iter().filter(|member| member.details.needs_restart());
     in_restart_order(waiting.filter(|member| member.state != PostgresState::Unknown))
 }
 
-/// The primary goes last. A standby that is not needed goes first, because the others may be needed
-/// only while it is unfit.
+/// Puts standbys that are safe to stop first, and the primary last. If n2 is unfit and n3 is
+/// therefore indispensable, restarting n2 first may make n3 safe to stop as well.
 fn in_restart_order<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
     let in_order = members.sorted_by_key(|it| (it.is_primary, it.stop_blocker.is_some()));
     in_order.map(|member| member.member.clone()).collect()
 }
 
-/// Waits until the restarted PostgreSQL runs again, so that the next member can be restarted.
+/// Waits for PostgreSQL to come back up, so that the next member can be restarted safely.
 async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), ClientError> {
     let started = OsClock.now();
     let mut runs_since = None;
     while OsClock.now().since(started) < RESTART_LIMIT {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let Ok(status) = client.status().await else { continue };
-        // The member may also report a problem that it had before, until the next attempt.
+        // A blocker from before the restart may still be reported until the member next retries.
         let problem =
             status.member(node).and_then(|member| status.health.blocker_of(&member.member));
         if let Some(problem) = problem
@@ -225,15 +233,15 @@ async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), Client
                 && member.in_progress.is_none()
                 && problem.is_none()
         });
-        // The status can be a moment old, and show PostgreSQL before it was stopped.
+        // A slightly stale status may still show the old server as running.
         runs_since = runs.then(|| runs_since.unwrap_or(OsClock.now()));
         if runs_since.is_some_and(|since| OsClock.now().since(since) > SETTLED_AFTER) {
             return Ok(());
         }
     }
     Err(ClientError::Refused(format!(
-        "PostgreSQL on {node} is still not running {} s after the restart; `pg_replica explain \
-         {node}` says why",
+        "PostgreSQL on {node} is still not running {} s after the restart; see `pg_replica \
+         explain {node}`",
         RESTART_LIMIT.as_secs()
     )))
 }

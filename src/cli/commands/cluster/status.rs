@@ -1,4 +1,4 @@
-//! `pg_replica status`: the verdict, and the state of the members.
+//! `pg_replica status`: shows the cluster's health and the state of each member.
 
 use std::io;
 use std::pin::pin;
@@ -20,7 +20,7 @@ use crate::screen::{self, Chart, Palette, Picture, Sample, Terminal, print_error
 /// The arguments of `pg_replica status`.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// Show it all the time, and update it every SECONDS seconds [default: 1].
+    /// Refresh the status continuously at this interval [default: 1].
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "1")]
     pub watch: Option<u64>,
     /// Print only the verdict, and exit like a monitoring plugin: 0 for OK, 1 for DEGRADED, 2 for
@@ -42,7 +42,7 @@ pub(super) async fn run(args: &StatusArgs, client: &ApiClient) -> Result<(), Cli
         return watch(client, interval).await;
     }
     loop {
-        // Nodes may be down for a while; that is often the reason for watching.
+        // Keep going after errors, because an outage is often the reason for watching.
         if let Err(error) = show().await {
             print_error(&error.to_string());
         }
@@ -59,15 +59,15 @@ async fn check(client: &ApiClient) -> Result<(), ClientError> {
     if health.verdict == Verdict::Ok { Ok(()) } else { Err(ClientError::Unhealthy(health.verdict)) }
 }
 
-/// What the picture shows below its chart.
+/// The failing checks and notes shown below the chart.
 fn notes(status: &Status) -> String {
     let checks = status.health.checks.iter().map(|it| format!("{it}. {}", it.next_step()));
     Vec::from_iter(checks.chain(screen::status_notes(status))).join("\n")
 }
 
-/// Shows the cluster in the whole terminal until somebody presses `q`, or a signal ends it.
+/// Shows the full-screen dashboard until the user presses `q` or the process receives SIGTERM.
 async fn watch(client: &ApiClient, interval: Duration) -> Result<(), ClientError> {
-    let failed = |why: io::Error| ClientError::Usage(format!("cannot use the terminal: {why}"));
+    let failed = |why: io::Error| ClientError::Usage(format!("could not use the terminal: {why}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut terminal = Terminal::open().map_err(failed)?;
     let shown = pin!(show_in(&mut terminal, client, interval));
@@ -117,14 +117,14 @@ async fn show_in(
     }
 }
 
-/// The status and the latest events.
+/// Fetches the status and the latest events.
 async fn fetch(client: &ApiClient) -> (Result<Status, ClientError>, Vec<String>) {
     let status = client.status().await;
     let events = client.get::<Vec<Value>>("/events?limit=50").await.unwrap_or_default();
     (status, events.iter().map(screen::event_line).collect())
 }
 
-/// Where the WAL of the primary ends, or of the member with the most WAL.
+/// The highest flush LSN of any member, which is normally the primary's.
 fn end_of_wal(status: &Status) -> Option<u64> {
     let lsn = |member: &MemberStatus| {
         let (high, low) = member.flush_lsn.as_ref()?.split_once('/')?;

@@ -14,25 +14,26 @@ use super::{confirm, warn_of_unlogged_tables};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_error;
 
-/// How often the progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The arguments of `pg_replica switchover`.
 #[derive(Debug, Args)]
 pub(crate) struct SwitchoverArgs {
-    /// Standby that becomes the primary, such as db2 [default: the one with the most WAL].
+    /// Standby to promote, such as db2 [default: the one with the most WAL].
     #[arg(long, value_name = "MEMBER")]
     pub to: Option<String>,
-    /// Switch over at this time, such as "2026-12-24 03:00+01:00". Replaces an earlier schedule.
+    /// Switch over at this time, such as "2026-12-24 03:00+01:00". Replaces any previously
+    /// scheduled switchover.
     #[arg(long, value_name = "TIME")]
     pub at: Option<String>,
     /// Cancel the scheduled switchover.
     #[arg(long, conflicts_with_all = ["to", "at", "interrupt_backups", "lose_slots"])]
     pub cancel: bool,
-    /// Switch over even if that ends a base backup, which then has to begin again.
+    /// Switch over even if that interrupts a base backup, which will have to start over.
     #[arg(long)]
     pub interrupt_backups: bool,
-    /// Switch over even if the new primary has no copy of a replication slot, which is then lost.
+    /// Switch over even if a replication slot has not been copied to the new primary and will be
+    /// lost.
     #[arg(long)]
     pub lose_slots: bool,
     /// Skip the confirmation prompt.
@@ -49,22 +50,22 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
     let status = client.status().await?;
     let Some(primary) = &status.primary else {
         return Err(ClientError::Refused(format!(
-            "cluster {} has no primary, so a switchover is not possible; `pg_replica status` says \
-             why, and `pg_replica failover` makes a member the primary",
+            "cannot switch over, because cluster {} has no primary; see `pg_replica status` for \
+             the cause, or promote a member with `pg_replica failover`",
             status.cluster
         )));
     };
     let to = args.to.as_deref().unwrap_or("the standby with the most WAL");
     let when = args.at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
     let question = format!(
-        "Switch over cluster {} from {primary} to {to}{when}? Clients are disconnected for a \
-         moment.",
+        "Switch over cluster {} from {primary} to {to}{when}? Clients will be briefly \
+         disconnected.",
         status.cluster
     );
     warn_of_unlogged_tables(&status, "the switchover");
     confirm(&question, args.yes)?;
     let request = client.request(Switchover {
-        // The request is refused if another member has become the primary since the question.
+        // This makes the request fail if the primary changed while the prompt was waiting.
         leader: Some(primary.clone()),
         candidate: args.to.clone(),
         scheduled_at: args.at.clone(),
@@ -78,7 +79,7 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
     }
 }
 
-/// Shows what the members do while the request is in progress, for example a long checkpoint.
+/// Prints what the members are doing during the switchover, such as writing a long checkpoint.
 async fn show_progress(client: &ApiClient) -> Infallible {
     let mut shown = Vec::new();
     loop {

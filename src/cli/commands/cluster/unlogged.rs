@@ -1,4 +1,5 @@
-//! The warning of commands that empty unlogged tables, which every promotion does.
+//! Every promotion empties unlogged tables, so commands that cause a promotion print a warning
+//! first.
 
 use pg_replica_node::api::{Status, bytes_text};
 
@@ -8,7 +9,7 @@ use crate::screen::print_error;
 /// confirmation prompt, so that it also appears in the log of a script that passes `--yes`.
 pub(crate) fn warn_of_unlogged_tables(status: &Status, operation: &str) {
     for member in &status.members {
-        // A former primary that is down keeps its last report, which is stale after a failover.
+        // Ignore a former primary, whose last report may date from before the failover.
         let is_replaced = status.primary.as_ref().is_some_and(|primary| *primary != member.member);
         if let Some(bytes) = member.details.unlogged_bytes
             && !is_replaced

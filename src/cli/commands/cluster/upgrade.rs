@@ -1,4 +1,4 @@
-//! `pg_replica upgrade`: changes to another major version of PostgreSQL.
+//! `pg_replica upgrade`: upgrades the cluster to a new major version of PostgreSQL.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -16,7 +16,7 @@ use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the command waits for the next primary.
+/// How long the command waits for a writable primary after the upgrade.
 const ELECTION_LIMIT: Duration = Duration::from_mins(1);
 
 const NEXT_STEPS: &str = "\
@@ -27,28 +27,30 @@ Next, as a superuser:
 /// The arguments of `pg_replica upgrade`.
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeArgs {
-    /// New major version, 18 or later. Install it on every host first, beside the old one.
+    /// New major version, 18 or later. Install it on every host first, alongside the old version.
     #[arg(long, value_name = "VERSION", required_unless_present = "cancel")]
     to: Option<u32>,
     /// Only check whether every member is ready. Clients are not interrupted.
     #[arg(long)]
     check: bool,
-    /// Go back to the old version if clients have waited for this long.
+    /// Roll back to the old version if clients have been blocked for this long.
     #[arg(long, value_name = "SECONDS", default_value_t = UpgradePlan::DEFAULT_PAUSE_S)]
     max_pause: u64,
-    /// Standby that keeps its old data directory as a way back, and takes a base backup.
+    /// Standby that retains its old data directory for rollback. It is rebuilt from a base backup
+    /// instead of being upgraded in place.
     #[arg(long, value_name = "MEMBER")]
     keep: Option<String>,
-    /// Upgrade even if that loses replication slots.
+    /// Upgrade even if replication slots will be lost.
     #[arg(long)]
     lose_slots: bool,
-    /// Upgrade even if `pg_upgrade` could run functions of ordinary roles as a superuser.
+    /// Upgrade even if `pg_upgrade` could run functions owned by ordinary roles with superuser
+    /// privileges.
     #[arg(long)]
     trust_functions: bool,
-    /// If you have an `archive_command` of your own: the one for the new version's archive.
+    /// The `archive_command` to use with the new version, if you manage WAL archiving yourself.
     #[arg(long, value_name = "COMMAND")]
     archive_command: Option<String>,
-    /// End the upgrade in progress, and keep the old version.
+    /// Cancel the upgrade in progress and keep the old version.
     #[arg(long, conflicts_with_all = ["to", "check"])]
     cancel: bool,
     /// Skip the confirmation prompt.
@@ -61,10 +63,12 @@ pub(crate) struct UpgradeArgs {
 pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), ClientError> {
     let Some(version) = args.to else { return client.request(CancelUpgrade).await };
     let before = client.status().await?;
-    let rollback_source = args.keep.as_ref().map(|keep| format!("the directory that {keep} keeps"));
+    let rollback_source =
+        args.keep.as_ref().map(|keep| format!("the data directory retained on {keep}"));
     let question = format!(
-        "Upgrade cluster {} to PostgreSQL {version}? Clients wait for up to {} s, and unlogged \
-         tables are emptied. Afterwards, the only way back is {}, which lacks all newer writes.",
+        "Upgrade cluster {} to PostgreSQL {version}? Clients will be blocked for up to {} s, and \
+         unlogged tables will be emptied. Afterwards, you can only roll back to {}, which loses \
+         all later writes.",
         before.cluster,
         args.max_pause,
         rollback_source.as_deref().unwrap_or("an earlier backup")
@@ -92,13 +96,16 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
     while !client.status().await.is_ok_and(|now| now.epoch > before.epoch && now.is_writable()) {
         if OsClock.now() > limit {
             return Err(ClientError::Unknown(format!(
-                "the cluster has PostgreSQL {version}, but no client can write yet; see \
-                 `pg_replica status`"
+                "the cluster was upgraded to PostgreSQL {version}, but is not accepting writes \
+                 yet; see `pg_replica status`"
             )));
         }
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
     }
-    client.print(&response, &format!("Clients write on PostgreSQL {version}.\n{NEXT_STEPS}"));
+    client.print(
+        &response,
+        &format!("The cluster is accepting writes on PostgreSQL {version}.\n{NEXT_STEPS}"),
+    );
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! The verdict and the advice in bad states, as `status` prints them.
+//! Tests the verdict and advice that `status` prints for an unhealthy cluster.
 
 use std::sync::Arc;
 

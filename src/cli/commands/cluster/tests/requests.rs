@@ -1,4 +1,4 @@
-//! Tests of the arguments, and of requests over real sockets to nodes that are driven by hand.
+//! Tests argument parsing, and sends requests over real sockets to nodes with a fake backend.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ fn valid_command_lines_are_accepted_and_others_are_refused() {
     }
 }
 
-/// Serves the API of a node on a socket. Returns its address and its backend.
+/// Serves a node's API on a local socket, and returns the address and the fake backend.
 async fn node(access: Access) -> (String, Arc<FakeBackend>) {
     let backend = FakeBackend::at(1_001);
     *backend.wall_ms.lock().unwrap() = Some(OsClock.wall_ms());
@@ -116,7 +116,8 @@ async fn a_page_comes_from_the_first_node_that_responds() {
     assert!(error.to_string().contains("--api"), "{error}");
 }
 
-/// The kernel accepts connections for a frozen process.
+/// The kernel still accepts connections on behalf of a frozen process, so a listener that never
+/// responds behaves the same way.
 #[tokio::test]
 async fn a_frozen_node_is_skipped() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -143,7 +144,7 @@ async fn a_request_has_the_same_id_at_every_node() {
     let id = first.requests.lock().unwrap()[0].0;
     assert_eq!(*second.requests.lock().unwrap(), [(id, ClusterRequest::Switchover { to: None })]);
     assert_eq!(response["id"], id.0);
-    // If no node knows the outcome, the client reports that.
+    // If no node returns the outcome, the client reports it as unknown.
     let alone = client(&[&one, CLOSED_PORT], None);
     let end = alone.send_request(Switchover::default()).await.unwrap_err();
     assert_eq!((end.exit_code(), end.to_string().as_str()), (3, "repeat the request"));
@@ -163,7 +164,7 @@ async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
     assert_eq!((first.requested().len(), second.requested().len()), (1, 1));
     let refused = request(&[&one, CLOSED_PORT]).await.unwrap_err();
     assert_eq!(refused, ClientError::Refused(format!("{one}: {why}")));
-    // If no node reaches the leader, the page of the first one is used.
+    // If no node can reach the leader, the first response is used.
     let status: Status = client(&[&one, &two], None).get("/status").await.unwrap();
     assert!(status.raft_leader_unreachable.is_some());
     let (connected, third) = node(Access::ForDatabase).await;

@@ -1,7 +1,7 @@
 //! Snapshots of what `status`, `explain`, `members` and `history` print in typical situations. The
-//! data comes from the HTTP interface of a node that is driven by hand.
+//! data comes from the HTTP API of a node that the test steps manually.
 //!
-//! To accept changed texts: `INSTA_UPDATE=always cargo test -p pg_replica_cli commands::`.
+//! To accept changes, run `INSTA_UPDATE=always cargo test -p pg_replica_cli commands::`.
 
 use std::sync::Arc;
 
@@ -22,8 +22,8 @@ use crate::screen::{Palette, status_text};
 
 use super::super::{explain, history, members};
 
-/// The page `/status`. A node that is not the Raft leader gets these reports from the leader, or no
-/// response if there are none.
+/// Fetches `/status`. If the node is not the Raft leader, `reports` is the leader's response, and
+/// an empty list simulates an unreachable leader.
 pub(super) async fn status_at(node: &TestNode, ms: u64, reports: Vec<Report>) -> Status {
     let api = TestApi::new(node, ms);
     let reports = reports.into_iter().map(|report| MemberReport { report, age_ms: 40 });
@@ -31,7 +31,7 @@ pub(super) async fn status_at(node: &TestNode, ms: u64, reports: Vec<Report>) ->
     serde_json::from_value(api.get("/status").await.1).unwrap()
 }
 
-/// What `pg_replica status` prints, and `pg_replica explain` for each of the given members.
+/// The output of `pg_replica status`, followed by `pg_replica explain` for each given member.
 fn printed(status: &Status, explained: &[usize]) -> String {
     let mut text = status_text(status, Palette::Plain) + "\n";
     assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
