@@ -21,7 +21,7 @@ use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, W
 pub use details::{ArchiveState, ClientLimit, Details};
 
 /// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
-/// the other operations are in `ha::agent::decide::remedies`, which ends them with a stop.
+/// the other operations are in `ha::agent::decide::limits`, which ends them with a stop.
 pub const OBSERVE_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long `base_backup` and `rewind` wait for a source that sends nothing.
 pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +56,10 @@ pub enum PostgresError {
     /// The same operation may succeed later, for instance when the other server answers again.
     #[error("{}", .0.reveal())]
     Transient(Diagnostic),
+    /// `pg_basebackup` ran and failed. The error is transient, but each attempt forces a checkpoint
+    /// on the primary, so repeated failures get a longer backoff.
+    #[error("{}", .0.reveal())]
+    CopyFailed(Diagnostic),
     /// The same operation will always fail: the two histories have no common ancestor, the required
     /// WAL was removed, or the directory belongs to another cluster.
     #[error("{}", .0.reveal())]
@@ -68,7 +72,7 @@ pub enum PostgresError {
 impl ToDiagnostic for PostgresError {
     fn to_diagnostic(&self) -> Diagnostic {
         match self {
-            Self::Transient(why) | Self::Permanent(why) => why.clone(),
+            Self::Transient(why) | Self::CopyFailed(why) | Self::Permanent(why) => why.clone(),
             Self::Unknown(why) => diagnostic!("outcome unknown: {}", why),
         }
     }
@@ -78,7 +82,7 @@ impl PostgresError {
     /// Whether the same operation may succeed later.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Transient(_) | Self::Unknown(_))
+        matches!(self, Self::Transient(_) | Self::CopyFailed(_) | Self::Unknown(_))
     }
 
     /// Whether the operation may have been done.

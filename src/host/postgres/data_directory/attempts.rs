@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pg_replica_protocol::diagnostic;
-use pg_replica_protocol::ids::{Epoch, Lsn};
+use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use tokio::time::Instant;
 
@@ -19,11 +19,6 @@ use super::tablespaces::Shortage;
 /// Maximum number of failed rewinds while the source is reachable. The total backoff between these
 /// attempts is long enough to outlast a restart of the source.
 const REWIND_FAILURES_MAX: u32 = 6;
-/// After this many `pg_basebackup` failures, we wait [`COPY_PAUSE`] between attempts, because each
-/// attempt forces a checkpoint on the primary. A new epoch cancels the wait.
-const QUICK_COPIES_MAX: usize = 6;
-/// See [`QUICK_COPIES_MAX`].
-const COPY_PAUSE: Duration = Duration::from_secs(30);
 /// A base backup that ran out of disk space is retried when more space becomes available, or after
 /// this interval in case the database has shrunk.
 const NO_SPACE_PAUSE: Duration = Duration::from_hours(1);
@@ -38,9 +33,8 @@ pub(crate) struct Attempts(Mutex<Failures>);
 #[derive(Debug, Default)]
 struct Failures {
     rewinds: u32,
+    /// Base backups that were started, including any that hung and were cancelled.
     copies: usize,
-    /// Why `pg_basebackup` last failed, and when.
-    last_copy: Option<(PostgresError, Epoch, Instant)>,
     /// The range of WAL that has already been saved in preparation for a rewind.
     saved_wal: Option<(Lsn, Lsn)>,
     /// The free space in bytes that proved insufficient for a base backup, and the time of that
@@ -77,29 +71,14 @@ impl Attempts {
         PostgresError::Permanent(diagnostic!("{} ({} times in a row)", why, REWIND_FAILURES_MAX))
     }
 
-    pub(super) fn count_failed_copy(&self, why: &PostgresError, epoch: Epoch) {
+    /// Counts an attempt at a base backup, and returns the standbys that it may use. The source may
+    /// be to blame for a failure or a hang, so attempts rotate through the standbys and the
+    /// primary.
+    pub(super) fn next_sources<'a>(&self, standbys: &'a [Upstream]) -> &'a [Upstream] {
         let mut failures = self.0.lock();
+        let skipped = failures.copies % (standbys.len() + 1);
         failures.copies += 1;
-        failures.last_copy = Some((why.clone(), epoch, Instant::now()));
-    }
-
-    /// Returns the standbys that the next base backup may use, or the last error during the
-    /// backoff. The source may be to blame for a failure, so retries rotate through the standbys
-    /// and the primary.
-    pub(super) fn standbys_to_copy<'a>(
-        &self,
-        standbys: &'a [Upstream],
-        epoch: Epoch,
-    ) -> Result<&'a [Upstream], PostgresError> {
-        let Failures { copies, last_copy, .. } = &*self.0.lock();
-        if *copies >= QUICK_COPIES_MAX
-            && let Some((why, failed_epoch, failed_at)) = last_copy
-            && *failed_epoch == epoch
-            && failed_at.elapsed() < COPY_PAUSE
-        {
-            return Err(why.clone());
-        }
-        Ok(&standbys[copies % (standbys.len() + 1)..])
+        &standbys[skipped..]
     }
 
     /// Returns a shortage if the last base backup filled the disk and little has been freed since.

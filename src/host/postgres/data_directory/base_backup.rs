@@ -77,7 +77,7 @@ pub(crate) async fn base_backup(
         let why = attempts.make_room(instance, shortage).await;
         return Err(why.map(Diagnostic::public).map_or_else(transient, PostgresError::Transient));
     }
-    let standbys = attempts.standbys_to_copy(standbys, primary.epoch)?;
+    let standbys = attempts.next_sources(standbys);
     let tablespaces = tablespaces::plan(source).map_err(transient)?;
     // Choosing a source forces a checkpoint, so all cheaper checks come first.
     let source = choose_source(instance, primary, &client, standbys).await;
@@ -102,8 +102,7 @@ pub(crate) async fn base_backup(
     if let Err(why) = copied {
         // Clean up now, because the disk may be full and the next attempt may be a long way off.
         drop(remove_unfinished_copy(instance).await);
-        attempts.count_failed_copy(&why, primary.epoch);
-        return Err(why);
+        return Err(PostgresError::CopyFailed(why.to_diagnostic()));
     }
     volumes::forget(&copy).map_err(transient)?;
     replace_file(&copy.join("standby.signal"), b"").map_err(transient)?;

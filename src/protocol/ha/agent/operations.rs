@@ -9,7 +9,7 @@ use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Outcome, PostgresError, Process, Side, StartMode, UpgradeWork};
 
 use super::Agent;
-use super::decide::limits::max_backoff;
+use super::decide::limits::{COPY_BACKOFF, QUICK_COPIES_MAX, max_backoff};
 use super::decide::stop::StopReason;
 use super::knowledge::continuity::Continuity;
 use super::role_state::RoleState;
@@ -39,6 +39,8 @@ pub(crate) struct RunningOperation {
 pub(super) struct Retry {
     /// The number of consecutive failures.
     pub(super) failures: u32,
+    /// Failures of `pg_basebackup` since the data directory was last replaced.
+    failed_copies: u32,
     /// The earliest time for the next operation.
     pub(super) at: Moment,
     /// The earliest time for the next immediate stop.
@@ -48,6 +50,24 @@ pub(super) struct Retry {
 }
 
 impl Retry {
+    fn back_off(&mut self, operation: &Operation, why: &PostgresError, now: Moment) {
+        if matches!(operation, Operation::Stop(_)) {
+            // Failed stops do not lengthen the backoff of later operations.
+            self.stop_at = now + max_backoff(operation);
+            self.at = self.stop_at;
+            return;
+        }
+        self.failures = self.failures.saturating_add(1);
+        let backoff = RETRY_MIN * 2u32.saturating_pow(self.failures.min(8) - 1);
+        self.at = now + backoff.min(max_backoff(operation));
+        if matches!(why, PostgresError::CopyFailed(_)) {
+            self.failed_copies = self.failed_copies.saturating_add(1);
+            if self.failed_copies >= QUICK_COPIES_MAX {
+                self.at = now + COPY_BACKOFF;
+            }
+        }
+    }
+
     pub(super) fn keeps_crashing(&self, now: Moment) -> bool {
         self.crashes.iter().all(|at| at.is_some_and(|at| now.since(at) < CRASH_WINDOW))
     }
@@ -108,6 +128,7 @@ impl Agent {
         self.instructions.succeed(&ended.operation);
         if ended.operation.replaces_data() {
             self.directory.note_replaced();
+            self.retry.failed_copies = 0;
             self.forget_refusal();
             self.continuity = Continuity::default();
         }
@@ -172,16 +193,7 @@ impl Agent {
     }
 
     fn on_failure(&mut self, operation: &Operation, why: &PostgresError, cx: &mut Context) {
-        let pause_max = max_backoff(operation);
-        if matches!(operation, Operation::Stop(_)) {
-            // Failed stops do not delay the operations after them.
-            self.retry.stop_at = cx.now + pause_max;
-            self.retry.at = self.retry.stop_at;
-        } else {
-            self.retry.failures = self.retry.failures.saturating_add(1);
-            let wait = RETRY_MIN * 2u32.saturating_pow(self.retry.failures.min(8) - 1);
-            self.retry.at = cx.now + wait.min(pause_max);
-        }
+        self.retry.back_off(operation, why, cx.now);
         cx.review_agent_at(self.retry.at);
         if *operation == Operation::Checkpoint {
             // The checkpoint is only an optimization, so go ahead with the shutdown.

@@ -127,6 +127,32 @@ fn base_backups_that_do_not_help_end_until_an_operator_asks_for_one() {
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
 }
 
+/// Returns a standby whose every base backup has failed with `error` for half a minute.
+fn failing_base_backups(error: &PostgresError) -> Bench {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    for ms in (1_000..=30_000).step_by(500) {
+        bench.sees(ms, damaged()).confirmed(ms + 1);
+        if bench.core.agent.running.is_some() {
+            finish_as(&mut bench, ms + 2, Outcome::Failed(error.clone()));
+        }
+    }
+    bench
+}
+
+#[test]
+fn repeated_failures_of_pg_basebackup_back_off_until_an_operator_asks_for_a_reinit() {
+    let mut bench = failing_base_backups(&PostgresError::CopyFailed("read error".into()));
+    assert_eq!(bench.operations().len(), 6);
+    request(&mut bench, 30_100, MemberRequest::Reinitialise);
+    assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
+}
+
+#[test]
+fn an_unreachable_primary_does_not_lengthen_the_backoff_of_a_base_backup() {
+    let mut bench = failing_base_backups(&PostgresError::Transient("no route".into()));
+    assert!(bench.operations().len() > 10);
+}
+
 #[test]
 fn a_standby_that_does_not_stream_is_connected_again_and_then_restarted() {
     let mut bench = following();

@@ -15,6 +15,11 @@ use crate::ha::context::Context;
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 /// How long a single fsync may take on a busy host.
 pub(super) const SLOW_FSYNC: Duration = Duration::from_secs(5);
+/// After this many failures of `pg_basebackup`, further attempts are [`COPY_BACKOFF`] apart.
+pub(crate) const QUICK_COPIES_MAX: u32 = 6;
+/// Each attempt forces a checkpoint on the primary, so the normal backoff would be too short. Like
+/// any backoff, this one is cut short by an election or by an operator's request.
+pub(crate) const COPY_BACKOFF: Duration = Duration::from_secs(30);
 
 /// How long an operation may go without observable progress.
 fn progress_limit(operation: &Operation, timing: &Timing) -> Duration {
@@ -45,7 +50,7 @@ fn progress_limit(operation: &Operation, timing: &Timing) -> Duration {
     }
 }
 
-/// The longest delay before a failed operation is retried.
+/// The cap on the exponential backoff of a failed operation.
 pub(crate) fn max_backoff(operation: &Operation) -> Duration {
     match operation {
         // The server may still be accepting writes, so wait just long enough to handle other
