@@ -205,10 +205,12 @@ impl ControlState {
 
     /// The grants of a new cluster. Monitoring for Patroni expects that everybody may look.
     pub(super) fn grant_first_roles(&mut self, restored: Option<BTreeMap<String, Grant>>) {
-        let first = [ANONYMOUS.to_owned(), admin_name(&self.cluster)];
-        let roles = [AccessRole::Viewer, AccessRole::Admin];
-        let grants = roles.map(|role| Grant { role, token_hash: None });
-        self.grants = restored.unwrap_or_else(|| first.into_iter().zip(grants).collect());
+        let grant = |role| Grant { role, token_hash: None };
+        let defaults = BTreeMap::from([
+            (ANONYMOUS.to_owned(), grant(AccessRole::Viewer)),
+            (admin_name(&self.cluster), grant(AccessRole::Admin)),
+        ]);
+        self.grants = restored.unwrap_or(defaults);
     }
 
     pub(super) fn grant(&mut self, name: &str, grant: &Grant) -> Result<RequestOutcome, Refusal> {

@@ -98,12 +98,11 @@ impl ControlState {
             Command::EndEpoch { epoch, why, down_ms }
             | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
             Command::Elect { after, primary, sync, sync_version, reports, proof, not_gathered } => {
-                let (after, primary, sync_version) = (*after, *primary, *sync_version);
                 let election = ProposedElection {
-                    after,
-                    primary,
+                    after: *after,
+                    primary: *primary,
                     sync,
-                    sync_version,
+                    sync_version: *sync_version,
                     reports,
                     proof,
                     not_gathered,
@@ -200,12 +199,11 @@ impl ControlState {
         down_ms: u64,
     ) -> Result<(), Refusal> {
         let node = self.require_current_epoch(epoch)?.to_string();
-        self.overdue_promotions = match self.primary_is_promoted() {
-            true => 0,
-            false => {
-                self.overdue_promotions.saturating_add((*why == EndReason::NotPromoted).into())
-            }
-        };
+        if self.primary_is_promoted() {
+            self.overdue_promotions = 0;
+        } else if *why == EndReason::NotPromoted {
+            self.overdue_promotions = self.overdue_promotions.saturating_add(1);
+        }
         self.elected.primary = None;
         self.cascades.clear();
         self.elected.end_reason = Some(why.clone());
@@ -424,7 +422,8 @@ impl ControlState {
         while self.timelines.len() > timelines_max {
             self.timelines.pop_first();
         }
-        let (timeline, start_lsn) = (origin.timeline.0, origin.start_lsn.to_string());
+        let timeline = origin.timeline.0;
+        let start_lsn = origin.start_lsn.to_string();
         let what = format!("{primary} was promoted: timeline {timeline} starts at {start_lsn}");
         let member = primary.to_string();
         self.note(ClusterEvent::PrimaryPromoted { member, timeline, start_lsn }, what);
@@ -545,7 +544,7 @@ impl ControlState {
     /// Whether an operator accepted that the election after `epoch` may lose commits.
     #[must_use]
     pub fn accepts_data_loss(&self, epoch: Epoch) -> bool {
-        self.forced_quorum.as_ref().is_some_and(|recovery| recovery.epoch == epoch)
+        self.forced_quorum.as_ref().is_some_and(|forced| forced.epoch == epoch)
             || self.switchover.as_ref().is_some_and(|switchover| {
                 switchover.from == epoch
                     && switchover.kind == SwitchoverKind::ManualFailover { accept_data_loss: true }

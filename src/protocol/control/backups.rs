@@ -116,8 +116,8 @@ pub fn lost_backup_protection(
 #[must_use]
 pub fn is_own_archive_command(name: &str, value: &str) -> bool {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
-    let stanza = value.strip_prefix(ARCHIVE_COMMAND).filter(|_| name == "archive_command");
-    stanza.is_some_and(|stanza| stanza.chars().all(is_plain))
+    let stanza = value.strip_prefix(ARCHIVE_COMMAND);
+    name == "archive_command" && stanza.is_some_and(|stanza| stanza.chars().all(is_plain))
 }
 
 /// Adds the parameters with which PostgreSQL archives to this stanza.
@@ -223,7 +223,8 @@ fn option_for(name: &str) -> Result<Option<String>, BackupSettingError> {
 
 fn minute_of_day(text: &str) -> Option<u64> {
     let (hour, minute) = text.trim().split_once(':')?;
-    let (hour, minute): (u64, u64) = (hour.parse().ok()?, minute.parse().ok()?);
+    let hour: u64 = hour.parse().ok()?;
+    let minute: u64 = minute.parse().ok()?;
     (hour < 24 && minute < 60).then(|| hour * 60 + minute)
 }
 

@@ -167,8 +167,8 @@ impl<'a> Evidence<'a> {
         // 2. It has all WAL of the member that was primary with this set, and so every commit that
         //    this member acknowledged. (If that member was rewound since, it has the WAL of its
         //    successor, which was elected with all of these commits.)
-        let primary = primary_of(self.control, set.epoch).filter(|_| !must_fence);
-        let has_wal_of_primary = primary.is_some_and(|primary| self.counts(primary));
+        let primary = primary_of(self.control, set.epoch);
+        let has_wal_of_primary = !must_fence && primary.is_some_and(|primary| self.counts(primary));
         // 3. It has all WAL of `|S| - k + 1` members of `S`. Any `k` members that confirmed a
         //    commit include one of them.
         let has_wal_of_standbys = self.counted_in(set) >= reports_needed(set, self.rules);

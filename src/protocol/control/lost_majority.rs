@@ -50,13 +50,13 @@ impl ControlState {
     /// How often a majority was declared lost.
     #[must_use]
     pub fn forced_quorums(&self) -> u64 {
-        self.forced_quorum.as_ref().map_or(0, |recovery| recovery.count)
+        self.forced_quorum.as_ref().map_or(0, |forced| forced.count)
     }
 
     /// Whether no primary was elected since a recovery.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
-        self.forced_quorum.as_ref().is_some_and(|recovery| recovery.epoch == self.elected.epoch)
+        self.forced_quorum.as_ref().is_some_and(|forced| forced.epoch == self.elected.epoch)
     }
 
     /// The first control state of the members that are not `lost`. `by` is who requested it.
@@ -88,13 +88,15 @@ impl ControlState {
         // The member with the most WAL has to be electable.
         for member in next.members.values_mut() {
             member.store_id = StoreId(random());
-            (member.no_failover, member.tags.no_vote, member.tags.delay_seconds) =
-                (false, false, 0);
+            member.no_failover = false;
+            member.tags.no_vote = false;
+            member.tags.delay_seconds = 0;
         }
         next.join_order.sort_by_key(|node| self.members[node].kind == MemberKind::Witness);
         let mut what = format!("{by} requested: recover without {}", list(lost));
         if next.settings.mode == Mode::QuorumSync && next.joined_candidates().count() < 2 {
-            (next.settings.mode, next.quorum_sync_after_copy) = (Mode::Async, true);
+            next.settings.mode = Mode::Async;
+            next.quorum_sync_after_copy = true;
             next.settings.version += 1;
             what += "; the mode is async until a standby has a copy";
         }

@@ -112,9 +112,10 @@ impl ControlState {
     #[must_use]
     pub fn least_confirmations(&self, rules: Rules) -> u32 {
         let witnesses = self.voters().into_iter().filter(|node| !self.keeps_data(*node)).count();
-        let spared = match rules.spare_one_standby_per_witness() {
-            true => u32::try_from(witnesses).unwrap_or(u32::MAX),
-            false => u32::MAX,
+        let spared = if rules.spare_one_standby_per_witness() {
+            u32::try_from(witnesses).unwrap_or(u32::MAX)
+        } else {
+            u32::MAX
         };
         let usual = self.confirmations();
         usual.saturating_sub(spared).max(usual.min(1))
@@ -348,8 +349,11 @@ impl ControlState {
 
     fn even_number_of_voters(&self) -> Option<String> {
         let may_vote = self.may_vote();
-        let last = may_vote.last().filter(|_| may_vote.len().is_multiple_of(2))?;
         let count = may_vote.len();
+        if !count.is_multiple_of(2) {
+            return None;
+        }
+        let last = may_vote.last()?;
         Some(format!(
             "; {count} voters would tolerate no more failures than {}, so {last} does not vote \
              until their number is odd",
@@ -424,7 +428,8 @@ fn check_tags(node: NodeId, member: &Member) -> Result<(), Refusal> {
 /// Refuses two entries that have the same name, node or PostgreSQL server.
 fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
     check_names(members)?;
-    let (mut addresses, mut servers) = (BTreeMap::new(), BTreeMap::new());
+    let mut addresses = BTreeMap::new();
+    let mut servers = BTreeMap::new();
     for (node, member) in members {
         check_tags(*node, member)?;
         if member.store_id == StoreId::default() {

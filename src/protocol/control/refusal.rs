@@ -38,14 +38,14 @@ pub enum Refusal {
 }
 
 impl From<String> for Refusal {
-    fn from(own_words: String) -> Self {
-        Self::Other(Diagnostic::public(own_words))
+    fn from(message: String) -> Self {
+        Self::Other(Diagnostic::public(message))
     }
 }
 
 impl From<&str> for Refusal {
-    fn from(own_words: &str) -> Self {
-        Self::Other(Diagnostic::public(own_words))
+    fn from(message: &str) -> Self {
+        Self::Other(Diagnostic::public(message))
     }
 }
 

@@ -136,8 +136,8 @@ impl ControlState {
             self.check_candidate(to)?;
         }
         self.abort_upgrade(&diagnostic!("a {} was requested", Diagnostic::public(&kind)));
-        let elected = &self.elected;
-        let (from, former) = (elected.epoch, elected.last_primary);
+        let from = self.elected.epoch;
+        let former = self.elected.last_primary;
         self.switchover = Some(PendingSwitchover { id, kind, from, former, to, begun: false });
         Ok(RequestOutcome::Pending)
     }

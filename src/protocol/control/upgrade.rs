@@ -225,8 +225,8 @@ impl ControlState {
                 // Any other end of the epoch aborts the upgrade.
                 self.upgrade = None;
                 self.end_epoch(self.elected.epoch, &EndReason::Operator, down_ms)?;
-                (self.elected.shut_down_at, self.recorded_position) =
-                    (Some(old_end), Some(old_end));
+                self.elected.shut_down_at = Some(old_end);
+                self.recorded_position = Some(old_end);
             }
             _ => return refuse("the upgrade is at another step"),
         }
@@ -258,7 +258,8 @@ impl ControlState {
         self.system_id = Some(system_id);
         // Positions and timelines of the old database say nothing about the new one.
         let epoch = self.elected.epoch;
-        (self.elected.shut_down_at, self.recorded_position) = (Some(new_end), Some(new_end));
+        self.elected.shut_down_at = Some(new_end);
+        self.recorded_position = Some(new_end);
         self.known_wal.clear();
         self.timelines.retain(|of, _| *of == epoch);
         // I3: each of these standbys has every commit, as if all of them had confirmed it.

@@ -49,7 +49,9 @@ impl ControlState {
     pub fn zones(&self) -> BTreeMap<&str, BTreeSet<NodeId>> {
         let mut zones = BTreeMap::<_, BTreeSet<_>>::new();
         for node in self.members.keys() {
-            self.zone_of(*node).map(|zone| zones.entry(zone).or_default().insert(*node));
+            if let Some(zone) = self.zone_of(*node) {
+                zones.entry(zone).or_default().insert(*node);
+            }
         }
         zones
     }

@@ -234,7 +234,7 @@ impl Report {
     /// Its WAL receiver, if that streams from `upstream` under the name of `epoch`.
     #[must_use]
     pub fn receiver_from(&self, upstream: NodeId, epoch: Epoch) -> Option<ReceiverReport> {
-        self.receiver.filter(|it| (it.upstream, it.epoch) == (upstream, epoch))
+        self.receiver.filter(|it| it.upstream == upstream && it.epoch == epoch)
     }
 }
 

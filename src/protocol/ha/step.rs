@@ -28,7 +28,7 @@ impl Core {
         #[cfg(feature = "sim")]
         self.assert_consistent(None);
         self.cx.now = self.cx.now.max(now);
-        self.take_in(event);
+        self.handle_event(event);
         #[cfg(feature = "sim")]
         let unfinished = self.agent.running.as_ref().map(|running| running.id);
         self.agent.review(&mut self.cx);
@@ -42,8 +42,9 @@ impl Core {
         actions.append(&mut self.cx.actions);
     }
 
-    fn take_in(&mut self, event: Event) {
-        let (agent, cx) = (&mut self.agent, &mut self.cx);
+    fn handle_event(&mut self, event: Event) {
+        let agent = &mut self.agent;
+        let cx = &mut self.cx;
         match event {
             Event::Started { armed } => {
                 if let Some(GuardDeadline { epoch, until, .. }) = armed {
@@ -117,8 +118,10 @@ impl Core {
     }
 
     fn on_leadership(&mut self, term: Term) {
-        let leads_since = self.leads_since.filter(|(leads, _)| *leads == term);
-        let Some((_, since)) = leads_since.filter(|_| self.coordinator.is_none()) else { return };
+        if self.coordinator.is_some() {
+            return;
+        }
+        let Some((_, since)) = self.leads_since.filter(|(leads, _)| *leads == term) else { return };
         let mut coordinator = Coordinator::new(term, since, self.cx.control.clone(), self.cx.rules);
         let contact = &self.agent.leader;
         if let Some(leased) = contact.last_sign_of_lease(&self.cx) {
@@ -166,7 +169,8 @@ impl Core {
     }
 
     fn review_coordinator(&mut self) {
-        let (Some(coordinator), cx) = (&mut self.coordinator, &mut self.cx) else { return };
+        let Some(coordinator) = &mut self.coordinator else { return };
+        let cx = &mut self.cx;
         if coordinator.note_refusal(cx.now, &cx.raft) {
             // Is the primary's PostgreSQL gone as well? The stream from it tells.
             self.agent.observe_again(cx);

@@ -624,8 +624,10 @@ impl Observation {
     /// to change it, or if the directory was restored and lacks commits.
     #[must_use]
     pub fn position(&self) -> Option<WalPosition> {
-        let is_final = self.promoting.is_none() && !self.restored;
-        let last = self.history.last().filter(|_| is_final)?;
+        if self.promoting.is_some() || self.restored {
+            return None;
+        }
+        let last = self.history.last()?;
         Some(WalPosition { epoch: last.epoch, timeline: last.timeline, flush_lsn: self.flush_lsn? })
     }
 
@@ -633,8 +635,11 @@ impl Observation {
     #[must_use]
     pub fn replay_position(&self) -> Option<WalPosition> {
         let last = self.history.last()?;
-        let (epoch, timeline) = (last.epoch, last.timeline);
-        Some(WalPosition { epoch, timeline, flush_lsn: self.replay_lsn? })
+        Some(WalPosition {
+            epoch: last.epoch,
+            timeline: last.timeline,
+            flush_lsn: self.replay_lsn?,
+        })
     }
 
     /// Whether this server can acknowledge commits now, or after a promotion that was requested.

@@ -24,7 +24,7 @@ fn a_request_that_was_on_its_way_when_its_author_was_revoked_is_refused_and_reco
 }
 
 #[test]
-fn a_member_has_its_rights_only_while_it_is_one_and_only_in_its_cluster() {
+fn a_member_has_its_role_only_while_it_is_one_and_only_in_its_cluster() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
     assert_done(&mut control, &request(1, ClusterRequest::Revoke { name: "anonymous".into() }));
     for (id, node, member) in [(2, 4, member(4)), (3, 5, witness(5))] {

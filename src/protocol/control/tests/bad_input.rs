@@ -57,7 +57,7 @@ fn a_parameter_can_always_be_corrected_in_any_case() {
 }
 
 /// Applies a request whose ID has this time, while the Raft leader's clock shows `leader_ms`.
-fn give(control: &mut ControlState, id_ms: u64, leader_ms: u64) -> Applied {
+fn submit(control: &mut ControlState, id_ms: u64, leader_ms: u64) -> Applied {
     let command = set(CommandId::fresh(id_ms, 0).0, "work_mem", Some("1MB"));
     control.apply(&command, UnixTime(leader_ms), Rules::ALL_KEPT)
 }
@@ -66,7 +66,7 @@ fn give(control: &mut ControlState, id_ms: u64, leader_ms: u64) -> Applied {
 fn an_id_of_the_far_future_is_refused_before_anything_is_written() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
     let before = control.clone();
-    let answer = give(&mut control, CommandId((1 << 53) - 1).wall_ms(), NOW_MS);
+    let answer = submit(&mut control, CommandId((1 << 53) - 1).wall_ms(), NOW_MS);
     assert!(
         matches!(&answer, Applied::Refused(why) if why.to_string().contains("clock")),
         "{answer}"
@@ -80,17 +80,17 @@ fn no_wrong_clock_blocks_later_requests() {
     // A client's clock is ahead; the leader's as well; only the leader's is, by far, behind.
     for (client_ms, leader_ms) in [(ahead, NOW_MS), (ahead, ahead), (NOW_MS, 0)] {
         let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
-        assert_eq!(give(&mut control, NOW_MS - 1, NOW_MS), Applied::Done);
-        assert_eq!(give(&mut control, client_ms, leader_ms), Applied::Done);
+        assert_eq!(submit(&mut control, NOW_MS - 1, NOW_MS), Applied::Done);
+        assert_eq!(submit(&mut control, client_ms, leader_ms), Applied::Done);
         if client_ms == ahead {
             for ms in 1..400 {
-                assert_eq!(give(&mut control, client_ms + ms, leader_ms + ms), Applied::Done);
+                assert_eq!(submit(&mut control, client_ms + ms, leader_ms + ms), Applied::Done);
             }
         }
         for ms in NOW_MS + 1_000..NOW_MS + 1_400 {
-            assert_eq!(give(&mut control, ms, ms), Applied::Done, "{client_ms}, {leader_ms}");
+            assert_eq!(submit(&mut control, ms, ms), Applied::Done, "{client_ms}, {leader_ms}");
         }
-        let repeated = give(&mut control, NOW_MS + 1_000, NOW_MS + 2_000);
+        let repeated = submit(&mut control, NOW_MS + 1_000, NOW_MS + 2_000);
         assert!(matches!(repeated, Applied::Repeated(RequestOutcome::Unknown(_))), "{repeated}");
     }
 }
@@ -100,11 +100,13 @@ fn an_address_that_nobody_can_connect_to_is_refused() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
     let wrong = ["nonsense", "a user=x:5432", "db:0", "0.0.0.0:5432", "127.0.0.1:5432"];
     for (postgres, id) in wrong.into_iter().zip((1..).step_by(2)) {
-        let (address, postgres) = ("db4:7400".to_owned(), postgres.to_owned());
+        let address = "db4:7400".to_owned();
+        let postgres = postgres.to_owned();
         let member = Member { address: address.clone(), postgres: postgres.clone(), ..member(4) };
         let add = ClusterRequest::AddMember { node: NodeId(4), member };
         assert_refused(&mut control, &request(id, add), "address");
-        let (address, postgres) = (Some(address), Some(postgres));
+        let address = Some(address);
+        let postgres = Some(postgres);
         let change = MemberChange { address, postgres, ..MemberChange::default() };
         let change = ClusterRequest::ChangeMember { node: NodeId(2), change };
         assert_refused(&mut control, &request(id + 1, change), "address");

@@ -124,7 +124,8 @@ pub(super) fn end_epoch(control: &mut ControlState, why: EndReason) {
 
 /// The request that gives a member the tag `no_failover`, and this priority.
 pub(super) fn no_failover(node: u64, priority: u32) -> ClusterRequest {
-    let (priority, no_failover) = (Some(priority), Some(true));
+    let priority = Some(priority);
+    let no_failover = Some(true);
     let change = MemberChange { priority, no_failover, ..MemberChange::default() };
     ClusterRequest::ChangeMember { node: NodeId(node), change }
 }

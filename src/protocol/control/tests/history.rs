@@ -38,7 +38,8 @@ fn every_entry_has_a_number_and_the_time_of_its_command() {
 fn entries_are_dropped_only_after_they_were_written_and_never_the_latest() {
     let mut control = with_primary();
     (10..100).for_each(|id| set_max_lag(&mut control, id));
-    let (all, last) = (control.history.len(), control.history.back().unwrap().number);
+    let all = control.history.len();
+    let last = control.history.back().unwrap().number;
     let third = control.history[2].number;
     let mut drop_to = |written_history| {
         control.drop_written_history(written_history, Rules::ALL_KEPT);

@@ -205,7 +205,8 @@ fn a_name_belongs_to_one_member_and_stays_known_after_its_removal() {
 fn members_that_have_swapped_their_addresses_are_recorded_one_after_the_other() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::QuorumSync);
     for (number, member) in (1..).zip(control.members.values_mut()) {
-        (member.address, member.postgres) = (format!("h{number}:7400"), format!("h{number}:5432"));
+        member.address = format!("h{number}:7400");
+        member.postgres = format!("h{number}:5432");
     }
     let moved = |node: u64, to: u64| Command::MemberMoved {
         node: NodeId(node),
@@ -225,7 +226,8 @@ fn a_cluster_that_waits_for_its_first_copy_is_never_in_async_mode() {
     let confirmations = |waits: bool| {
         let mut first = bootstrap(&[1, 2, 3, 4, 5].map(|n| (n, member(n))), Mode::QuorumSync);
         if let Command::Bootstrap { adopts, waits_for_first_standby, .. } = &mut first {
-            (*adopts, *waits_for_first_standby) = (Some(SystemId(7)), waits);
+            *adopts = Some(SystemId(7));
+            *waits_for_first_standby = waits;
         }
         let mut control = ControlState::default();
         assert_done(&mut control, &first);

@@ -168,7 +168,8 @@ fn an_asynchronous_set_is_dropped_when_the_next_epoch_is_asynchronous_too() {
 }
 
 fn schedule(id: u64, from: Option<u64>, to: u64) -> Command {
-    let (from, to) = (from.map(NodeId), Some(NodeId(to)));
+    let from = from.map(NodeId);
+    let to = Some(NodeId(to));
     request(id, ClusterRequest::ScheduleSwitchover { at: UnixTime(1_800_000_000_000), from, to })
 }
 

@@ -15,7 +15,8 @@ fn voters(control: &ControlState) -> Vec<u64> {
 }
 
 fn recovered(control: &ControlState, lost: &[u64]) -> ControlState {
-    let (lost, mut numbers) = (lost.iter().copied().map(NodeId).collect(), 1_000..);
+    let lost = lost.iter().copied().map(NodeId).collect();
+    let mut numbers = 1_000..;
     let random = || numbers.next().unwrap();
     control.recovered(&lost, ("an operator", UnixTime(2)), random, Rules::ALL_KEPT)
 }
@@ -60,7 +61,7 @@ fn each_witness_stands_in_for_one_standby_but_not_for_the_last() {
 }
 
 #[test]
-fn a_recovery_shares_no_store_epoch_or_version_with_the_lost_members() {
+fn a_forced_quorum_shares_no_store_epoch_or_version_with_the_lost_members() {
     let mut before = cluster_with_primary(&[1, 2, 3, 4, 5], Mode::QuorumSync);
     assert_done(&mut before, &tag(1, 5, Some(true), Some(60)));
     let after = recovered(&before, &[1, 2, 3]);

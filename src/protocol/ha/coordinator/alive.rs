@@ -92,7 +92,7 @@ impl<'a> Alive<'a> {
         let mut own = self.get(node).into_iter().flat_map(Report::own_failures);
         let own = own.find(|failed| failed.check == Check::OwnLogin && is_dead(failed));
         let own = own.map(|failed| Duration::from_millis(failed.silent_ms));
-        let others = self.unreachable(node).filter(|_| !self.is_cut_off(node));
+        let others = if self.is_cut_off(node) { None } else { self.unreachable(node) };
         own.max(others.map(|trouble| trouble.lasts)).unwrap_or_default()
     }
 

@@ -26,24 +26,25 @@ impl Coordinator {
     pub(super) fn replace_primary(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let may_replace =
             !self.control.settings.paused && self.rules.replace_primary_that_cannot_serve();
-        let trouble = self.trouble_of_primary(now, primary).filter(|_| may_replace);
+        let trouble = if may_replace { self.trouble_of_primary(now, primary) } else { None };
         note_since(&mut self.current.replaceable_since, trouble.is_some(), now);
         let (Trouble { why, lasts }, since) = trouble.zip(self.current.replaceable_since)?;
-        let (limit, before) = self.patience(now.before(lasts));
+        let (limit, earlier_failovers) = self.timeout_with_backoff(now.before(lasts));
         // A fault of all members may just have ended, and a standby was the first to notice.
         let is_certain =
             now.since(since) >= CheckPace::of(&self.control.settings.timing).recovery();
         // While commits go on and the others can log in, clients have not noticed anything yet.
         let alive = Alive::new(&self.control, self.recent_reports(now));
-        let noticed = match alive.failed_logins_to(primary).is_empty() {
-            true => lasts.min(now.since(self.current.outages.busy_at)),
-            false => lasts,
+        let noticed = if alive.failed_logins_to(primary).is_empty() {
+            lasts.min(now.since(self.current.outages.busy_at))
+        } else {
+            lasts
         };
         (lasts >= limit && is_certain).then(|| Command::EndEpoch {
             epoch: self.control.elected.epoch,
             why: EndReason::CannotServe {
                 why: why.to_string(),
-                in_a_row: before.saturating_add(1),
+                in_a_row: earlier_failovers.saturating_add(1),
             },
             down_ms: millis(self.current.outages.down_for(noticed, now, &self.control)),
         })
@@ -51,7 +52,7 @@ impl Coordinator {
 
     /// How long trouble that `began` then may last, and how many primaries in a row had it before.
     /// If clients cause the trouble, they cause it on every primary. The wait then grows.
-    fn patience(&self, began: Moment) -> (Duration, u32) {
+    fn timeout_with_backoff(&self, began: Moment) -> (Duration, u32) {
         let is_proven = began.since(self.current.since) >= PROVEN_AFTER;
         let before = if is_proven { 0 } else { self.control.unserved_epochs };
         let limit_ms = self.control.settings.timing.unresponsive_ms << before.min(DOUBLINGS_MAX);
@@ -73,9 +74,9 @@ impl Coordinator {
         let outage = outages.ongoing().filter(|outage| outage.why != OutageCause::DiskFull);
         let stalled = outage.filter(|outage| {
             // If standbys are missing, the next primary would wait for them, too.
-            let well = successors().filter(|report| too_much_to_replay(report).is_none());
+            let healthy = successors().filter(|report| too_much_to_replay(report).is_none());
             outage.why == OutageCause::WaitsForDisk
-                || well.count() >= self.control.confirmations() as usize
+                || healthy.count() >= self.control.confirmations() as usize
         });
         let lasts = now.since(outages.unblocked_at);
         let stalled = stalled.map(|outage| Trouble { why: Diagnostic::public(outage.why), lasts });
@@ -87,7 +88,8 @@ impl Coordinator {
     /// Whether this standby passes the checks that the primary fails, and could be elected without
     /// the primary's report.
     fn could_succeed(&self, standby: &Report, alive: &Alive<'_>) -> bool {
-        let (control, rules) = (&self.control, Rules::ALL_KEPT);
+        let control = &self.control;
+        let rules = Rules::ALL_KEPT;
         // During a change to quorum-sync, commits wait for the standbys that lag. The end of the
         // epoch then makes nothing worse, and it restarts a primary that is the cause.
         let lags = control.settings.mode == Mode::Async

@@ -25,8 +25,10 @@ impl Coordinator {
     /// The end of the current epoch, if its primary has failed.
     pub(super) fn end_failed_epoch(&self, now: Moment, primary: NodeId) -> Option<Command> {
         let why = self.why_end_epoch(now, primary)?;
-        let (control, outages) = (&self.control, &self.current.outages);
-        let no_lease = self.current.no_lease_since.filter(|_| why == EndReason::CannotRenew);
+        let control = &self.control;
+        let outages = &self.current.outages;
+        let no_lease =
+            if why == EndReason::CannotRenew { self.current.no_lease_since } else { None };
         let served = no_lease.unwrap_or(outages.served_until(control));
         let down_ms = millis(outages.down_since(served, now, control));
         Some(Command::EndEpoch { epoch: control.elected.epoch, why, down_ms })

@@ -76,7 +76,9 @@ impl<'a> Forecaster<'a> {
         if self.control.settings.paused {
             blockers.push(HealthCode::FailoverPaused.in_cluster("automatic failover is paused"));
         }
-        let (mut ready, mut excused) = (Vec::new(), Vec::new());
+        let mut ready = Vec::new();
+        // Problems that matter only if too few standbys are ready.
+        let mut tolerated = Vec::new();
         for node in self.standbys() {
             let report = self.alive.get(node);
             let own = match report {
@@ -87,11 +89,11 @@ impl<'a> Forecaster<'a> {
                 Some(report) if own.is_empty() => ready.push(report),
                 // Healthy standbys do not help if the election may prefer this one.
                 Some(report) if self.may_have_most_wal(report) => blockers.extend(own),
-                Some(_) | None => excused.extend(own),
+                Some(_) | None => tolerated.extend(own),
             }
         }
         if let Some(shortage) = self.shortage(ready.len()) {
-            blockers.extend(excused);
+            blockers.extend(tolerated);
             blockers.push(HealthCode::FailoverNotReady.in_cluster(shortage));
         }
         if !blockers.is_empty() {
@@ -108,7 +110,9 @@ impl<'a> Forecaster<'a> {
         let replay = ready.iter().map(|report| replay_time(report)).max().unwrap_or_default();
         let delays = [slowest_promotion(&ready), self.slowest_catching_up(&ready)];
         let delay = replay + delays.iter().flatten().map(|(time, _)| *time).sum::<Duration>();
-        if let Some((_, why)) = delays.into_iter().flatten().max().filter(|_| delay > DELAY_MAX) {
+        if delay > DELAY_MAX
+            && let Some((_, why)) = delays.into_iter().flatten().max()
+        {
             let why = format!("the failover would take about {} s longer: {why}", delay.as_secs());
             return Forecast::Blockers(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
         }
@@ -165,24 +169,29 @@ impl<'a> Forecaster<'a> {
         if standbys <= needed || rest.election().is_err() {
             return ZoneLoss::WritesWait;
         }
-        match control.sync.relies_on_standbys() {
-            true => ZoneLoss::NothingLost,
-            false => ZoneLoss::LastCommitsLost,
+        if control.sync.relies_on_standbys() {
+            ZoneLoss::NothingLost
+        } else {
+            ZoneLoss::LastCommitsLost
         }
     }
 
     /// What the election would decide if the epoch ended now, the standbys detached where they
     /// are, and the lease ran out.
     fn election(&self) -> Result<(), ElectionBlocker> {
-        let (mut control, rules) = (self.control.clone(), Rules::ALL_KEPT);
-        let (epoch, primary) = (control.elected.epoch, control.elected.primary);
+        let mut control = self.control.clone();
+        let rules = Rules::ALL_KEPT;
+        let epoch = control.elected.epoch;
+        let primary = control.elected.primary;
         let end = Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 };
         control.apply(&end, UnixTime::default(), rules);
         // These may be newer than the reports, which would then look as if they lacked WAL.
-        (control.known_wal, control.recorded_position) = (BTreeMap::new(), None);
+        control.known_wal.clear();
+        control.recorded_position = None;
         let others = self.alive.reports().filter(|report| Some(report.node) != primary);
         // The short waits for reports are over, and that of `election_wait_ms` has just begun.
-        let (long_ago, now) = (Moment::default(), Moment::from_origin(Duration::from_mins(1)));
+        let long_ago = Moment::default();
+        let now = Moment::from_origin(Duration::from_mins(1));
         let election = Election {
             now,
             control: &control,
@@ -248,7 +257,8 @@ impl<'a> Forecaster<'a> {
     /// Why these voters would have no majority without the primary; `None` if they would have one.
     fn too_few_of(&self, voters: &BTreeSet<NodeId>) -> Option<String> {
         let is_left = |node: &&NodeId| self.alive.contains(**node) && !self.is_primary(**node);
-        let (left, all) = (voters.iter().filter(is_left).count(), voters.len());
+        let left = voters.iter().filter(is_left).count();
+        let all = voters.len();
         (all > 0 && left * 2 <= all).then(|| {
             format!("only {left} of {all} voters would be left, and an election needs a majority")
         })
@@ -312,7 +322,8 @@ impl<'a> Forecaster<'a> {
     /// Why writes would stop if this member's node stopped now; `None` if they would go on.
     #[must_use]
     pub fn why_needed(&self, node: NodeId, raft_voters: &BTreeSet<NodeId>) -> Option<String> {
-        let (control, own) = (self.control, self.alive.get(node)?);
+        let control = self.control;
+        let own = self.alive.get(node)?;
         if control.upgrade.is_some() {
             return Some("a major upgrade is in progress".into());
         }

@@ -234,7 +234,8 @@ impl Coordinator {
             && let Some(Decision { command, reason }) = self.decide(now)
         {
             let id = next_id();
-            (self.proposal, self.propose_after) = (Some(id), now + PROPOSAL_LIMIT);
+            self.proposal = Some(id);
+            self.propose_after = now + PROPOSAL_LIMIT;
             actions.extend(reason.map(Action::Log));
             actions.push(Action::Propose { id, through_leader: false, command: command.into() });
         }
@@ -257,12 +258,14 @@ impl Coordinator {
         }
         if self.control.upgrade.is_some() && control.upgrade.is_none() {
             // The election and its waits begin only now.
-            (self.electing_since, self.unpromoted_since) = (None, None);
+            self.electing_since = None;
+            self.unpromoted_since = None;
         }
         note_since(&mut self.finalization_since, control.pending_finalization().is_some(), now);
         note_since(&mut self.upgrade_since, control.upgrade.is_some(), now);
         if !control.has_no_primary() || epoch == Epoch::default() {
-            (self.electing_since, self.blocker) = (None, None);
+            self.electing_since = None;
+            self.blocker = None;
         } else if self.electing_since.is_none() {
             self.electing_since = Some((now, control.version));
             self.failed.extend(control.elected.last_primary.zip(LostEpoch::of(&control, now)));
@@ -300,7 +303,8 @@ impl Coordinator {
         if !self.rules.are_all_kept() {
             return;
         }
-        let (control, current) = (&self.control, &self.current);
+        let control = &self.control;
+        let current = &self.current;
         assert_eq!(current.epoch, control.elected.epoch);
         assert!(self.leads_since <= current.since && current.since <= now);
         assert_eq!(self.electing_since.is_some(), control.elected.end_reason.is_some());

@@ -174,14 +174,21 @@ impl Coordinator {
     /// lease is from `leased`, and its PostgreSQL was last heard at `received`.
     pub(in crate::ha) fn after_time_without_leader(&mut self, leased: Moment, received: Moment) {
         let outages = &mut self.current.outages;
-        (outages.heard_at, outages.received_at) = (leased, leased.max(received));
+        outages.heard_at = leased;
+        outages.received_at = leased.max(received);
     }
 }
 
 impl OutageMeter {
     pub(super) fn new(now: Moment) -> Self {
-        let (heard_at, received_at, advanced_at, busy_at) = (now, now, now, now);
-        Self { heard_at, received_at, advanced_at, busy_at, unblocked_at: now, ..Self::default() }
+        Self {
+            heard_at: now,
+            received_at: now,
+            advanced_at: now,
+            busy_at: now,
+            unblocked_at: now,
+            ..Self::default()
+        }
     }
 
     /// A standby has heard the primary's PostgreSQL at this time.
@@ -223,7 +230,7 @@ impl OutageMeter {
         if !runs || closed.or(waits).is_none() {
             self.unblocked_at = now;
         }
-        let stalled = waits.filter(|_| now.since(self.unblocked_at) >= STALL_MIN);
+        let stalled = if now.since(self.unblocked_at) >= STALL_MIN { waits } else { None };
         if let Some(why) = closed.or(stalled) {
             // A server that hangs is noticed only a second later.
             let stopped =
@@ -272,7 +279,8 @@ impl OutageMeter {
 
     /// Begins an outage. If one is already in progress, only its cause changes.
     fn close(&mut self, since: Moment, why: OutageCause) {
-        (self.open_since, self.inherited_end) = (None, None);
+        self.open_since = None;
+        self.inherited_end = None;
         self.outage.get_or_insert(Outage { since, why }).why = why;
     }
 
@@ -320,7 +328,10 @@ impl OutageMeter {
             let is_due = self.open_since.is_some() || now.since(since) >= RECORD_AFTER;
             return is_due.then(|| writes_stopped(control, why, now.since(since)));
         }
-        let open_since = self.open_since.filter(|_| control.primary_is_promoted())?;
+        if !control.primary_is_promoted() {
+            return None;
+        }
+        let open_since = self.open_since?;
         self.outage = None;
         let up_ms = millis(now.since(self.inherited_end.take().unwrap_or(open_since)));
         Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms, absent })
@@ -334,20 +345,26 @@ impl OutageMeter {
         control: &ControlState,
     ) -> Option<Command> {
         let down = self.down_since(self.served_until(control), now, control);
-        (self.open_since, self.outage) = (None, None);
+        self.open_since = None;
+        self.outage = None;
         (control.writes == Writes::Possible)
             .then(|| writes_stopped(control, OutageCause::SilentInPause, down))
     }
 
     /// The outage that lasts.
     pub(super) fn ongoing(&self) -> Option<Outage> {
-        self.outage.filter(|_| self.open_since.is_none())
+        if self.open_since.is_some() {
+            return None;
+        }
+        self.outage
     }
 
     /// For how long clients have not been able to commit, if the history does not have that yet.
     pub(super) fn unrecorded_for(&self, now: Moment, control: &ControlState) -> Duration {
-        let unrecorded = self.ongoing().filter(|_| control.writes == Writes::Possible);
-        unrecorded.map_or(Duration::ZERO, |outage| now.since(outage.since))
+        if control.writes != Writes::Possible {
+            return Duration::ZERO;
+        }
+        self.ongoing().map_or(Duration::ZERO, |outage| now.since(outage.since))
     }
 
     /// How long the outage has lasted, if the primary has not served after `since`.

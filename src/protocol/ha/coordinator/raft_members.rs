@@ -39,11 +39,13 @@ impl Coordinator {
         if pause < least || raft.changing || control.cluster.is_empty() {
             return None;
         }
-        let change = (self.next_voters(me, now, raft))
-            .or_else(|| learners_differ(control, raft).then(|| raft.voters.clone()))
-            .filter(|_| pause >= CHANGE_INTERVAL)
-            .map(|voters| Action::ChangeVoters { voters })
-            .or_else(|| self.next_leader(me, now, raft))?;
+        let next_voters = self
+            .next_voters(me, now, raft)
+            .or_else(|| learners_differ(control, raft).then(|| raft.voters.clone()));
+        let change = match next_voters {
+            Some(voters) if pause >= CHANGE_INTERVAL => Action::ChangeVoters { voters },
+            Some(_) | None => self.next_leader(me, now, raft)?,
+        };
         self.raft_changed_at = Some(now);
         Some(change)
     }
@@ -66,7 +68,8 @@ impl Coordinator {
     /// The voters after the next change of a single one. A silent voter goes before its successor
     /// comes, because it only raises the majority. A voter that answers goes last.
     fn next_voters(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<BTreeSet<NodeId>> {
-        let (wanted, limit) = (self.control.voters(), report_limit(&self.control.settings.timing));
+        let wanted = self.control.voters();
+        let limit = report_limit(&self.control.settings.timing);
         // A new leader has yet to hear who answers.
         if wanted == raft.voters || now.since(self.leads_since) <= limit {
             return None;
@@ -89,7 +92,8 @@ impl Coordinator {
     }
 
     fn next_leader(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<Action> {
-        let (control, voters) = (&self.control, self.control.voters());
+        let control = &self.control;
+        let voters = control.voters();
         // The other members send no reports to a leader that was removed, so it cannot decide
         // anything any more.
         let is_removed = !control.members.contains_key(&me);

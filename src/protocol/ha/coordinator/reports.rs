@@ -62,14 +62,18 @@ impl Coordinator {
         now: Moment,
     ) {
         answer.down_ms = self.down_ms(now);
-        let asked = self.unconfirmed.remove(&request);
-        let Some((node, ask)) = asked.filter(|_| term == Some(self.term)) else { return };
-        (answer.heard, answer.current_version) = (true, Some(self.control.version));
+        let Some((node, ask)) = self.unconfirmed.remove(&request) else { return };
+        if term != Some(self.term) {
+            return;
+        }
+        answer.heard = true;
+        answer.current_version = Some(self.control.version);
         let Ask::Renewal(epoch) = ask else { return };
         let elected = &self.control.elected;
         let is_current = elected.primary == Some(node) && elected.epoch == epoch;
         if is_current || !self.rules.renew_only_current_primary() {
-            (answer.renewed, answer.lease_ms) = (Some(epoch), self.control.lease_ms());
+            answer.renewed = Some(epoch);
+            answer.lease_ms = self.control.lease_ms();
             let wait = self.control.settings.timing.lease_wait(answer.lease_ms);
             self.leases.note_renewal(now + wait);
         }
@@ -83,7 +87,8 @@ impl Coordinator {
     /// Stores a member's report, unless it is outdated: a member never forgets what it has applied,
     /// so a report with an older version of the control state was sent earlier.
     pub(in crate::ha) fn on_report(&mut self, report: Report, now: Moment) {
-        let (node, last) = (report.node, self.last_reports.get(&report.node));
+        let node = report.node;
+        let last = self.last_reports.get(&node);
         let is_outdated = last.is_some_and(|last| last.report.version > report.version)
             && self.rules.ignore_outdated_reports();
         if is_outdated || !self.control.members.contains_key(&node) {
@@ -109,7 +114,7 @@ impl Coordinator {
         let current = &mut self.current;
         let is_promoted = self.control.elected.primary == Some(report.node)
             && report.origin.is_some_and(|origin| origin.epoch == current.epoch);
-        let own = report.position.filter(|_| is_promoted);
+        let own = if is_promoted { report.position } else { None };
         let told = report.primary_position.filter(|told| told.epoch == current.epoch);
         current.primary_position = current.primary_position.max(own).max(told);
     }
@@ -141,8 +146,9 @@ impl Coordinator {
     /// Notes that the member hears the primary's PostgreSQL. Otherwise, returns the epoch whose
     /// stream it has lost. A member that hears a cascading standby says nothing about the primary.
     fn note_stream(&mut self, report: &Report, now: Moment) -> Option<Epoch> {
-        let (primary, epoch) = (self.control.elected.last_primary, self.current.epoch);
-        if let Some(receiver) = report.receiver_from(primary?, epoch) {
+        let primary = self.control.elected.last_primary?;
+        let epoch = self.current.epoch;
+        if let Some(receiver) = report.receiver_from(primary, epoch) {
             self.current.is_unheard = false;
             let heard_at = now.before(Duration::from_millis(receiver.silent_ms));
             self.current.outages.on_stream_heard(heard_at);
@@ -152,7 +158,7 @@ impl Coordinator {
             return None;
         }
         let last = self.last_reports.get(&report.node)?;
-        last.report.receiver_from(primary?, epoch).map(|_| epoch).or(last.lost_stream)
+        last.report.receiver_from(primary, epoch).map(|_| epoch).or(last.lost_stream)
     }
 
     /// Every member's last report, and when it came.

@@ -161,6 +161,7 @@ impl SyncProgress {
         if confirmations < control.confirmations() {
             standbys.retain(|node| !silent.contains(node));
         }
+        // Pad the set, starting with the members that are most likely to confirm commits soon.
         let others = (connected.difference(silent).copied().filter(stays))
             .chain(connected.difference(silent).chain(&connected).copied())
             .chain(current.standbys.iter().copied())

@@ -26,7 +26,8 @@ impl Coordinator {
     }
 
     fn advance(&self, upgrade: &Upgrade, now: Moment) -> Option<Command> {
-        let (control, id) = (&self.control, upgrade.id);
+        let control = &self.control;
+        let id = upgrade.id;
         let report_of = |node| self.recent_report(node, now);
         let primary = report_of(control.elected.last_primary?)?;
         let runs = |it: &Report| it.process == Process::Up && it.position.is_some();
@@ -49,17 +50,19 @@ impl Coordinator {
                 runs(primary).then(|| to(UpgradeStep::Relinking { system_id, new_end }))
             }
             UpgradeStep::Relinking { system_id, .. } => {
-                let has_it = |node: &NodeId| {
+                let is_upgraded = |node: &NodeId| {
                     report_of(*node).is_some_and(|it| runs(it) && it.system_id == Some(system_id))
                 };
-                let standbys: BTreeSet<_> =
-                    control.candidates().filter(|it| *it != primary.node && has_it(it)).collect();
+                let standbys: BTreeSet<_> = control
+                    .candidates()
+                    .filter(|it| *it != primary.node && is_upgraded(it))
+                    .collect();
                 let are_enough = standbys.len() >= control.standbys_for_upgrade()
                     || !self.rules.upgrade_standbys_first();
                 let is_kept = upgrade.plan.keep.is_none_or(|keep| {
                     report_of(keep).is_some_and(|it| it.position == control.elected.shut_down_at)
                 });
-                (has_it(&primary.node) && are_enough && is_kept)
+                (is_upgraded(&primary.node) && are_enough && is_kept)
                     .then_some(Command::CommitUpgrade { id, standbys })
             }
         }
@@ -68,8 +71,9 @@ impl Coordinator {
     fn why_abort(&self, upgrade: &Upgrade, now: Moment) -> Option<Diagnostic> {
         let Some((paused_at, _)) = self.electing_since else {
             let lasts = now.since(self.upgrade_since?);
-            let may_judge = upgrade.step == UpgradeStep::Checking && lasts > CONNECT_LIMIT;
-            if let Some(node) = self.absent(now).filter(|_| may_judge) {
+            let should_be_connected =
+                upgrade.step == UpgradeStep::Checking && lasts > CONNECT_LIMIT;
+            if should_be_connected && let Some(node) = self.absent(now) {
                 return Some(diagnostic!(
                     "{} is down or does not stream; repair or remove it first",
                     node
@@ -98,7 +102,8 @@ impl Coordinator {
 
     /// A member that would miss the primary's last WAL, or whose vote is missing.
     fn absent(&self, now: Moment) -> Option<NodeId> {
-        let (control, primary) = (&self.control, self.control.elected.primary?);
+        let control = &self.control;
+        let primary = control.elected.primary?;
         let is_there = |it: &Report| {
             let needs_no_wal = it.node == primary || control.is_delayed(it.node);
             !control.keeps_data(it.node)

@@ -50,7 +50,8 @@ fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
         let control = with_primary(3, mode);
         let mut coordinator = leading(&control);
         let mut primary = detached(1, 100);
-        (primary.detached, primary.leased) = (None, true);
+        primary.detached = None;
+        primary.leased = true;
         primary.sync = control.sync.target().cloned().expect("a target");
         let mut reports = |at_ms, report| {
             coordinator.on_report(report, at(at_ms));
@@ -249,7 +250,8 @@ fn a_new_raft_leader_hears_from_the_voters_how_much_the_primary_has_written() {
     let control = with_primary(3, Mode::Async);
     let mut coordinator = leading(&control);
     let mut primary = detached(1, 100);
-    (primary.detached, primary.leased) = (None, true);
+    primary.detached = None;
+    primary.leased = true;
     primary.sync = control.sync.target().cloned().expect("a target");
     let position = position(1, 9_000_000);
     let told = Report { primary_position: Some(position), ..standby_of_first(2, 10) };
@@ -268,7 +270,8 @@ fn an_async_election_waits_for_a_voter_that_may_have_promised_leases() {
     coordinator.voters = control.voters();
     let mut elects_after = |node, version, detached_after| {
         let mut report = detached(node, 100);
-        (report.version, report.detached) = (version, detached_after);
+        report.version = version;
+        report.detached = detached_after;
         coordinator.on_report(report, at(5_000));
         coordinator.decide(at(5_000)).is_some()
     };

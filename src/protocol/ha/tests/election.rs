@@ -379,7 +379,9 @@ fn only_the_member_with_the_adopted_database_becomes_first_primary() {
         let mut report = detached(node, 0);
         report.system_id = system_id.map(SystemId);
         report.origin = system_id.map(|_| origin(1, 0, 0));
-        report.position = report.position.filter(|_| system_id.is_some());
+        if system_id.is_none() {
+            report.position = None;
+        }
         report.may_be_first = system_id.is_some();
         report
     };

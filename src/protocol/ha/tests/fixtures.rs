@@ -64,7 +64,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
     let longest_lease_ms = timing.lease_ms;
     let settings = Settings { mode, timing, longest_lease_ms, ..Settings::default() };
     let mut control = ControlState::default();
-    let found = Command::Bootstrap {
+    let bootstrap = Command::Bootstrap {
         cluster: "test".into(),
         members: members.collect(),
         settings,
@@ -74,7 +74,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
         removed_members: BTreeSet::new(),
         release: Release::THIS,
     };
-    do_it(&mut control, &found);
+    do_it(&mut control, &bootstrap);
     control
 }
 
@@ -115,9 +115,9 @@ pub(super) fn end_epoch(control: &mut ControlState) {
 pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
     let mut control = bootstrapped(nodes, mode);
     elect(&mut control, 1, &[]);
-    let origin_epoch =
+    let promoted =
         Command::Promoted { epoch: Epoch(1), system_id: SYSTEM, history: vec![origin(1, 1, 0)] };
-    do_it(&mut control, &origin_epoch);
+    do_it(&mut control, &promoted);
     control
 }
 

@@ -60,7 +60,8 @@ fn a_leader_that_will_lose_its_vote_is_replaced_first() {
     let mut control = with_primary(3, Mode::Async);
     let member = control.members[&NodeId(3)].clone();
     let requests = [4, 5].map(|n| {
-        let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
+        let address = format!("n{n}");
+        let postgres = format!("pg{n}:5432");
         let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
         ClusterRequest::AddMember { node: NodeId(n), member }
     });
@@ -85,7 +86,8 @@ fn a_removed_leader_is_replaced_at_once() {
     let mut control = with_primary(3, Mode::Async);
     let member = control.members[&NodeId(3)].clone();
     for (id, n) in [(1, 4), (2, 5)] {
-        let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
+        let address = format!("n{n}");
+        let postgres = format!("pg{n}:5432");
         let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
         let request = ClusterRequest::AddMember { node: NodeId(n), member };
         do_it(&mut control, &Command::Operate { id: CommandId(id), request, by: None });
@@ -125,7 +127,8 @@ fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u6
     let mut control = with_primary(3, Mode::Async);
     let member = control.members[&NodeId(3)].clone();
     for n in 4..=members {
-        let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
+        let address = format!("n{n}");
+        let postgres = format!("pg{n}:5432");
         let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
         let request = ClusterRequest::AddMember { node: NodeId(n), member };
         do_it(&mut control, &Command::Operate { id: CommandId(n), request, by: None });

@@ -19,7 +19,8 @@ pub(super) fn healthy(nodes: u64) -> Vec<Report> {
     let attached =
         |node| AttachedStandby { node: NodeId(node), epoch: Epoch(1), flush_lsn: Lsn(100) };
     reports[0].attached_standbys = (2..=nodes).map(attached).collect();
-    (reports[0].side, reports[0].leased) = (Side::Primary, true);
+    reports[0].side = Side::Primary;
+    reports[0].leased = true;
     reports
 }
 
@@ -88,7 +89,10 @@ pub(super) fn outage_times(commands: Vec<(u64, Command)>) -> Vec<u64> {
 /// From the first second on, these members get no answer from those.
 pub(super) fn cut(links: &[(usize, u64)]) -> impl Fn(u64, &mut [Report]) {
     move |ms, reports| {
-        for (from, to) in links.iter().filter(|_| ms >= 1_000) {
+        if ms < 1_000 {
+            return;
+        }
+        for (from, to) in links {
             reports[from - 1].failed_checks.push(dead(login(*to), ms - 1_000));
         }
     }
@@ -347,14 +351,15 @@ fn the_forecast_counts_a_slow_replay_and_a_slow_promotion() {
     let why = blockers(3, Mode::Async, |all| all[2].details.promotion_ms = 8_400);
     assert!(why.contains("8 s longer: n3 has a slow disk"), "{why}");
     let why = blockers(3, Mode::Async, |all| {
-        (all[2].position, all[2].replay_speed) = (Some(position(1, 21 << 20)), Some(2 << 20));
+        all[2].position = Some(position(1, 21 << 20));
+        all[2].replay_speed = Some(2 << 20);
     });
     assert!(why.contains("takes about 10 s"), "{why}");
 }
 
 /// Whether the standbys of a healthy cluster, whose WAL ends at 100, could follow a primary whose
 /// WAL ends at `primary`.
-fn goes_on(control: &ControlState, primary: WalPosition, reports: &[Report]) -> bool {
+fn writes_continue(control: &ControlState, primary: WalPosition, reports: &[Report]) -> bool {
     let forecaster = Forecaster::new(control, reports, Some(primary));
     let writes_continue =
         matches!(forecaster.forecast(&control.voters()), Forecast::WritesContinue(_));
@@ -366,40 +371,45 @@ fn goes_on(control: &ControlState, primary: WalPosition, reports: &[Report]) -> 
 #[test]
 fn the_forecast_limits_the_lag_until_a_change_to_quorum_sync_is_settled() {
     let mut control = with_primary(3, Mode::Async);
-    let (near, far) = (position(1, 200), position(1, 2 << 20));
+    let near = position(1, 200);
+    let far = position(1, 2 << 20);
     control.settings.mode = Mode::QuorumSync;
-    let (epoch, version) = (Epoch(1), control.sync.version);
+    let epoch = Epoch(1);
+    let version = control.sync.version;
     let target = sync_standbys(&control, 1, &[2, 3]);
     do_it(&mut control, &Command::ProposeSync { epoch, version, target });
-    assert!(goes_on(&control, near, &healthy(3)));
-    assert!(!goes_on(&control, far, &healthy(3)), "the primary has acknowledged commits alone");
+    assert!(writes_continue(&control, near, &healthy(3)));
+    assert!(!writes_continue(&control, far, &healthy(3)), "the primary has acknowledged commits alone");
     do_it(&mut control, &Command::SettleSync { epoch, version: version + 1 });
-    assert!(goes_on(&control, far, &healthy(3)), "no commit beyond 100 was acknowledged");
+    assert!(writes_continue(&control, far, &healthy(3)), "no commit beyond 100 was acknowledged");
 }
 
 #[test]
 fn the_forecast_knows_what_the_election_would_wait_for() {
     let why = blockers(3, Mode::QuorumSync, |all| all[2].has_caught_up = false);
     assert!(why.starts_with("n3 has restarted and not caught up yet"), "{why}");
-    let (mut control, mut reports) = (with_primary(5, Mode::Async), healthy(3));
+    let mut control = with_primary(5, Mode::Async);
+    let mut reports = healthy(3);
     for far in control.members.values_mut().skip(3) {
-        (far.zone, far.tags.no_vote) = (Some("far".into()), true);
+        far.zone = Some("far".into());
+        far.tags.no_vote = true;
     }
-    assert!(goes_on(&control, position(1, 100), &reports));
+    assert!(writes_continue(&control, position(1, 100), &reports));
     reports.iter_mut().for_each(|report| report.has_caught_up = false);
-    assert!(!goes_on(&control, position(1, 100), &reports), "the far zone may have gone on");
+    assert!(!writes_continue(&control, position(1, 100), &reports), "the far zone may have gone on");
 }
 
 #[test]
 fn reports_that_are_older_than_the_control_state_do_not_change_the_forecast() {
     let mut control = with_primary(3, Mode::QuorumSync);
     control.known_wal = [2, 3].map(|node| (NodeId(node), position(1, 900))).into();
-    assert!(goes_on(&control, position(1, 100), &healthy(3)));
+    assert!(writes_continue(&control, position(1, 100), &healthy(3)));
 }
 
 #[test]
 fn the_loss_of_a_zone_counts_the_voters_that_raft_has_now() {
-    let (control, reports) = (with_primary(5, Mode::Async), healthy(5));
+    let control = with_primary(5, Mode::Async);
+    let reports = healthy(5);
     let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
     let zone = [2, 3].map(NodeId).into();
     assert_eq!(forecaster.loss_of(&zone, &control.voters()), ZoneLoss::NothingLost);
@@ -443,11 +453,13 @@ fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_sile
 #[test]
 fn a_primary_that_shuts_down_prefers_the_ready_standby_that_was_started_last() {
     let successor = |priority_of_n3, change: fn(&mut [Report])| {
-        let (mut control, mut reports) = (with_primary(3, Mode::QuorumSync), healthy(3));
+        let mut control = with_primary(3, Mode::QuorumSync);
+        let mut reports = healthy(3);
         control.members.get_mut(&NodeId(3)).unwrap().priority += priority_of_n3;
         for (report, started_at) in reports[1..].iter_mut().zip([20, 10]) {
             let receiver = ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 };
-            (report.receiver, report.started_at) = (Some(receiver), UnixTime(started_at));
+            report.receiver = Some(receiver);
+            report.started_at = UnixTime(started_at);
         }
         change(&mut reports);
         Forecaster::new(&control, &reports, None).successor_for_shutdown().map(|node| node.0)
@@ -470,7 +482,8 @@ fn all_streaming(nodes: u64) -> Vec<Report> {
 #[test]
 fn a_member_may_stop_only_if_writes_continue_without_it() {
     let needed = |nodes, mode, change: fn(&mut Vec<Report>)| {
-        let (mut control, mut reports) = (with_primary(nodes, mode), all_streaming(nodes));
+        let mut control = with_primary(nodes, mode);
+        let mut reports = all_streaming(nodes);
         do_it(
             &mut control,
             &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() },
@@ -487,16 +500,21 @@ fn a_member_may_stop_only_if_writes_continue_without_it() {
     assert_eq!(needed(3, Mode::QuorumSync, |all| all[2].failed_checks.push(unfit())), "1");
     assert_eq!(needed(3, Mode::Async, |all| all[2].receiver = None), "");
     assert_eq!(
-        needed(3, Mode::Async, |all| (all[1].leaving, all[2].leaving) = (true, true)),
+        needed(3, Mode::Async, |all| {
+            all[1].leaving = true;
+            all[2].leaving = true;
+        }),
         "1 3"
     );
 }
 
 #[test]
 fn the_only_synchronous_standby_may_not_stop() {
-    let (mut control, reports) = (with_primary(3, Mode::QuorumSync), all_streaming(3));
-    let (epoch, version, target) =
-        (Epoch(1), control.sync.version, sync_standbys(&control, 1, &[2]));
+    let mut control = with_primary(3, Mode::QuorumSync);
+    let reports = all_streaming(3);
+    let epoch = Epoch(1);
+    let version = control.sync.version;
+    let target = sync_standbys(&control, 1, &[2]);
     do_it(&mut control, &Command::WritesResumed { epoch, up_ms: 0, absent: [].into() });
     do_it(&mut control, &Command::ProposeSync { epoch, version, target });
     let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));

@@ -16,7 +16,8 @@ impl Coordinator {
     /// I4: in async mode the control state knows how far the primary has written, so that the next
     /// Raft leader can tell how much a failover would lose.
     pub(in crate::ha) fn note_primary_position(&self) -> Option<Command> {
-        let (control, position) = (&self.control, self.current.primary_position?);
+        let control = &self.control;
+        let position = self.current.primary_position?;
         let is_due = control.must_record_position(position, control.recorded_position);
         is_due.then_some(Command::NotePrimaryPosition { epoch: control.elected.epoch, position })
     }

@@ -11,7 +11,8 @@ use crate::ha::report::Report;
 impl Election<'_> {
     /// Refuses a candidate that would lose too much, unless an operator accepts the loss.
     pub(super) fn check_lag(&self, best: NodeId) -> Result<(), ElectionBlocker> {
-        let (control, rules) = (self.control, self.rules);
+        let control = self.control;
+        let rules = self.rules;
         if control.sync.relies_on_standbys() || self.is_forced() || !rules.enforce_max_lag() {
             return Ok(());
         }
@@ -41,9 +42,10 @@ pub(in crate::ha) fn excess_lag(
     rules: Rules,
 ) -> Option<u64> {
     let (last_known, own) = last_known.zip(report.position)?;
-    let behind = match rules.measure_lag_on_common_history() {
-        true => bytes_behind(control, last_known, own, report.origin),
-        false => last_known.flush_lsn.ahead_of(own.flush_lsn),
+    let behind = if rules.measure_lag_on_common_history() {
+        bytes_behind(control, last_known, own, report.origin)
+    } else {
+        last_known.flush_lsn.ahead_of(own.flush_lsn)
     };
     (behind > control.settings.max_lag_bytes && !control.sync.relies_on_standbys())
         .then_some(behind)

@@ -152,7 +152,10 @@ impl Election<'_> {
         } else {
             FencingProof::LeaseExpired
         };
-        match missing(&proof).filter(|_| !self.is_forced()) {
+        if self.is_forced() {
+            return Ok(proof);
+        }
+        match missing(&proof) {
             None => Ok(proof),
             Some(MissingEvidence::LeaseOrStop) => Err(ElectionBlocker::LeaseUntil(self.leases_end)),
             Some(missing) => Err(ElectionBlocker::Evidence(missing)),
@@ -240,14 +243,15 @@ impl Election<'_> {
     fn restarting(&self) -> Option<NodeId> {
         let elected = &self.control.elected;
         let has_crashed = elected.end_reason == Some(EndReason::PostgresStopped);
-        elected.last_primary.filter(|_| has_crashed || elected.shut_down_at.is_some())
+        if has_crashed || elected.shut_down_at.is_some() { elected.last_primary } else { None }
     }
 }
 
 impl Coordinator {
     /// The election of the next primary. If something prevents it, that is kept as the blocker.
     pub(super) fn elect(&mut self, now: Moment) -> Option<Decision> {
-        let (control, rules) = (&self.control, self.rules);
+        let control = &self.control;
+        let rules = self.rules;
         if !rules.elect_successor() && control.has_had_primary() {
             return None;
         }
@@ -292,8 +296,8 @@ impl Coordinator {
     fn unheard_majority(&self, version: Option<u64>) -> Option<BTreeSet<NodeId>> {
         let version_of = |node: &NodeId| self.last_reports.get(node).map(|it| it.report.version);
         let unheard = self.voters.iter().filter(|node| version_of(node) < version);
-        Some(unheard.copied().collect::<BTreeSet<_>>())
-            .filter(|unheard| unheard.len() > self.voters.len() / 2)
+        let unheard: BTreeSet<_> = unheard.copied().collect();
+        (unheard.len() > self.voters.len() / 2).then_some(unheard)
     }
 }
 

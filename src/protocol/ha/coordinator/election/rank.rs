@@ -45,7 +45,7 @@ impl Election<'_> {
     /// The candidate with the highest rank. An operator who accepts data loss and names a member
     /// gets that one or none.
     pub(super) fn best(&self, positions: &Positions) -> Result<NodeId, ElectionBlocker> {
-        let only = self.requested().filter(|_| self.is_forced());
+        let only = if self.is_forced() { self.requested() } else { None };
         let ranks = positions
             .iter()
             .filter(|(node, _)| self.may_be_elected(**node) && only.is_none_or(|it| it == **node))

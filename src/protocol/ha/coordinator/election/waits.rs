@@ -33,9 +33,12 @@ impl Election<'_> {
         if !self.control.is_recovering() || !self.rules.await_all_after_forced_quorum() {
             return Ok(());
         }
-        let has_reported = |node: &NodeId| match self.control.keeps_data(*node) {
-            true => self.positions.contains_key(node),
-            false => self.alive.contains(*node),
+        let has_reported = |node: &NodeId| {
+            if self.control.keeps_data(*node) {
+                self.positions.contains_key(node)
+            } else {
+                self.alive.contains(*node)
+            }
         };
         let missing = self.control.members.keys().copied().filter(|node| !has_reported(node));
         let missing: BTreeSet<NodeId> = missing.collect();
@@ -160,7 +163,8 @@ impl Election<'_> {
         let raft_has_waited = !self.alive.contains(node)
             && self.alive.reports().any(|report| report.awaited_voters.contains(&node));
         // A member whose crash recovery advances is on its way, however long that takes.
-        let progressed = self.recovering.get(&node).filter(|_| self.rules.await_recovery());
+        let progressed =
+            if self.rules.await_recovery() { self.recovering.get(&node) } else { None };
         let since = progressed.copied().unwrap_or_default().max(self.unpromoted_since);
         let limit = Duration::from_millis(self.control.settings.timing.election_wait_ms);
         raft_has_waited || self.now.since(since) > limit
