@@ -1,10 +1,11 @@
-//! A host and a port, `host:port`. Nothing here resolves names or opens connections.
+//! Parsing and formatting of `host:port` addresses. This module neither resolves names nor opens
+//! connections.
 
 use core::net::IpAddr;
 use std::fmt;
 use std::str::FromStr;
 
-/// The longest host name in DNS.
+/// Maximum length of a DNS name.
 const HOST_MAX: usize = 253;
 
 /// The address of a node, a PostgreSQL server or an HTTP interface.
@@ -15,7 +16,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// The host name or IP address; an IPv6 address without brackets.
+    /// The host name or IP address. IPv6 addresses are returned without brackets.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
@@ -27,20 +28,20 @@ impl Address {
         self.port
     }
 
-    /// The same host with another port.
+    /// Returns the same host with a different port.
     #[must_use]
     pub fn at_port(&self, port: u16) -> Self {
         Self { host: self.host.clone(), port }
     }
 
-    /// Whether only processes on the same host can reach it.
+    /// Whether the address is reachable only from the same host.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.ip().is_some_and(|ip| ip.to_canonical().is_loopback())
     }
 
-    /// Whether it means "all addresses of this host" (`0.0.0.0` or `[::]`). Others cannot connect
-    /// to it.
+    /// Whether this is a wildcard address (`0.0.0.0` or `[::]`), which a server can listen on but
+    /// other hosts cannot connect to.
     #[must_use]
     pub fn is_unspecified(&self) -> bool {
         self.ip().is_some_and(|ip| ip.to_canonical().is_unspecified())
@@ -80,7 +81,7 @@ impl FromStr for Address {
     }
 }
 
-/// A host name or an IPv4 address.
+/// Validates and normalises a host name or IPv4 address.
 fn parse_host(host: &str) -> Result<String, &'static str> {
     if host.is_empty() {
         return Err("has no host before the colon");

@@ -1,4 +1,4 @@
-//! What a member reports about the backups. No election depends on it.
+//! Backup status, as reported by a member. Elections never depend on this information.
 
 use std::fmt;
 
@@ -7,40 +7,42 @@ use serde::{Deserialize, Serialize};
 use crate::diagnostic::Diagnostic;
 use crate::ids::UnixTime;
 
-/// What a member knows about the cluster's backups.
+/// One member's view of the cluster's backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupState {
-    /// When the newest backup ended; `None` if there is none, or the repository does not respond.
+    /// When the latest backup finished; `None` if there is no backup or the repository is
+    /// unreachable.
     pub last_at: Option<UnixTime>,
-    /// Whether this member is making or verifying a backup.
+    /// Whether this member is currently taking or verifying a backup.
     pub is_running: bool,
-    /// How many requests for a backup the node has accepted since it started.
+    /// Number of backup requests that the node has accepted since it started.
     pub requests: u64,
-    /// Why the present state of the database is not safely backed up. On a standby, why the member
-    /// cannot use the repository.
+    /// On the primary, why the current state of the database is not safely backed up. On a standby,
+    /// why the member cannot use the repository.
     pub problem: Option<Diagnostic>,
     /// Damage that does not affect the newest data, and pgBackRest's own warnings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Diagnostic>,
-    /// The result of the primary's last check of the repository; `None` on a standby, and if
-    /// nothing is known to be restorable.
+    /// The result of the primary's last repository check; `None` on a standby, or if nothing is
+    /// known to be restorable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_window: Option<RecoveryWindow>,
 }
 
-/// The times to which the database can be restored. For each of them, the repository holds a
-/// verified backup and all the WAL from that backup to that time.
+/// The range of times to which the database can be restored. For each time in the window, the
+/// repository holds a verified backup and all WAL from that backup up to that time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryWindow {
-    /// The earliest time.
+    /// The earliest restorable time.
     pub from: UnixTime,
-    /// The latest time.
+    /// The latest restorable time.
     pub to: UnixTime,
-    /// The periods in between that cannot be restored, oldest first. Their ends can be restored.
+    /// Periods within the window that cannot be restored, oldest first. The endpoints of a gap are
+    /// themselves restorable.
     pub gaps: Vec<(UnixTime, UnixTime)>,
     /// Whether pgBackRest reports the stanza as encrypted.
     pub is_encrypted: bool,
-    /// When the check of the repository began.
+    /// When the repository check started.
     pub verified_at: UnixTime,
 }
 

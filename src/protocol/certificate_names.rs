@@ -1,36 +1,37 @@
-//! The names in the certificates of a cluster.
+//! The DNS names used in a cluster's certificates.
 
 use crate::ids::NodeId;
 
-/// How the names of members end, and those that `pg_replica certs` gives to people.
+/// Common suffix of the names in member certificates and in the user certificates issued by
+/// `pg_replica certs`.
 pub const DOMAIN: &str = ".pg-replica";
 
-/// The name of a member: `n2.main.pg-replica`.
+/// The name in a member's certificate, such as `n2.main.pg-replica`.
 #[must_use]
 pub fn member_name(node: NodeId, cluster: &str) -> String {
     format!("{node}.{cluster}{DOMAIN}")
 }
 
-/// The name that stands for every member: `*.main.pg-replica`.
+/// The wildcard name that matches every member, such as `*.main.pg-replica`.
 #[must_use]
 pub fn wildcard_name(cluster: &str) -> String {
     format!("*.{cluster}{DOMAIN}")
 }
 
-/// Whether a server with this name is a member of some cluster.
+/// Whether this is a member name or wildcard name, regardless of the cluster.
 #[must_use]
 pub fn is_server_name(name: &str) -> bool {
     let cluster = name.strip_suffix(DOMAIN).and_then(|rest| rest.strip_prefix("*."));
     cluster.is_some() || parse_member_name(name).is_some()
 }
 
-/// The name of the first administrator.
+/// The certificate name that is granted the admin role when the cluster is created.
 #[must_use]
 pub fn admin_name(cluster: &str) -> String {
     format!("admin.{cluster}{DOMAIN}")
 }
 
-/// The member and its cluster, if this is the name of a member.
+/// The inverse of [`member_name`]. Returns `None` for any other name.
 #[must_use]
 pub fn parse_member_name(name: &str) -> Option<(NodeId, &str)> {
     let (node, cluster) = name.strip_suffix(DOMAIN)?.split_once('.')?;

@@ -1,8 +1,8 @@
-//! Text for people, of which some parts are only for admins.
+//! Human-readable messages, parts of which may be visible only to admins.
 //!
 //! By default, anyone on the network can read a cluster's status and history. Those pages explain
 //! failures, and the explanation often quotes PostgreSQL or pgBackRest, which may in turn quote a
-//! table name, a row or a password. So explanations travel as a [`Diagnostic`]:
+//! table name, a row or a password. Explanations are therefore passed around as a [`Diagnostic`]:
 //!
 //! ```
 //! # use pg_replica_protocol::{diagnostic, ids::NodeId};
@@ -12,8 +12,8 @@
 //! assert_eq!(why.reveal(), "n2 cannot start PostgreSQL: invalid value \"s3cret\"");
 //! ```
 //!
-//! Both defaults are the safe ones. A string that is put into one is private unless the code
-//! wraps it in [`Diagnostic::public`], and formatting a diagnostic hides its private parts.
+//! The defaults are safe: an interpolated string is private unless it is wrapped in
+//! [`Diagnostic::public`], and formatting a diagnostic hides its private parts.
 
 use std::{fmt, io, path};
 
@@ -21,19 +21,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Epoch, Lsn, NodeId, Timeline};
 
-/// Stands in for a private part.
+/// The placeholder shown instead of a private part.
 pub const HIDDEN: &str = "(hidden)";
 
-/// Who will read a text.
+/// Who will read a message, which determines whether its private parts are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
-    /// Anyone.
+    /// Any caller, including anonymous ones.
     Public,
     /// An admin of the cluster, or a reader of a member's log.
     Admin,
 }
 
-/// A text that may have private parts. There is deliberately no conversion from `String`.
+/// A message that may have private parts. There is deliberately no conversion from `String`.
 ///
 /// The serialized form includes the private parts, because it is meant for other members.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -62,12 +62,13 @@ macro_rules! diagnostic {
 }
 
 impl Diagnostic {
-    /// Declares that a text contains no output of another program and no value of a setting.
+    /// Marks text as public. The text must not contain another program's output or a setting's
+    /// value.
     pub fn public(text: impl fmt::Display) -> Self {
         Self(Versions::Same(text.to_string()))
     }
 
-    /// A text that only admins may read.
+    /// Marks text as visible only to admins.
     pub fn private(text: impl fmt::Display) -> Self {
         Self::new(text.to_string(), HIDDEN.to_owned())
     }
@@ -94,7 +95,7 @@ impl Diagnostic {
         Self::new(joined(Audience::Admin), joined(Audience::Public))
     }
 
-    /// The version for this audience.
+    /// The text as it may be shown to `audience`.
     #[must_use]
     pub fn text(&self, audience: Audience) -> &str {
         match (&self.0, audience) {
@@ -118,7 +119,7 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// Shows the full text, because a test that fails needs it.
+/// Shows the full text, so that test failures can be diagnosed.
 impl fmt::Debug for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.reveal().fmt(f)

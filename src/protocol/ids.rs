@@ -1,8 +1,8 @@
 //! The basic types of the project: identifiers, WAL positions and instants.
 //!
-//! Start reading here. A cluster has **members** (n1, n2, ...). They use **Raft** to agree on small
-//! decisions, above all on which member is the **primary**; PostgreSQL's own streaming replication
-//! carries the data. Three counters look alike and mean different things:
+//! Start reading here. A cluster consists of **members** (n1, n2, ...). They use **Raft** to agree
+//! on a small amount of state, most importantly which member is the **primary**. The data itself is
+//! carried by PostgreSQL's streaming replication. Three counters are easily confused:
 //!
 //! | type | counts | belongs to |
 //! |---|---|---|
@@ -10,8 +10,7 @@
 //! | [`Epoch`] | elections of a primary | this project |
 //! | [`Timeline`] | promotions, as PostgreSQL numbers them | PostgreSQL |
 //!
-//! Each has a type of its own, so that the compiler rejects code that mixes them up. Such a mistake
-//! could lose data.
+//! Mixing them up could lose data, so each has its own type and the compiler rejects such mistakes.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -22,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use time::format_description::well_known::Iso8601;
 use time::{Date, OffsetDateTime, Time};
 
-/// Declares a type for one kind of number, and the prefix that it is printed with.
+/// Declares a numeric newtype and the prefix used to display it.
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
         $(#[$doc])*
@@ -42,8 +41,8 @@ macro_rules! number {
 }
 
 number!(
-    /// A member of the cluster: n1, n2, and so on. A cluster never uses a number twice, not even
-    /// after the member was removed. People see names instead (`control/names.rs`).
+    /// Identifies a member: n1, n2, and so on. IDs are never reused within a cluster, even after a
+    /// member is removed. Users see member names instead (`control/names.rs`).
     NodeId(u64), "n"
 );
 
@@ -63,55 +62,55 @@ impl FromStr for NodeId {
 }
 
 number!(
-    /// The number of an election of a primary. Each election increases it by one, so an epoch has
-    /// at most one primary (I2). Zero means that no primary has been elected yet.
+    /// Numbers the primary elections. Each election increments the epoch, so an epoch has at most
+    /// one primary (I2). Zero means that no primary has been elected yet.
     Epoch(u64), "e"
 );
 number!(
-    /// The term of a Raft leader. It concerns Raft only and is never compared with an [`Epoch`].
+    /// A Raft term. Terms are internal to Raft and are never compared with an [`Epoch`].
     Term(u64), "t"
 );
 number!(
-    /// A timeline of PostgreSQL, which starts a new one at every promotion.
+    /// A PostgreSQL timeline ID. Every promotion starts a new timeline.
     ///
-    /// Two standbys that are promoted independently may both call their new timeline 2. Only the
-    /// number together with the [`Epoch`] in which the timeline was created is unique.
+    /// Two standbys that are promoted independently may both choose timeline 2, so a timeline is
+    /// uniquely identified only by its ID together with the [`Epoch`] in which it was created.
     Timeline(u32), "tl"
 );
 number!(
-    /// PostgreSQL's system identifier. `initdb` creates it, and every copy of the database keeps
-    /// it.
+    /// PostgreSQL's system identifier, which is assigned by `initdb` and shared by all physical
+    /// copies of the database.
     SystemId(u64), "sys"
 );
 number!(
-    /// The identity of a member's Raft store: a random number, drawn when the store is created.
+    /// A random number that identifies a member's Raft store, generated when the store is created.
     ///
-    /// A member whose disk was replaced has a new store ID. The others refuse it, because it has
-    /// forgotten its Raft votes and could vote twice in one term (I8).
+    /// A member whose disk was replaced comes back with a new store ID. The other members reject
+    /// it, because it has lost its record of Raft votes and could vote twice in the same term (I8).
     StoreId(u64), "store-"
 );
 number!(
-    /// The identity of a cluster: a random number, fixed at its bootstrap. Two clusters may have
-    /// the same name, and a new cluster may be built on the database of an earlier one.
+    /// A random number that identifies a cluster, fixed at bootstrap. Neither the name nor the
+    /// system identifier would do, because two clusters can share a name, and a new cluster can
+    /// adopt the database of an earlier one.
     ClusterId(u64), "cluster-"
 );
 number!(
-    /// The ID of an operator's request. The sender chooses it and repeats it when it tries again,
-    /// so that the cluster carries out the request only once (I10).
+    /// The ID of an operator's request. The client chooses the ID and reuses it when retrying, so
+    /// that the request is executed only once (I10).
     ///
-    /// An ID starts with the date and time, so newer requests have greater IDs. The cluster
-    /// remembers only the latest requests. For an ID below those it answers that the outcome is
-    /// unknown.
+    /// The high bits are a timestamp, so newer requests have higher IDs. The cluster keeps only the
+    /// most recent requests, and reports an unknown outcome for any ID that is older than those.
     CommandId(u64), "c"
 );
 number!(
-    /// The number of an action that the core asked for. A result is matched to its action by this
-    /// number; the core ignores results of actions that it no longer waits for.
+    /// Matches a result to the action that produced it. The core ignores the results of actions
+    /// that it is no longer waiting for.
     ActionId(u64), "a"
 );
 
 impl ActionId {
-    /// Increases `last` by one and returns it as the next ID.
+    /// Increments `last` and returns the new value as an ID.
     pub(crate) fn next_after(last: &mut u64) -> Self {
         *last += 1;
         Self(*last)
@@ -127,11 +126,11 @@ impl Epoch {
 }
 
 impl CommandId {
-    /// The number of random bits below the milliseconds. Together they fit into 53 bits, which
-    /// every JSON parser reads without rounding.
+    /// Number of random bits below the timestamp. The whole ID fits in 53 bits, so that JSON
+    /// parsers can read it without rounding.
     const RANDOM_BITS: u32 = 11;
 
-    /// A new ID, from the wall-clock time and a random number.
+    /// Generates an ID from the wall-clock time and a random number.
     #[must_use]
     pub fn fresh(wall_ms: u64, random: u64) -> Self {
         Self((wall_ms << Self::RANDOM_BITS) | (random >> (64 - Self::RANDOM_BITS)))
@@ -165,11 +164,13 @@ impl fmt::Display for Lsn {
     }
 }
 
-/// The end of the WAL in a data directory. The standby with the greatest one has the most data.
+/// The end of the WAL in a data directory. The standby with the highest position is the most
+/// advanced.
 ///
-/// Positions are ordered by epoch first: WAL from a later epoch is more advanced, even if its LSN
-/// is smaller. A former primary may have written much WAL that no other member received; it does
-/// not count.
+/// Positions are ordered by epoch first, and only then by LSN. Suppose that n1, the primary of
+/// epoch 4, is partitioned at 0/5000 and keeps writing up to 0/9000. Meanwhile n2 is promoted in
+/// epoch 5 and reaches 0/6000. n2 ranks higher despite its lower LSN, because n1's WAL after 0/5000
+/// is not part of the cluster's history.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -188,9 +189,9 @@ impl fmt::Display for WalPosition {
     }
 }
 
-/// A time of the wall clock, in milliseconds since 1970.
+/// Wall-clock time, in milliseconds since 1970.
 ///
-/// It is for people and for monitoring. No decision about who may write depends on it.
+/// Wall clocks can jump, so they are never used to decide which member may accept writes.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -198,7 +199,7 @@ impl fmt::Display for WalPosition {
 pub struct UnixTime(pub u64);
 
 impl fmt::Display for UnixTime {
-    /// `2026-12-22 17:30:00+00:00`, as PostgreSQL and Python write it.
+    /// Uses the same format as PostgreSQL and Python: `2026-12-22 17:30:00+00:00`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(self.0) * 1_000_000);
         let at = at.unwrap_or(OffsetDateTime::new_utc(Date::MAX, Time::MIDNIGHT));
@@ -222,7 +223,7 @@ pub struct ParseTimeError(String);
 impl FromStr for UnixTime {
     type Err = ParseTimeError;
 
-    /// Reads ISO 8601 with a time zone. A space may separate date, time and zone.
+    /// Parses ISO 8601 with a time zone. The date, time and zone may be separated by spaces.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let compact = text.trim().replacen(' ', "T", 1).replace(' ', "");
         let at = OffsetDateTime::parse(&compact, &Iso8601::PARSING).ok();
@@ -231,10 +232,9 @@ impl FromStr for UnixTime {
     }
 }
 
-/// An instant on the monotonic clock of one host. The clock also runs while the host is suspended.
+/// An instant on one host's monotonic clock, which keeps running while the host is suspended.
 ///
-/// Another host's clock has a different origin, so a `Moment` is never sent in a message. Messages
-/// carry durations instead.
+/// Each host's clock has a different origin, so messages carry durations, never a `Moment`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(Duration);
 
@@ -257,14 +257,14 @@ impl Moment {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The instant `span` before this one, but not before the clock's origin.
+    /// Subtracts `span`, saturating at the clock's origin.
     #[must_use]
     pub fn before(self, span: Duration) -> Self {
         Self(self.0.saturating_sub(span))
     }
 
-    /// The next multiple of `period` on this clock. Periodic work waits for such a tick, so an
-    /// idle node wakes up once for many tasks.
+    /// The next multiple of `period` on this clock. Aligning periodic tasks to these ticks lets an
+    /// idle node handle all of them in a single wakeup.
     #[must_use]
     pub fn next_tick(self, period: Duration) -> Self {
         let passed = self.0.as_nanos().checked_rem(period.as_nanos()).unwrap_or_default();
@@ -292,7 +292,7 @@ impl fmt::Display for Moment {
     }
 }
 
-/// A duration in whole milliseconds, as messages and the control state have it.
+/// Converts a duration to whole milliseconds, the unit used in messages and the control state.
 #[must_use]
 pub fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)

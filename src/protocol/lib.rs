@@ -1,15 +1,15 @@
-//! The protocol of `pg_replica`: who may be the primary, and until when.
+//! The `pg_replica` protocol, which decides which member may be the primary and for how long.
 //!
-//! This crate only decides. It has no clock, network or disk, and it depends on no crate that has
-//! one. Read the modules in this order:
+//! This crate contains only decision logic. Neither it nor its dependencies access a clock, the
+//! network or a disk. Read the modules in this order:
 //!
-//! 1. [`ids`]: the basic types, and the words that the rest of the code uses.
+//! 1. [`ids`]: the basic types and vocabulary.
 //! 2. [`ha`]: the protocol in ten steps, as pure functions from an event to actions.
 //! 3. [`control`]: the state that the members agree on through Raft.
-//! 4. [`postgres`]: what the protocol knows about a PostgreSQL server.
+//! 4. [`postgres`]: the protocol's view of a PostgreSQL server.
 //! 5. [`health`]: the checks behind the verdict that operators see.
 //!
-//! [`rules`] lists the rules of the protocol that a simulation can break on purpose.
+//! [`rules`] lists the protocol rules that the simulator can deliberately break.
 
 pub mod address;
 pub mod backup;

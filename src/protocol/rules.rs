@@ -1,14 +1,14 @@
-//! The rules of the protocol, each with a name. The simulator breaks one rule at a time to prove
-//! that its checks would notice a bug.
+//! The named rules of the protocol. The simulator breaks one rule at a time to show that its checks
+//! would catch the corresponding bug.
 //!
-//! Code that implements a rule asks for it: `if rules.detach_before_election() { … }`. In
-//! production every rule is the constant `true`. With the `sim` feature, a [`Mutant`] switches one
-//! of them off. `docs/internals/proof.md` lists which invariant detects which mutant.
+//! The code that implements a rule is conditional on it: `if rules.detach_before_election() { … }`.
+//! In production builds, every rule is the constant `true`. With the `sim` feature, a [`Mutant`]
+//! disables one rule. `docs/internals/proof.md` lists the invariant that catches each mutant.
 
 /// Declares every rule together with the mutant that breaks it.
 macro_rules! rules {
     ($($(#[$doc:meta])* $rule:ident: $mutant:ident),+ $(,)?) => {
-        /// A version of the product in which one rule is broken on purpose.
+        /// A variant of the product in which one rule is deliberately broken.
         #[cfg(feature = "sim")]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Mutant {
@@ -20,7 +20,7 @@ macro_rules! rules {
 
         #[cfg(feature = "sim")]
         impl Mutant {
-            /// Every mutant.
+            /// All mutants, in declaration order.
             pub const ALL: &'static [Self] = &[$(Self::$mutant),+];
         }
 
@@ -40,7 +40,7 @@ macro_rules! rules {
     };
 }
 
-/// The rules in force: all of them, or in a simulation all but one.
+/// The set of enabled rules. Only a simulation can disable a rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     #[cfg(feature = "sim")]
@@ -50,7 +50,7 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// All rules are in force.
+    /// All rules enabled, as in production.
     pub const ALL_KEPT: Self = Self {
         #[cfg(feature = "sim")]
         broken_by: None,
@@ -58,14 +58,14 @@ impl Rules {
         limit_divisor: None,
     };
 
-    /// All rules but the one that this mutant breaks.
+    /// Enables every rule except the one that `mutant` breaks.
     #[cfg(feature = "sim")]
     #[must_use]
     pub const fn broken_by(mutant: Mutant) -> Self {
         Self { broken_by: Some(mutant), limit_divisor: None }
     }
 
-    /// Whether no mutant breaks a rule.
+    /// Whether all rules are enabled.
     #[cfg(feature = "sim")]
     #[must_use]
     pub const fn are_all_kept(self) -> bool {
@@ -79,14 +79,14 @@ impl Rules {
         true
     }
 
-    /// The same rules with limits so many times smaller, so that a short run reaches them.
+    /// Scales down the retention limits, so that a short simulation can reach them.
     #[cfg(feature = "sim")]
     #[must_use]
     pub const fn with_limits_divided_by(self, limit_divisor: Option<u16>) -> Self {
         Self { limit_divisor, ..self }
     }
 
-    /// How many requests, timelines or entries of the history the control state keeps.
+    /// The effective limit on the requests, timelines or history entries kept in the control state.
     #[must_use]
     pub fn limit(self, usual: usize) -> usize {
         #[cfg(feature = "sim")]
@@ -101,16 +101,17 @@ rules! {
     /// L4: the next primary is elected only after the former primary's lease has expired, unless
     /// other evidence shows that the former primary cannot acknowledge commits.
     wait_for_lease_end: SkipLeaseWait,
-    /// L1: a lease is counted from the moment its renewal was requested, not from the reply.
+    /// L1: a lease is measured from when the renewal was requested, not from when the reply
+    /// arrived.
     count_lease_from_request: CountLeaseFromReply,
-    /// L2: a Raft quorum confirms the leader before it renews a lease.
+    /// L2: the Raft leader confirms its leadership with a quorum before renewing a lease.
     confirm_leadership_before_renewal: RenewWithoutReadIndex,
-    /// L4: a voter that has promised a lease accepts no election that relies on the end of this
-    /// lease until it is over.
+    /// L4: while a lease that a voter has promised is still running, that voter does not accept an
+    /// election that relies on the lease having expired.
     keep_lease_promise: BreakLeasePromise,
     /// I4: a voter that promises a lease saves the primary's WAL position on disk.
     save_primary_position: ForgetPrimaryPosition,
-    /// I4: an election in async mode waits for the reports of a majority of the voters.
+    /// I4: in async mode, an election waits for reports from a majority of the voters.
     hear_voters_before_election: ElectWithoutVoters,
     /// A standby disconnects from the former primary before it reports its WAL position.
     detach_before_election: ElectWithoutDetaching,
@@ -118,13 +119,13 @@ rules! {
     rank_by_flush_lsn: RankByReplayed,
     /// The candidate with the most WAL is elected.
     elect_most_advanced: PickAnyStandby,
-    /// While the synchronous standbys change, an election satisfies the old and the new set.
+    /// While the synchronous standbys are changing, an election must satisfy both the old and the
+    /// new set.
     keep_old_sync_set_until_settled: SyncWithoutJointStep,
-    /// L5: an election needs reports from so many synchronous standbys that at least one of them
-    /// has every acknowledged commit.
+    /// L5: an election needs reports from enough synchronous standbys that at least one of them has
+    /// every acknowledged commit.
     require_enough_reports: ElectWithOneReportTooFew,
-    /// A standby's WAL is known to include all commits of an epoch only if it continues in a later
-    /// epoch.
+    /// Only WAL from a strictly later epoch proves that a standby has all commits of an epoch.
     require_later_epoch_as_proof: CoverBySameEpoch,
     /// The guard kills PostgreSQL at the deadline.
     guard_kills_at_deadline: GuardNeverFires,
@@ -134,34 +135,33 @@ rules! {
     persist_vote: ForgetVote,
     /// Raft log entries are synced before they are acknowledged.
     sync_raft_log_before_reply: AckLogBeforeSync,
-    /// A member runs a primary only while it has a lease.
+    /// A member runs PostgreSQL as a primary only while it holds a lease.
     require_lease_to_write: PromoteWithoutLease,
     /// The elected primary cannot be removed from the cluster.
     refuse_to_remove_primary: RemovePrimary,
-    /// After a primary was given up, its member cannot be removed until another one is elected.
+    /// A former primary cannot be removed until its successor has been elected.
     refuse_to_remove_last_primary: RemoveBeforeSuccessor,
-    /// The number of a timeline follows from its epoch, so no number is used twice.
+    /// Timeline IDs are derived from the epoch, so no ID is used twice.
     number_timelines_by_epoch: ReuseTimelineNumber,
-    /// A former primary with WAL of its own is rewound before it follows the new one.
+    /// A former primary whose WAL has diverged is rewound before it follows the new primary.
     rewind_diverged_standby: RejoinWithoutRewind,
     /// A replaced data directory is retained, not deleted (I7).
     keep_replaced_directory: WipeDivergedDirectory,
-    /// The operator is told of WAL that only this member has, before it is retained (I7).
+    /// The range of diverged WAL is logged before the data directory is rewound or replaced (I7).
     announce_diverged_wal: ReplaceWithoutNotice,
-    /// A data directory is replaced only after a quorum confirmed that the control state is
+    /// A data directory is replaced only after a quorum has confirmed that the control state is
     /// current.
     replace_only_on_current_state: ReplaceOnOutdatedState,
-    /// A standby connects under a name that contains the current epoch.
+    /// A standby's `application_name` contains the current epoch.
     attach_under_current_epoch: AttachUnderOldEpoch,
-    /// PostgreSQL starts without the upstream that an earlier configuration named.
+    /// Any upstream left over from an earlier configuration is cleared before PostgreSQL starts.
     clear_upstream_at_start: StartWithOldUpstream,
-    /// The synchronous standbys are in force before a standby is promoted.
+    /// `synchronous_standby_names` takes effect before a standby is promoted.
     set_sync_before_promote: SyncAfterPromote,
     /// After a recovery or promotion, clients can connect only once enough standbys have confirmed
     /// the recovered WAL.
     confirm_recovered_wal_first: AdmitBeforeWalConfirmed,
-    /// A change of the synchronous standbys is settled only after the new ones have all earlier
-    /// WAL.
+    /// A change of synchronous standbys is settled only after the new set has all earlier WAL.
     settle_only_confirmed_wal: SettleBeforeWalConfirmed,
     /// A report that arrives after a newer one is ignored.
     ignore_outdated_reports: SettleByLateReport,
@@ -171,146 +171,159 @@ rules! {
     renew_only_current_primary: RenewAfterEpochEnd,
     /// The applied control state is synced to disk before it is used.
     persist_applied_state: ForgetAppliedState,
-    /// A member whose disk was replaced may not vote as the member that it was before.
+    /// A member whose disk was replaced cannot vote under its old identity.
     refuse_wiped_member: AcceptWipedVoter,
-    /// A request counts as a member's only after that member, dialled at its address, has said that
-    /// it sent it.
+    /// A request is attributed to a member only after a callback to that member's address has
+    /// confirmed that the member sent it.
     confirm_sender: TrustAnySender,
-    /// PostgreSQL gets no upstream before another member has reached this process at the member's
-    /// address.
+    /// PostgreSQL is not given an upstream until another member has reached this process at its
+    /// registered address.
     stream_only_as_member: StreamAsCopy,
-    /// After a start, a member asks the other voters how far they are before it takes part in Raft.
+    /// On startup, a member compares its state with the other voters' before it takes part in Raft.
     recall_before_voting: VoteWithoutRecall,
-    /// After a start, a member is promoted only once it knows as much of the epoch as the others.
+    /// On startup, a member is not promoted until it has caught up with the other voters' epoch.
     promote_only_after_recall: PromoteWithoutRecall,
-    /// The Raft leader sends entries again that a member has acknowledged and lost.
+    /// The Raft leader resends entries that a member acknowledged but has since lost.
     resend_lost_entries: NeverResendEntries,
-    /// Every election begins a new epoch.
+    /// Every election starts a new epoch.
     new_epoch_per_election: ReuseEpoch,
     /// I4: a failover that loses more than `max_lag_bytes` needs an operator's consent.
     enforce_max_lag: IgnoreMaxLag,
-    /// Lag is measured up to the point where the two timeline histories part.
+    /// When measuring lag, a standby's WAL counts only up to the point where the timeline histories
+    /// diverge.
     measure_lag_on_common_history: LagAcrossTimelines,
-    /// A primary is given up only if the leader does not hear its node and no standby hears its
-    /// PostgreSQL either.
+    /// A primary is considered dead only if its node has stopped reporting to the Raft leader and
+    /// no standby can reach its PostgreSQL either.
     require_second_failure_signal: OneSignalIsEnough,
-    /// If every standby is unfit, the last primary has `unresponsive_ms` to come back.
+    /// If no standby is fit to serve clients, the former primary is given `unresponsive_ms` to come
+    /// back.
     await_primary_before_unfit_standby: FailOverToUnfitAtOnce,
-    /// I10: a request that arrives twice is carried out once.
+    /// I10: a duplicate request is not executed again.
     carry_out_requests_once: RepeatRequests,
-    /// I10: every request gets an answer.
+    /// I10: every request receives a response.
     answer_every_request: DropRequests,
-    /// The control state keeps the latest entries of the history after they were written to the
-    /// event log: a failover in async mode can lose them there.
+    /// The control state keeps the latest history entries even after they have been written to the
+    /// event log, because a failover in async mode can lose the tail of that log.
     keep_written_history: DropWrittenHistory,
-    /// I9: the node's own commits wait for no standby. A session that waits keeps the slot of a
-    /// walsender, which that standby needs.
+    /// I9: the node's own commits never wait for a standby. A waiting session would occupy a
+    /// walsender slot that the standby needs in order to connect.
     own_commits_wait_for_no_standby: OwnCommitsWait,
     /// The commit fence checks the lease before a commit is acknowledged.
     commit_fence_checks_lease: CommitFenceNeverChecks,
     /// `initdb` runs only if the cluster has never had a database.
     initdb_only_once: InitialiseOverRecord,
-    /// The first primary is elected only after every data member was seen to be empty.
+    /// The first primary is elected only after every data member has reported an empty data
+    /// directory.
     bootstrap_only_without_data: BootstrapOverData,
-    /// The Raft leader moves away from the primary's host.
+    /// Raft leadership is transferred away from the primary's host.
     move_raft_leader_off_primary: LeadershipStaysOnPrimary,
-    /// A successful stop of PostgreSQL is remembered, even if PostgreSQL cannot be observed
-    /// afterwards.
+    /// The node remembers that it has stopped PostgreSQL, even if later observations fail.
     remember_stopped_postgres: ForgetStoppedPostgres,
-    /// Every PostgreSQL gets the cluster's parameters.
+    /// The cluster's parameters are applied on every server.
     apply_cluster_parameters: ForgetParameters,
-    /// An election follows when a primary is given up.
+    /// When an epoch ends, a new primary is elected.
     elect_successor: NeverElect,
     /// A standby reports its WAL position after it has disconnected, not before.
     report_after_detaching: ReportBeforeDetached,
-    /// A primary writes a checkpoint before a planned shutdown, while clients still write.
+    /// Before a planned shutdown, the primary runs a checkpoint while it is still accepting writes.
     checkpoint_before_shutdown: ShutDownWithoutCheckpoint,
     /// An election after a switchover in async mode waits for the old primary's WAL position, even
     /// if its shutdown was cut short.
     await_primary_of_switchover: ElectWithoutOldPrimary,
     /// A member whose configuration still names an upstream does not claim to be detached.
     clear_upstream_before_report: ReportWithUpstreamConfigured,
-    /// A change of `synchronous_standby_names` counts once commits really wait for the standbys.
+    /// A change to `synchronous_standby_names` is reported only once commits actually wait for the
+    /// new standbys.
     verify_sync_is_effective: TrustSyncSetting,
     /// The health check for load balancers reports a primary only while it has a lease.
     health_check_requires_lease: HealthCheckIgnoresLease,
-    /// A standby counts as a primary from the moment it is asked to promote.
+    /// A standby is treated as a primary from the moment its promotion is requested.
     pending_promotion_counts_as_primary: IgnorePendingPromotion,
-    /// Before a standby is promoted, it discards the history of timelines that it has no WAL of.
+    /// Before promotion, a standby discards the history files of timelines for which it has no WAL.
     promote_from_own_timeline: PromoteOnStaleHistory,
-    /// Before a standby follows the next primary, it discards the history of a timeline that lost
-    /// an election.
+    /// Before following a new primary, a standby discards the history file of an abandoned
+    /// timeline.
     discard_lost_timeline: WaitOnLostTimeline,
-    /// A WAL file of a new timeline that was received only in part is removed. PostgreSQL would
-    /// read it instead of the complete file of the previous timeline.
+    /// A partially received WAL segment of a new timeline is removed, because PostgreSQL would
+    /// prefer it to the complete segment from the previous timeline.
     remove_half_copied_wal: ReadHalfCopiedWal,
-    /// A primary that runs and cannot serve clients is replaced.
+    /// A primary that is running but cannot serve clients is replaced.
     replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
-    /// A primary that is out of disk space switches over to a standby that has room.
+    /// A primary that is out of disk space switches over to a standby that has free space.
     switch_over_from_full_disk: StayOnFullDisk,
-    /// R10: a lease and an open port are not enough for the verdict that clients can write.
+    /// R10: a lease and an open port are not sufficient evidence that clients can write.
     judge_writes_by_evidence: JudgeWritesByLease,
-    /// R10: a stream from a former primary that is now a standby is not a sign of a primary.
+    /// R10: streaming from a former primary that is now a standby is not evidence of a live
+    /// primary.
     ignore_stream_from_standby: TrustStreamFromStandby,
-    /// A standby whose WAL receiver waits for the replay removes what holds the replay up.
+    /// If stalled replay keeps a standby's WAL receiver from starting, the node unblocks replay.
     release_replay_for_receiver: WaitForHeldReplay,
-    /// A standby that is starting and waits for WAL of a former primary is restarted.
+    /// A standby that is stuck in startup, waiting for WAL from a former primary, is restarted.
     restart_standby_of_former_primary: WaitForFormerPrimary,
-    /// A standby that cannot be observed is stopped, so that its files show what is wrong.
+    /// A standby that cannot be observed is stopped, so that the problem can be diagnosed from its
+    /// files.
     stop_unobservable_standby: WaitForObservation,
-    /// L6: a primary that has crashed does not resume its epoch. It stands for election.
+    /// L6: a primary that has crashed must be re-elected rather than resume its epoch.
     elect_after_crash: ResumeAfterCrash,
     /// L6: an elected member is promoted only if it still has the WAL that it reported.
     promote_only_reported_wal: PromoteWithLessWal,
-    /// L6: a report counts in an election only if the member has the WAL that it was known to have.
+    /// L6: an election ignores the report of a member that has less WAL than was recorded for it.
     discount_member_that_went_back: CountMemberThatWentBack,
     /// L6: an election waits for all members, instead of relying on one that has restarted.
     election_wait_after_restart: ElectWithoutGathering,
-    /// I3: commits wait for at most one standby fewer per witness.
+    /// I3: the number of required confirmations is lowered by at most one per witness.
     spare_one_standby_per_witness: LowerKWithoutWitness,
-    /// Commits wait for fewer standbys while only a witness keeps the majority.
+    /// Commits wait for fewer standbys while the Raft majority depends on a witness.
     wait_for_fewer_after_site_loss: KeepKAfterSiteLoss,
-    /// I2: a recovery skips the epochs that only the lost members may have begun.
+    /// I2: a forced quorum skips any epochs that the lost members may have started.
     skip_epochs_of_lost_members: ForceQuorumWithoutEpochJump,
-    /// I1: a member that was declared lost stops when it reaches a remaining member.
+    /// I1: a member that was declared lost stops as soon as it contacts a surviving member.
     stop_when_declared_lost: IgnoreRecovery,
-    /// The first election after a recovery waits for all remaining members.
+    /// The first election after a forced quorum waits for all surviving members.
     await_all_after_forced_quorum: ElectBeforeAllRecovered,
-    /// That election chooses the most WAL, even if its member has failed lately.
+    /// The first election after a forced quorum chooses the member with the most WAL, even if that
+    /// member failed recently.
     rank_all_after_forced_quorum: PassOverAfterRecovery,
-    /// I1: after a restart of most voters, an election waits for members that may have recovered.
+    /// I1: after most voters have restarted, an election waits for the members on which
+    /// `force-quorum` may have been run.
     await_far_zone_after_restart: ElectWithoutFarZone,
-    /// L6: that wait lasts for as long as the crash recovery of a missing member advances.
+    /// L6: an election keeps waiting for a missing member as long as its crash recovery is making
+    /// progress.
     await_recovery: ElectDuringRecovery,
-    /// A promotion that makes progress has no time limit.
+    /// A promotion does not time out while it is making progress.
     await_advancing_promotion: GiveUpAdvancingPromotion,
-    /// Each promotion that was given up doubles the limit of the next one.
+    /// Each promotion that times out doubles the timeout for the next one.
     double_promotion_limit: KeepPromotionLimit,
-    /// A change of the voters does not count on a member that is silent.
+    /// A change of voters never makes the majority depend on an unresponsive member.
     keep_majority_when_voters_change: CountOnSilentVoter,
     /// A synchronous standby is removed only after commits have stopped depending on it.
     leave_sync_sets_before_removal: RemoveSyncStandbyAtOnce,
-    /// After an election, standbys with the tag `no_sync` confirm commits until others can.
+    /// After an election, standbys tagged `no_sync` confirm commits until other standbys are able
+    /// to.
     confirm_by_tagged_standbys_at_first: WaitForUntaggedStandby,
     /// I3: a standby re-links for an upgrade only if it has replayed the shutdown checkpoint.
     relink_only_with_checkpoint: RelinkWithoutCheckpoint,
-    /// I9: the new version is chosen only when standbys have it, too.
+    /// I9: an upgrade is committed only after enough standbys have been upgraded as well.
     upgrade_standbys_first: CommitUpgradeAlone,
-    /// I2: after an upgrade, a data directory of the old version has no WAL that counts.
+    /// I2: after an upgrade, a data directory of the old version does not report a WAL position.
     discount_former_version: ElectOldVersion,
-    /// I7: a member that uses the new version has deleted the old directory with the same files.
+    /// I7: before using the upgraded data directory, a member deletes the old one, which shares its
+    /// table files.
     use_one_linked_directory: ReviveLinkedDirectory,
-    /// I8: the Raft log gets nothing of the next level until the update is finished.
+    /// I8: features of the next format level stay out of the Raft log until the release is
+    /// finalized.
     use_level_only_after_finish: UseLevelBeforeFinish,
-    /// I8: a member accepts no Raft log of a level that its program does not read.
+    /// I8: a member rejects Raft entries of a format level that its binary does not support.
     refuse_later_level: AcceptLaterLevel,
-    /// A member that has refused entries of a later level refuses that leader's heartbeats, too.
+    /// A member that has rejected entries of a later level also rejects that leader's heartbeats.
     leave_leader_of_later_level: FollowLeaderOfLaterLevel,
-    /// I12: a router asks what a request has committed before it sends the request again.
+    /// I12: before retrying a request, a router checks whether the first attempt committed
+    /// anything.
     ask_what_was_committed: RepeatWithoutAsking,
-    /// I12: it asks only after a restart or a failover, when the old session has ended.
+    /// I12: a router moves a session only after a restart or failover, when the old backend is
+    /// known to be gone.
     move_only_to_another_start: MoveWithinOneStart,
-    /// I12: the rest of a lost transaction fails, also its `COMMIT`.
+    /// I12: all remaining statements of a lost transaction fail, including its `COMMIT`.
     fail_lost_transaction: ContinueLostTransaction,
     /// I12: no session survives a failover that may have lost its commits.
     close_sessions_after_loss: MoveAfterLoss,

@@ -1,6 +1,6 @@
-//! Durations and sizes, formatted for people.
+//! Human-readable formatting of durations and sizes.
 
-/// A duration for people: `40 ms`, `0.7 s`, `75 s`, `40 min`.
+/// Formats a duration in a suitable unit: `40 ms`, `0.7 s`, `75 s`, `40 min`.
 #[must_use]
 pub fn duration_text(ms: u64) -> String {
     match ms {
@@ -12,7 +12,7 @@ pub fn duration_text(ms: u64) -> String {
     }
 }
 
-/// A number of bytes for people: `980.0 GB`.
+/// Formats a size in a suitable unit, such as `980.0 GB`.
 #[must_use]
 pub fn bytes_text(bytes: u64) -> String {
     for (unit, size) in [("GB", 1 << 30), ("MB", 1 << 20), ("kB", 1 << 10)] {

@@ -1,9 +1,9 @@
-//! Who may do what.
+//! Authorization: which callers may make which requests.
 //!
-//! A [`Credential`] is what a caller has proven. [`ControlState::role_of`] is the only way from
-//! there to a role, and [`ClusterRequest::needs`] says which role a request needs. The node that
-//! receives an request checks both, and `apply` checks them again, with the grants as they are by
-//! then.
+//! A [`Credential`] is a caller's authenticated identity. [`ControlState::role_of`] maps it to a
+//! role, and [`ClusterRequest::needs`] gives the role that a request requires. The node that
+//! receives a request compares the two, and `apply` repeats the check in case the grants have
+//! changed in the meantime.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,12 +18,12 @@ use super::command::{ClusterRequest, MemberRequest};
 use super::refusal::{Refusal, refuse};
 use super::state::{ControlState, RequestOutcome};
 
-/// The name under which callers without any credential get a role.
+/// The grant name that applies to callers without credentials.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// The control state is copied for every change, so the grants have to stay few.
+/// The control state is copied on every change, so the number of grants is limited.
 const GRANTS_MAX: usize = 500;
-/// The longest DNS name.
+/// Maximum length of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
 
 /// What a caller may do. Each role includes those before it.
@@ -31,13 +31,13 @@ const NAME_BYTES_MAX: usize = 253;
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum AccessRole {
-    /// Ask the health checks.
+    /// May only call the health checks.
     None,
-    /// Read the pages and the metrics, without the values of parameters.
+    /// May read the status pages and metrics, but not parameter values.
     Viewer,
-    /// Switch over, fail over without losing data, pause, restart.
+    /// May switch over, fail over without data loss, pause and restart.
     Operator,
-    /// Change members, settings and rights; accept data loss; delete data.
+    /// May change members, settings and access, accept data loss, and delete data.
     Admin,
 }
 
@@ -65,45 +65,45 @@ pub struct InsufficientRole {
     credential: Credential,
 }
 
-/// The role of a name.
+/// A role granted to a certificate name or token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The role.
+    /// What the grantee may do.
     pub role: AccessRole,
-    /// The SHA-256 of the token, in hexadecimal; `None` if the name is that in a certificate.
+    /// The token's SHA-256 hash in hexadecimal; `None` if the grant is for a certificate.
     pub token_hash: Option<String>,
 }
 
-/// What a caller has proven.
+/// How a caller has authenticated.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum Credential {
-    /// Nothing.
+    /// An anonymous caller.
     #[display("a caller without credentials")]
     None,
-    /// A trusted CA has signed a certificate with this name.
+    /// A certificate with this name, signed by a trusted CA.
     #[display("certificate {_0}")]
     Certificate(String),
-    /// It has the token that was granted under this name.
+    /// The token that was granted under this name.
     #[display("token {_0}")]
     Token(String),
-    /// It has the token in the configuration of the node that it talks to.
+    /// The token configured locally on the node that received the request.
     #[display("the token of api.token_file")]
     TokenOfHost,
-    /// This role of the database may execute the SQL function that it has called.
+    /// A database role with permission to execute the SQL function that it called.
     #[display("database role {_0:?}")]
     DatabaseRole(String),
-    /// It is a node itself, which acts for this reason.
+    /// A node acting on its own behalf, for the given reason.
     Node(String),
 }
 
-/// Who gives a request. The node that receives the request fills this in.
+/// The originator of a request, as determined by the node that received it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Author {
-    /// What the caller has proven.
+    /// The caller's authenticated identity.
     pub credential: Credential,
-    /// Its IP address; `None` if it came through no network.
+    /// The caller's IP address, if the request came over the network.
     pub address: Option<String>,
-    /// The person that it claims to be, such as `alice@host`.
+    /// The unverified user name sent by the client, such as `alice@host`.
     pub claim: Option<String>,
 }
 
@@ -122,7 +122,7 @@ impl fmt::Display for Author {
 }
 
 impl MemberRequest {
-    /// The role that may request this.
+    /// The minimum role required for this request.
     #[must_use]
     pub fn needs(self) -> AccessRole {
         match self {
@@ -133,7 +133,7 @@ impl MemberRequest {
 }
 
 impl ClusterRequest {
-    /// The role that may give this request.
+    /// The minimum role required for this request.
     #[must_use]
     pub fn needs(&self) -> AccessRole {
         match self {
@@ -155,17 +155,19 @@ impl ClusterRequest {
             | Self::RecordStanza { .. }
             | Self::Grant { .. }
             | Self::Revoke { .. } => AccessRole::Admin,
-            // It has happened, also if the role was revoked since.
+            // The action has already happened, so record it even if the role has since been
+            // revoked.
             Self::RecordMemberRequest { .. } => AccessRole::None,
         }
     }
 }
 
 impl ControlState {
-    /// What a caller with this credential may do.
+    /// The effective role of a caller with this credential.
     ///
-    /// A member with data is an administrator: its host has the database, and may become primary.
-    /// So the last administrator cannot be revoked. A witness may only look.
+    /// Data members are always admins, because their hosts hold the database and may become
+    /// primary. This also means that revoking grants cannot lock out every admin. Witnesses are
+    /// only viewers.
     #[must_use]
     pub fn role_of(&self, credential: &Credential) -> AccessRole {
         let granted = |name: &str, is_token: bool| {
@@ -173,7 +175,8 @@ impl ControlState {
             grant.map_or(AccessRole::None, |grant| grant.role)
         };
         let own = match credential {
-            // People need the status of a node without a cluster. `api` shows them nothing else.
+            // Operators need to see the status of a node that has not joined a cluster yet. The API
+            // exposes nothing else in that state.
             _ if self.cluster.is_empty() => AccessRole::Viewer,
             Credential::None => AccessRole::None,
             Credential::Certificate(name) => match parse_member_name(name) {
@@ -190,7 +193,7 @@ impl ControlState {
         own.max(granted(ANONYMOUS, false))
     }
 
-    /// Refuses a caller that lacks the role `needed`.
+    /// Fails unless the caller has at least the `needed` role.
     pub fn require(
         &self,
         needed: AccessRole,
@@ -203,7 +206,8 @@ impl ControlState {
         Err(InsufficientRole { needed, actual, credential: credential.clone() })
     }
 
-    /// The grants of a new cluster. Monitoring for Patroni expects that everybody may look.
+    /// Sets up the initial grants. Anonymous callers are viewers by default, because monitoring
+    /// tools written for Patroni expect unauthenticated read access.
     pub(super) fn grant_first_roles(&mut self, restored: Option<BTreeMap<String, Grant>>) {
         let grant = |role| Grant { role, token_hash: None };
         let defaults = BTreeMap::from([

@@ -1,8 +1,9 @@
-//! What each command does to the control state.
+//! How each command changes the control state.
 //!
-//! [`ControlState::apply`] is deterministic: the same state and the same command give the same
-//! result on every member. It reads no clock and draws no random number. It is also a format:
-//! every release has to give the same result, apart from sentences for people (`release`).
+//! [`ControlState::apply`] is deterministic: it uses neither a clock nor random numbers, so the
+//! same state and command produce the same result on every member. Members may run different
+//! releases, so its behaviour is also part of the format. Only the wording of messages may differ
+//! between releases (see `release`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,12 +36,12 @@ pub enum Applied {
     /// The state has not changed.
     #[display("refused: {_0}")]
     Refused(Refusal),
-    /// The request was applied before, with this outcome.
+    /// The request is a duplicate of an earlier one, which had this outcome.
     #[display("received before, {_0}")]
     Repeated(RequestOutcome),
 }
 
-/// The content of [`Command::Elect`].
+/// The fields of [`Command::Elect`].
 struct ProposedElection<'a> {
     after: Epoch,
     primary: NodeId,
@@ -52,8 +53,8 @@ struct ProposedElection<'a> {
 }
 
 impl ControlState {
-    /// Applies an entry of the Raft log. I8: one version names one state. So the history is
-    /// shortened only together with a command that makes a new version.
+    /// Applies a Raft log entry. A version number must identify exactly one state (I8), so the
+    /// history is trimmed only if the command created a new version.
     pub fn apply_entry(&mut self, entry: &LogEntry, rules: Rules) -> Applied {
         let before = self.version;
         let applied = self.apply(&entry.command, entry.at, rules);
@@ -63,8 +64,8 @@ impl ControlState {
         applied
     }
 
-    /// Applies one command that was proposed at this time. A refused command changes nothing; only
-    /// an operator's request is recorded together with the refusal (I10).
+    /// Applies a command that was proposed at time `at`. A refused command leaves the state
+    /// unchanged, except that an operator's request is recorded along with its refusal (I10).
     pub fn apply(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         #[cfg(feature = "sim")]
         self.assert_consistent(rules);
@@ -156,8 +157,8 @@ impl ControlState {
         Applied::Done
     }
 
-    /// Creates the cluster. Only the first such command succeeds, so there is one cluster even if
-    /// several members propose it.
+    /// Creates the cluster. Several members may propose a bootstrap, but only the first one
+    /// succeeds.
     fn bootstrap(
         &mut self,
         cluster: &str,
@@ -190,8 +191,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Ends the current epoch. From here on no lease of this epoch is renewed (L2), and the next
-    /// election may begin.
+    /// Ends the current epoch. From now on the primary's lease is no longer renewed (L2), and the
+    /// next election can start.
     pub(super) fn end_epoch(
         &mut self,
         epoch: Epoch,
@@ -232,8 +233,9 @@ impl ControlState {
         Ok(())
     }
 
-    /// I2: the only place where an epoch begins. Epochs grow by one, a new one begins only after
-    /// the last one has ended, and each has exactly one elected primary.
+    /// Starts a new epoch. This is the only place where a primary is elected, which is what
+    /// guarantees I2: the previous epoch must have ended, the number is incremented, and the new
+    /// epoch gets exactly one primary.
     fn elect(&mut self, election: &ProposedElection<'_>, rules: Rules) -> Result<(), Refusal> {
         let &ProposedElection { after, primary, sync, sync_version, reports, proof, not_gathered } =
             election;
@@ -259,19 +261,20 @@ impl ControlState {
         if !forced {
             self.check_evidence(election, rules)?;
         } else if *proof == FencingProof::StandbysDetached {
-            // This proof holds only together with the evidence that is not checked here.
+            // Detached standbys fence the former primary only if enough of them have reported, and
+            // a forced election skips that check.
             return refuse("a failover with data loss accepted has to wait for the lease");
         }
         if forced || self.may_lose_commits(election) {
             self.last_lossy_epoch = epoch;
         }
         if forced {
-            // The operator accepted that this election loses WAL of the former primary.
+            // The operator has accepted that some of the former primary's WAL may be lost.
             self.recorded_position = None;
             self.known_wal.clear();
         }
-        // The new primary may fail before it is promoted. Then the next election is measured
-        // against the WAL that this member has (I4).
+        // If the new primary fails before it is promoted, the next election measures the loss
+        // against this member's WAL (I4).
         let wal_end = reports.get(&primary).copied().flatten();
         self.recorded_position = self.recorded_position.max(wal_end);
         self.drop_obsolete_sync_configs(sync);
@@ -292,8 +295,9 @@ impl ControlState {
         Ok(())
     }
 
-    /// Whether the former primary may have acknowledged a commit that the elected member lacks. Its
-    /// own report counts only in a switchover: after a crash, its disk may have lost writes.
+    /// Whether the former primary may have acknowledged a commit that the elected member does not
+    /// have. The former primary's own report is trusted only in a switchover, because its disk may
+    /// have lost writes in a crash.
     fn may_lose_commits(&self, election: &ProposedElection<'_>) -> bool {
         let end_of = |node| election.reports.get(&node).copied().flatten();
         let switchover = self.switchover.as_ref().filter(|it| it.kind == SwitchoverKind::Planned);
@@ -303,12 +307,12 @@ impl ControlState {
         self.has_had_primary() && !self.sync.relies_on_standbys() && !has_all
     }
 
-    /// I1, I3, I4: the former primary is fenced, and the elected member has every commit that
-    /// standbys had to confirm and at least as much WAL as every other candidate that reported.
+    /// Checks that the former primary is fenced (I1), that the elected member has every
+    /// synchronously replicated commit (I3), and that no other candidate reported more WAL (I4).
     ///
-    /// The Raft leader checked this before it proposed the election, but the synchronous standbys
-    /// and the members may have changed since. It alone can check the lease (L4) and the lag, for
-    /// which a clock and earlier reports are needed.
+    /// The Raft leader checked all this before proposing the election, but the members or the
+    /// synchronous standbys may have changed since. Lease expiry (L4) and lag cannot be rechecked
+    /// here, because they depend on the leader's clock and on earlier reports.
     fn check_evidence(&self, election: &ProposedElection<'_>, rules: Rules) -> Result<(), Refusal> {
         let &ProposedElection { primary, reports, proof, .. } = election;
         if !self.has_had_primary() {
@@ -335,8 +339,9 @@ impl ControlState {
         }
     }
 
-    /// I3: commits wait for as many standbys as the mode requires, and only for members that may
-    /// become primary: a commit that others alone have confirmed would be lost by a failover.
+    /// Checks that commits will wait for as many standbys as the mode requires (I3). All of the
+    /// standbys must be electable, because a failover would lose a commit that was confirmed only
+    /// by members that cannot become primary.
     fn check_sync(
         &self,
         sync: &SyncStandbys,
@@ -370,8 +375,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Records the timeline that the elected primary has created. Standbys compare themselves with
-    /// it, so that they all follow the same timeline (I2).
+    /// Records the timeline created by the elected primary. Standbys compare their own history with
+    /// this record, which ensures that they all follow the same timeline (I2).
     fn promoted(
         &mut self,
         epoch: Epoch,
@@ -395,8 +400,8 @@ impl ControlState {
                 origin.timeline.0, origin.epoch.0, epoch.0
             ));
         }
-        // The data directory of an earlier cluster has epochs that this cluster has not reached
-        // yet.
+        // A data directory left over from an earlier cluster can contain epochs that this cluster
+        // has not reached yet.
         if let Some(later) = history.iter().find(|earlier| earlier.epoch > epoch) {
             return refuse(format!(
                 "its history has timeline {} of epoch {}, which is later than epoch {}",
@@ -407,12 +412,14 @@ impl ControlState {
             return refuse(format!("the promotion in epoch {} is recorded already", epoch.0));
         }
         let is_adopted = self.system_id.is_some() && !self.has_had_primary();
-        // In quorum-sync mode no client connects before the standbys have it, as after `initdb`.
+        // Other members may be missing part of an adopted database, so they have to catch up first.
+        // This is unnecessary in quorum-sync mode, where clients are not admitted until the
+        // standbys have the data, just as after `initdb`.
         if (is_adopted && self.settings.mode == Mode::Async) || self.quorum_sync_after_copy {
-            // No other member is known to have everything that the existing database has.
             self.joining = self.data_members().collect();
         }
-        // Members that have more WAL than the new primary had are rewound now.
+        // Members that are ahead of the new primary are about to be rewound. Lower their recorded
+        // positions, so that the rewind is not mistaken for lost writes (L6).
         let common = self.elected.wal_end.unwrap_or_default();
         self.known_wal.values_mut().for_each(|known| *known = common.min(*known));
         self.system_id = Some(system_id);
@@ -432,8 +439,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Starts a change of the synchronous standbys. The earlier sets stay recorded until
-    /// `settle_sync`, so that an election in between considers both (I3).
+    /// Starts a change of synchronous standbys. The earlier sets are kept until `settle_sync`, so
+    /// that an election during the change has to satisfy all of them (I3).
     fn propose_sync(
         &mut self,
         epoch: Epoch,
@@ -459,8 +466,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Drops every set but the target. The Raft leader proposes this once the standbys of the
-    /// target have all WAL that was acknowledged under the earlier sets (I3).
+    /// Drops every set except the target. The Raft leader proposes this once the target's standbys
+    /// have all the WAL that was acknowledged under the earlier sets (I3).
     fn settle_sync(&mut self, epoch: Epoch, version: u64) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if version != self.sync.version {
@@ -475,16 +482,15 @@ impl ControlState {
         Ok(())
     }
 
-    /// I3: before an election, drops the recorded sets that later elections need not consider.
-    /// `next` is the set of the new epoch.
+    /// Drops the recorded sets that future elections no longer need to satisfy (I3). `next` is the
+    /// set for the epoch that is about to start.
     ///
-    /// * A set with confirmations is needed if the primary of its epoch was promoted. Otherwise no
-    ///   standby confirmed anything under it, because standbys connect to a primary only after its
-    ///   promotion is recorded.
-    /// * An asynchronous set is needed if `next` waits for standbys. The primary of its epoch may
-    ///   have acknowledged commits alone, even before its promotion was recorded, and the standbys
-    ///   of `next` may lack them until the change is settled. If `next` is asynchronous as well,
-    ///   `next` itself records that standbys may lack commits.
+    /// * A synchronous set is kept only if the promotion of its primary was recorded. Otherwise no
+    ///   client's commit was confirmed under that set.
+    /// * An asynchronous set is kept only if `next` is synchronous. Its primary may have
+    ///   acknowledged commits on its own, even before the promotion was recorded, and the standbys
+    ///   in `next` may be missing those commits until the change is settled. If `next` is also
+    ///   asynchronous, it already records that standbys may be missing commits.
     fn drop_obsolete_sync_configs(&mut self, next: &SyncStandbys) {
         let timelines = &self.timelines;
         self.sync.configs.retain(|old| {
@@ -503,8 +509,8 @@ impl ControlState {
         self.sync.target_since = self.version + 1; // The version after this command.
     }
 
-    /// Records how much WAL the primary has written, for the limit on loss (I4). The position only
-    /// grows, so a delayed command changes nothing.
+    /// Records how much WAL the primary has written, so that a failover can bound its data loss
+    /// (I4). The position never moves backwards, which makes a delayed command harmless.
     fn note_primary_position(
         &mut self,
         epoch: Epoch,
@@ -517,8 +523,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// L6: records WAL that members have. A position only grows, also for a member that has gone
-    /// back: it counts again when it has caught up.
+    /// Records how much WAL each member has (L6). A position is not lowered when a member loses
+    /// WAL, so that member's reports are disregarded until it has caught up again.
     fn note_known_wal(
         &mut self,
         epoch: Epoch,
@@ -532,8 +538,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// The elected primary, if `epoch` is the current one and has not ended. Commands that were
-    /// made for an earlier epoch are refused here.
+    /// Returns the elected primary if `epoch` is current and has not ended. This is how stale
+    /// commands from earlier epochs are refused.
     pub(super) fn require_current_epoch(&self, epoch: Epoch) -> Result<NodeId, Refusal> {
         if epoch != self.elected.epoch {
             return refuse(not_current(epoch, self.elected.epoch));

@@ -1,4 +1,4 @@
-//! The settings `backup.*`: where pgBackRest keeps backups and WAL, and when a backup is due.
+//! The `backup.*` settings: where pgBackRest stores backups and WAL, and when backups are due.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,14 @@ use super::parameters::{ParameterError, check_value};
 use super::refusal::{Refusal, refuse};
 use super::state::{ControlState, RequestOutcome};
 
-/// The stanza follows, and each host adds the path of its own configuration file.
+/// The stanza name is appended to this prefix, and each host adds the path of its own configuration
+/// file.
 const ARCHIVE_COMMAND: &str = "exec pgbackrest archive-push %p --stanza=";
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 
-/// Options of pgBackRest that apply to its repository. None of them runs a program.
+/// The supported pgBackRest repository options. None of them can execute a command.
 const OF_REPOSITORY: [&str; 22] = [
     "azure_account",
     "azure_endpoint",
@@ -41,9 +42,9 @@ const OF_REPOSITORY: [&str; 22] = [
     "storage_ca_file",
     "storage_port",
 ];
-/// Its other options.
+/// The supported pgBackRest options that are not specific to a repository.
 const GENERAL: [&str; 4] = ["archive_async", "compress_level", "compress_type", "process_max"];
-/// The settings that are not pgBackRest's.
+/// Settings that are interpreted by `pg_replica` rather than passed through to pgBackRest.
 const OWN: [&str; 4] = ["repository", "schedule", "full_every_days", "keep_days"];
 
 /// Why a `backup.*` setting is invalid. The messages never quote a value, which could be a secret.
@@ -71,12 +72,12 @@ fn setting_names() -> String {
     OWN.iter().chain(&GENERAL).chain(&OF_REPOSITORY).join(", ")
 }
 
-/// What the settings `backup.*` mean.
+/// The parsed and validated `backup.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupPlan {
-    /// For pgBackRest's configuration file.
+    /// Options for pgBackRest's configuration file.
     pub options: BTreeMap<String, String>,
-    /// When a backup is due each day, in minutes after midnight in UTC.
+    /// The daily backup times, in minutes after midnight UTC.
     minutes: Vec<u64>,
     full_every_days: u64,
     keep_days: u64,
@@ -88,14 +89,15 @@ pub fn is_backup_secret(name: &str) -> bool {
     ["_key", "_secret", "_token", "_pass"].iter().any(|ending| name.ends_with(ending))
 }
 
-/// Whether this setting only says when backups are made or expired. Changing it needs no access to
-/// the repository, which may be full.
+/// Whether this setting only controls when backups are taken or expired. Such a setting can be
+/// changed without accessing the repository, which may be full.
 #[must_use]
 pub fn is_backup_schedule(name: &str) -> bool {
     OWN.contains(&name) && name != "repository"
 }
 
-/// Describes the protection that is lost if the backup settings `present` become `next`.
+/// Describes the protection that would be lost by changing the backup settings from `present` to
+/// `next`.
 #[must_use]
 pub fn lost_backup_protection(
     present: &BTreeMap<String, String>,
@@ -112,7 +114,7 @@ pub fn lost_backup_protection(
     }
 }
 
-/// Whether this parameter is the `archive_command` that follows from `backup.repository`.
+/// Whether this parameter is the `archive_command` generated for `backup.repository`.
 #[must_use]
 pub fn is_own_archive_command(name: &str, value: &str) -> bool {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
@@ -120,7 +122,7 @@ pub fn is_own_archive_command(name: &str, value: &str) -> bool {
     name == "archive_command" && stanza.is_some_and(|stanza| stanza.chars().all(is_plain))
 }
 
-/// Adds the parameters with which PostgreSQL archives to this stanza.
+/// Adds the parameters that make PostgreSQL archive to this stanza.
 pub(super) fn archive_to(stanza: &str, parameters: &mut BTreeMap<String, String>) {
     parameters.insert("archive_mode".into(), "on".into());
     parameters.insert("archive_command".into(), format!("{ARCHIVE_COMMAND}{stanza}"));
@@ -128,7 +130,7 @@ pub(super) fn archive_to(stanza: &str, parameters: &mut BTreeMap<String, String>
 }
 
 impl BackupPlan {
-    /// `None` if the settings name no repository. An error quotes no value.
+    /// Parses the settings. Returns `None` if no repository is configured.
     pub fn read(settings: &BTreeMap<String, String>) -> Result<Option<Self>, BackupSettingError> {
         let mut options = BTreeMap::new();
         for (name, value) in settings {
@@ -157,15 +159,15 @@ impl BackupPlan {
         Ok(Some(Self { options, minutes, full_every_days, keep_days }))
     }
 
-    /// Whether a time of the schedule has passed since the `last` backup ended. If that is in the
-    /// future, a clock was wrong, and the schedule must not wait for it.
+    /// Whether a scheduled time has passed since the `last` backup finished. If `last` is in the
+    /// future, a clock was wrong, and backups must not be suspended until then.
     #[must_use]
     pub fn is_due(&self, last: UnixTime, now: UnixTime) -> bool {
         let day = |at: UnixTime, minute: u64| at.0.saturating_sub(minute * MINUTE_MS) / DAY_MS;
         self.minutes.iter().any(|minute| day(last, *minute) != day(now, *minute))
     }
 
-    /// Whether a backup has to be a full one, if the `last` full one began then.
+    /// Whether the next backup must be a full backup, given the start time of the `last` one.
     #[must_use]
     pub fn is_full_due(&self, last: UnixTime, now: UnixTime) -> bool {
         now.0 / DAY_MS >= last.0 / DAY_MS + self.full_every_days
@@ -179,8 +181,8 @@ impl BackupPlan {
 }
 
 impl ControlState {
-    /// Begins a new *stanza*, pgBackRest's name for a part of a repository. So no two clusters
-    /// write to the same files, and no archive lacks the time in which backups were off.
+    /// Switches to a new pgBackRest stanza. A fresh name ensures that two clusters never write to
+    /// the same files, and that an archive has no gap for a period in which backups were disabled.
     pub(super) fn begin_backup_stanza(&mut self) {
         let number = self.id.0.wrapping_add(self.settings.version) & 0xffff_ffff;
         let is_on = self.settings.backup.contains_key("repository");
@@ -196,8 +198,8 @@ impl ControlState {
         Ok(RequestOutcome::Done(String::new()))
     }
 
-    /// Tells the operator what to do about a member that has left: every member, even a witness,
-    /// keeps the settings on its disk. Empty if the backup settings contain no secret.
+    /// A warning to append when a member is removed, because every member, even a witness, stores
+    /// the settings on its disk. Empty if the backup settings contain no secrets.
     pub(super) fn exposed_backup_secrets(&self) -> String {
         let secrets = self.settings.backup.keys().filter(|name| is_backup_secret(name));
         let secrets = secrets.map(|name| format!("backup.{name}")).join(", ");
@@ -228,7 +230,7 @@ fn minute_of_day(text: &str) -> Option<u64> {
     (hour < 24 && minute < 60).then(|| hour * 60 + minute)
 }
 
-/// The options that say where the repository is.
+/// Translates a repository path or URL into pgBackRest options.
 fn location(repository: &str) -> Option<Vec<(String, String)>> {
     let (kind, rest) = repository.split_once("://").unwrap_or(("posix", repository));
     let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));

@@ -1,7 +1,7 @@
-//! The commands that change the control state, and the operators' requests.
+//! The commands that change the control state, including operator requests.
 //!
-//! Each command names the epoch, version or request for which it was made; `apply` refuses it if
-//! the state has changed since.
+//! Each command carries the epoch, version or request ID that it was proposed for, so that `apply`
+//! can refuse a command that has become stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,32 +23,34 @@ use super::switchover::{to_member, with_data_loss};
 use super::upgrade::{UpgradePlan, UpgradeStep};
 use super::zones::{cascades_sentence, zone_sentence};
 
-/// Why an epoch ended. The name of the variant is a label of a metric.
+/// Why an epoch ended. The variant names are used as metric labels.
 #[derive(Clone, Debug, PartialEq, Eq, Display, IntoStaticStr, Serialize, Deserialize)]
 #[strum(serialize_all = "snake_case")]
 pub enum EndReason {
-    /// The primary's node was silent for too long. In addition no standby could reach its
-    /// PostgreSQL, or its lease had certainly expired.
+    /// The primary's node stopped reporting, and either no standby could reach its PostgreSQL or
+    /// its lease had definitely expired.
     #[display("the primary stopped responding")]
     Silent,
-    /// The primary's requests arrive, but it does not receive the renewals of its lease.
+    /// The primary's heartbeats were arriving, but the responses that renew its lease were being
+    /// lost.
     #[display("the primary could not renew its lease")]
     CannotRenew,
     /// The elected member was not promoted in time.
     #[display("the elected primary was not promoted in time")]
     NotPromoted,
-    /// PostgreSQL stopped on the primary. It restarts as a standby, and the election waits for it.
+    /// PostgreSQL exited on the primary. The server is restarted as a standby, and the election
+    /// waits for its report.
     #[display("PostgreSQL stopped on the primary")]
     PostgresStopped,
     /// PostgreSQL failed on the primary and could not be restarted in time.
     #[display("PostgreSQL failed on the primary: {_0}")]
     PostgresFailed(String),
-    /// PostgreSQL ran on the primary, but clients could not connect or commit.
+    /// PostgreSQL was running on the primary, but clients could not connect or commit.
     #[display("the primary could not serve clients: {why}")]
     CannotServe {
-        /// The evidence.
+        /// The symptom that was observed.
         why: String,
-        /// How many epochs in a row have ended like this, this one included.
+        /// Number of consecutive epochs that have ended this way, including this one.
         in_a_row: u32,
     },
     /// An operator has declared a majority of the members lost.
@@ -62,43 +64,43 @@ pub enum EndReason {
 /// Why the former primary cannot acknowledge any more commits. An election needs one of these (I1).
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum FencingProof {
-    /// L5: so many synchronous standbys have disconnected from the former primary that it cannot
-    /// get the confirmations that a commit needs. This proof needs no clock.
+    /// L5: enough synchronous standbys have detached that the former primary can no longer collect
+    /// the confirmations for a commit. This proof does not depend on clocks.
     #[display(
         "the former primary cannot acknowledge commits, because its synchronous standbys no longer \
          follow it"
     )]
     StandbysDetached,
-    /// L4: its lease is over, as far as the Raft leader that proposes the election can tell. Voters
-    /// that have promised a longer lease delay the election until it is over.
+    /// L4: every lease granted by a Raft leader has expired. Voters that have promised a longer
+    /// lease delay the election until that lease has expired as well.
     #[display("the lease of the former primary has expired")]
     LeaseExpired,
-    /// Its own node has reported that PostgreSQL does not run as a primary any more.
+    /// The former primary's node has reported that PostgreSQL is no longer running as a primary.
     #[display("the former primary has stopped")]
     PrimaryStopped,
 }
 
-/// What an operator may request for the PostgreSQL of one member.
+/// An operator request that concerns a single member's PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[display(rename_all = "lowercase")]
 pub enum MemberRequest {
-    /// Restart it.
+    /// Restart the server.
     Restart,
-    /// Reload its configuration.
+    /// Reload the server's configuration.
     Reload,
-    /// Replace its data directory by a base backup of the primary.
+    /// Replace the data directory with a base backup of the primary.
     Reinitialise,
-    /// Delete the data directories and WAL that were retained.
+    /// Delete retained data directories and WAL.
     Purge,
-    /// Make a backup now. Only the primary does that.
+    /// Take a backup now. Only the primary accepts this request.
     Backup,
-    /// The same, and copy all files.
+    /// Take a full backup now.
     #[display("full backup")]
     FullBackup,
 }
 
-/// What an operator may request.
+/// An operator request that is replicated through Raft.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum ClusterRequest {
     /// Shut the primary down cleanly and promote another member, without losing a commit.
@@ -115,10 +117,10 @@ pub enum ClusterRequest {
         /// Whether commits that the new primary does not have may be lost.
         accept_data_loss: bool,
     },
-    /// Turn automatic failover off.
+    /// Disable automatic failover.
     #[display("pause automatic failover")]
     Pause,
-    /// Turn automatic failover on again.
+    /// Re-enable automatic failover.
     #[display("resume automatic failover")]
     Resume,
     /// Change settings.
@@ -127,78 +129,79 @@ pub enum ClusterRequest {
     /// Add a member.
     #[display("add {} {node} at {}", member.kind.noun(), member.address)]
     AddMember {
-        /// Its number.
+        /// An ID that the cluster has never used.
         node: NodeId,
-        /// Its kind, addresses and tags.
+        /// The new member's kind, addresses and tags.
         member: Member,
     },
-    /// Remove a member. Its number is never used again.
+    /// Remove a member. Its ID is never reused.
     #[display("remove member {node}")]
     RemoveMember {
-        /// Its number.
+        /// The member to remove.
         node: NodeId,
     },
-    /// Switch over at a set time. Replaces the last such request.
+    /// Schedule a switchover, replacing any that is already scheduled.
     #[display("switchover{} at {at}", to_member(*to))]
     ScheduleSwitchover {
-        /// When.
+        /// When the switchover should start.
         at: UnixTime,
-        /// The member that has to be the primary then; `None` means any.
+        /// If set, switch over only if this member is still the primary.
         from: Option<NodeId>,
         /// The new primary; `None` means the most advanced standby.
         to: Option<NodeId>,
     },
-    /// Forget the scheduled switchover.
+    /// Cancel the scheduled switchover.
     #[display("cancel the scheduled switchover")]
     CancelSwitchover {
-        /// The ID of the request that scheduled it; `None` means any.
+        /// If set, cancel only the switchover scheduled by this request.
         scheduled: Option<CommandId>,
     },
-    /// Begin the scheduled switchover, because it is due. The Raft leader's node gives this
-    /// request.
+    /// Start the scheduled switchover. The Raft leader submits this request when the switchover is
+    /// due.
     #[display("begin the switchover that request {} scheduled", scheduled.0)]
     BeginScheduledSwitchover {
-        /// The ID of the request that scheduled it.
+        /// The request that scheduled the switchover.
         scheduled: CommandId,
     },
-    /// Change a member's addresses or tags. What is `None` stays as it is.
+    /// Change a member's name, addresses or tags.
     #[display("change {node}: {change}")]
     ChangeMember {
-        /// Its number.
+        /// The member to change.
         node: NodeId,
-        /// The changes.
+        /// The new values.
         change: MemberChange,
     },
-    /// Give a role to a certificate, a token or everybody. It replaces an earlier role.
+    /// Grant a role to a certificate, a token or anonymous callers, replacing any previous role.
     #[display("grant the role {} to {}", grant.role, name.escape_debug())]
     Grant {
-        /// Its name.
+        /// The certificate name, the token name, or `anonymous`.
         name: String,
-        /// The role.
+        /// The role and, for a token, its hash.
         grant: Grant,
     },
-    /// Take that role away.
+    /// Revoke a grant.
     #[display("revoke the role of {}", name.escape_debug())]
     Revoke {
-        /// The name that was given the role.
+        /// The name that the role was granted to.
         name: String,
     },
-    /// Change to another major version of PostgreSQL.
+    /// Upgrade to a new major version of PostgreSQL.
     Upgrade(UpgradePlan),
-    /// End the upgrade in progress, and keep the old version.
+    /// Abort the upgrade in progress and keep the old version.
     #[display("cancel the upgrade")]
     CancelUpgrade,
-    /// Raise the level to that of the release that all members run.
+    /// Raise the format level to that of the release that all members are running.
     #[display("finish the update")]
     FinalizeRelease,
-    /// Record a request that went to one member directly, because it must work without Raft.
+    /// Add a [`MemberRequest`] to the history. Such requests are sent directly to the member,
+    /// because they must work without Raft.
     #[display("{request} {node}")]
     RecordMemberRequest {
-        /// The member.
+        /// The member that received the request.
         node: NodeId,
-        /// What it was asked to do.
+        /// What the member was asked to do.
         request: MemberRequest,
-        /// Its answer.
+        /// The member's response.
         outcome: RequestOutcome,
     },
     /// Record that the primary has created the cluster's stanza in the backup repository.
@@ -209,27 +212,27 @@ pub enum ClusterRequest {
     },
 }
 
-/// A change of a member's addresses and tags.
+/// A change to a member's name, addresses or tags. Fields that are `None` are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberChange {
-    /// Its new name.
+    /// See [`Member::name`].
     pub name: Option<String>,
-    /// The new address of its node.
+    /// See [`Member::address`].
     pub address: Option<String>,
-    /// The new address of its PostgreSQL.
+    /// See [`Member::postgres`].
     pub postgres: Option<String>,
-    /// Its new priority.
+    /// See [`Member::priority`].
     pub priority: Option<u32>,
-    /// Whether the member must not be elected any more.
+    /// Whether to exclude the member from elections.
     pub no_failover: Option<bool>,
-    /// Whether load balancers are to send no queries to it.
+    /// Whether load balancers should avoid the member.
     pub no_load_balance: Option<bool>,
-    /// Whether commits are not to wait for it.
+    /// Whether to avoid using the member as a synchronous standby.
     pub no_sync: Option<bool>,
-    /// Whether it is not to vote.
+    /// Whether to exclude the member from the Raft voters.
     pub no_vote: Option<bool>,
-    /// For how long it is to delay its replay.
+    /// The member's replay delay.
     pub delay_seconds: Option<u32>,
 }
 
@@ -252,49 +255,49 @@ impl fmt::Display for MemberChange {
     }
 }
 
-/// An entry of the Raft log.
+/// A change to the control state, replicated through the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum Command {
-    /// The first command of a cluster.
+    /// Creates the cluster. This is always the first command.
     #[display("cluster {cluster} bootstrapped with {}{}", list(members.keys()), adopted(*adopts))]
     Bootstrap {
         /// The cluster's name.
         cluster: String,
-        /// Its first members.
+        /// The initial members.
         members: BTreeMap<NodeId, Member>,
-        /// Its first settings.
+        /// The initial settings.
         settings: Settings,
-        /// The existing database on which the cluster is built; `None` for a new database.
+        /// The existing database to adopt; `None` to create a new one.
         adopts: Option<SystemId>,
-        /// Whether quorum-sync holds from the start for an existing database, too. Clients then
-        /// wait for its first copy. Otherwise the mode is async until then.
+        /// Whether an adopted database starts in quorum-sync mode, which makes clients wait for the
+        /// first standby. Otherwise the cluster runs in async mode until a standby has caught up.
         waits_for_first_standby: bool,
-        /// The rights of a restored cluster; `None` for those of a new one.
+        /// The grants of a restored cluster; `None` to use the defaults.
         grants: Option<BTreeMap<String, Grant>>,
         /// The members that a restored cluster had removed. Their certificates may still be valid.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         removed_members: BTreeSet<NodeId>,
-        /// The oldest release among its members.
+        /// The oldest release among the initial members.
         release: Release,
     },
-    /// The Raft leader gives the primary up. From here on, its lease is not renewed (L2).
+    /// The Raft leader deposes the primary, whose lease is no longer renewed from this point (L2).
     #[display("epoch {} ended: {why}", epoch.0)]
     EndEpoch {
-        /// The epoch that ends.
+        /// The epoch to end.
         epoch: Epoch,
-        /// Why.
+        /// The reason, which is recorded in the history.
         why: EndReason,
-        /// For how long the primary has not been heard.
+        /// Time since the last contact with the primary.
         down_ms: u64,
     },
     /// The primary's own node ends the epoch, after its PostgreSQL has stopped.
     #[display("the primary of epoch {} stepped down: {why}", epoch.0)]
     StepDown {
-        /// The epoch that ends.
+        /// The epoch to end.
         epoch: Epoch,
-        /// Why.
+        /// The reason, which is recorded in the history.
         why: EndReason,
-        /// For how long PostgreSQL has been down.
+        /// How long PostgreSQL has been down.
         down_ms: u64,
     },
     /// Elects the primary of the next epoch.
@@ -305,7 +308,7 @@ pub enum Command {
         awaited_standbys(sync)
     )]
     Elect {
-        /// The epoch that ended; the new one follows it.
+        /// The epoch that has just ended.
         after: Epoch,
         /// The elected member.
         primary: NodeId,
@@ -314,27 +317,27 @@ pub enum Command {
         /// The version of [`ControlState::sync`](super::ControlState::sync) against which the
         /// reports were checked.
         sync_version: u64,
-        /// The members that reported after they had stopped receiving WAL, each with the end of its
-        /// WAL on disk; `None` for a member without data.
+        /// The WAL position that each member reported after detaching; `None` for a member without
+        /// data.
         reports: BTreeMap<NodeId, Option<WalPosition>>,
         /// Why the former primary cannot acknowledge any more commits.
         proof: FencingProof,
-        /// L6: the members for which the election has waited too long. Only their reports could
-        /// have shown that no disk has lost its last commits.
+        /// L6: the members that did not report before the election's wait timed out. Without their
+        /// reports, the election cannot rule out that a disk lost its most recent commits.
         not_gathered: BTreeSet<NodeId>,
     },
     /// The elected member was promoted.
     #[display("the primary of epoch {} was promoted{}", epoch.0, new_timeline(history))]
     Promoted {
-        /// Its epoch.
+        /// The epoch in which the member was elected.
         epoch: Epoch,
         /// PostgreSQL's system identifier.
         system_id: SystemId,
-        /// Its complete timeline history, the new timeline last.
+        /// The primary's complete timeline history, ending with the new timeline.
         history: Vec<TimelineOrigin>,
     },
-    /// Starts a change of the synchronous standbys. Until it is settled, an election has to satisfy
-    /// the old and the new set.
+    /// Starts a change of synchronous standbys. Until the change is settled, an election must
+    /// satisfy both the old and the new set.
     #[display("commits of epoch {} are to wait for {}", epoch.0, awaited_standbys(target))]
     ProposeSync {
         /// The epoch of the primary.
@@ -344,50 +347,50 @@ pub enum Command {
         /// The new set.
         target: SyncStandbys,
     },
-    /// Ends a change of the synchronous standbys: those of the target have every acknowledged
+    /// Completes a change of synchronous standbys. The target set now has every acknowledged
     /// commit, so the earlier sets are dropped.
     #[display("change {version} of the synchronous standbys settled in epoch {}", epoch.0)]
     SettleSync {
         /// The epoch of the primary.
         epoch: Epoch,
-        /// The version of the synchronous standbys for which this was shown.
+        /// The version of the synchronous standbys that the Raft leader verified.
         version: u64,
     },
-    /// A new data member has almost caught up with the primary. From here on commits may wait for
-    /// it.
+    /// A new data member has nearly caught up with the primary, and can now become a synchronous
+    /// standby.
     #[display("{node} has caught up with the primary of epoch {}", epoch.0)]
     Join {
-        /// The epoch of the primary from which it receives WAL.
+        /// The epoch of the primary that the member is streaming from.
         epoch: Epoch,
         /// The new member.
         node: NodeId,
     },
-    /// A member does not answer at its recorded address, and another member has found it elsewhere.
+    /// A member is unreachable at its recorded address, but has been found at a new one.
     #[display("{node} has moved from {from} to {address}")]
     MemberMoved {
         /// The member that has moved.
         node: NodeId,
-        /// The recorded address of its node.
+        /// The previously recorded peer address.
         from: String,
-        /// The new address of its node.
+        /// The new peer address.
         address: String,
-        /// The new address of its PostgreSQL; empty for a witness.
+        /// The new PostgreSQL address; empty for a witness.
         postgres: String,
     },
     /// Records the zone that a member's node has reported.
     #[display("{}", zone_sentence(*node, zone.as_deref()))]
     NoteZone {
-        /// The member.
+        /// The reporting member.
         node: NodeId,
-        /// Its zone.
+        /// The zone in the member's configuration, if any.
         zone: Option<String>,
     },
-    /// Says which members stream from a standby instead of the primary.
+    /// Sets which members stream from a standby instead of the primary.
     #[display("{}", cascades_sentence(cascades))]
     SetCascades {
         /// The epoch of the primary.
         epoch: Epoch,
-        /// Each such member, and that standby.
+        /// Maps each downstream member to its upstream standby.
         cascades: BTreeMap<NodeId, NodeId>,
     },
     /// Records a recent WAL position of the primary.
@@ -395,92 +398,92 @@ pub enum Command {
     NotePrimaryPosition {
         /// The epoch of the primary.
         epoch: Epoch,
-        /// The end of its WAL on disk.
+        /// The primary's flush position.
         position: WalPosition,
     },
-    /// Records WAL that members have on their disks.
+    /// Records how much WAL the members have on disk, so that lost writes can be detected (L6).
     #[display("members have WAL: {}", wal_ends(known))]
     NoteKnownWal {
-        /// The epoch of the primary that wrote it.
+        /// The epoch of the primary that wrote the WAL.
         epoch: Epoch,
-        /// For each member, the end of a record that it has.
+        /// For each member, the end of a WAL record that it has flushed.
         known: BTreeMap<NodeId, WalPosition>,
     },
-    /// Clients cannot commit, although the epoch goes on.
+    /// Records that clients cannot commit, even though the epoch has not ended.
     #[display("clients cannot write in epoch {}: {why}", epoch.0)]
     WritesStopped {
         /// The epoch of the primary.
         epoch: Epoch,
-        /// Why.
+        /// The cause of the outage.
         why: String,
-        /// For how long they have not been able to.
+        /// How long ago writes stopped.
         down_ms: u64,
     },
-    /// Clients can commit.
+    /// Records that clients can commit.
     #[display("clients can write in epoch {}", epoch.0)]
     WritesResumed {
         /// The epoch of the primary.
         epoch: Epoch,
-        /// For how long they have been able to.
+        /// How long ago writes resumed.
         up_ms: u64,
         /// If the outage began with a switchover, the voters that have been down since then.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         absent: BTreeSet<NodeId>,
     },
-    /// A primary that was cut off is back, and has committed for longer than the others knew.
+    /// Corrects the start of an outage after a partitioned primary has come back and reported that
+    /// it kept committing after its last heartbeat.
     #[display("the primary of epoch {} committed after its last report", epoch.0)]
     CorrectOutage {
-        /// The epoch of that primary.
+        /// The former primary's epoch.
         epoch: Epoch,
-        /// The time since its last commit.
+        /// Time since the former primary's last commit.
         ago_ms: u64,
     },
-    /// Carries out an operator's request.
+    /// Executes an operator's request.
     #[display("request {}: {request}", id.0)]
     Operate {
-        /// The ID that the sender gave to the request. A repetition has the same ID; later requests
-        /// have higher ones.
+        /// The client-assigned ID. A retry reuses the ID, and later requests have higher IDs.
         id: CommandId,
-        /// The request.
+        /// What the operator asked for.
         request: ClusterRequest,
-        /// Who gave it; `None` if that is not known.
+        /// Who made the request, if known.
         by: Option<Author>,
     },
-    /// Gives up a switchover or failover that did not finish in time.
+    /// Abandons a switchover or failover that has timed out.
     #[display("request {} ended: {outcome}", id.0)]
     EndSwitchover {
         /// The ID of the request.
         id: CommandId,
-        /// How it ended.
+        /// The outcome to report to the operator.
         outcome: RequestOutcome,
     },
-    /// An upgrade goes on to its next step.
+    /// Moves an upgrade to its next step.
     #[display("upgrade, {step}")]
     AdvanceUpgrade {
         /// The ID of the request.
         id: CommandId,
-        /// That step.
+        /// The step to start.
         step: UpgradeStep,
-        /// If this ends the epoch: for how long PostgreSQL has been down.
+        /// How long PostgreSQL has been down, if this step ends the epoch.
         down_ms: u64,
     },
-    /// Decides for the new version. There is no way back.
+    /// Commits the upgrade, after which it cannot be rolled back.
     #[display("the upgrade is complete on the former primary and on [{}]", list(standbys))]
     CommitUpgrade {
         /// The ID of the request.
         id: CommandId,
-        /// The standbys that have the new version and may become primary.
+        /// The electable standbys that are running the new version.
         standbys: BTreeSet<NodeId>,
     },
-    /// Decides for the old version.
+    /// Rolls back to the old version.
     #[display("the upgrade is given up: {why}")]
     AbortUpgrade {
         /// The ID of the request.
         id: CommandId,
-        /// Why.
+        /// The reason to report to the operator.
         why: Diagnostic,
     },
-    /// Ends the pending removal of a synchronous standby.
+    /// Resolves the pending removal of a synchronous standby.
     #[display("commits {} the member in order {}", need(*is_needed), id.0)]
     EndRemoval {
         /// The ID of the request.
@@ -488,25 +491,25 @@ pub enum Command {
         /// Whether commits still need the member. If so, the request is refused.
         is_needed: bool,
     },
-    /// Ends the request to finish an update.
+    /// Resolves a pending `release finalize` request.
     #[display("the update is {}", if release.is_ok() { "finished" } else { "not finished" })]
     EndFinalization {
         /// The ID of the request.
         id: CommandId,
-        /// The release that all members have just reported, or why there is none.
+        /// The release that all members have just reported, or the reason for refusing the request.
         release: Result<Release, Diagnostic>,
     },
 }
 
-/// An entry of the Raft log: a command, and what the Raft leader knew when it proposed it.
+/// A Raft log entry: a command, plus the context that the leader attached when proposing it.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 #[display("{command}")]
 pub struct LogEntry {
-    /// The command.
+    /// The change to apply.
     pub command: Command,
-    /// The time by the clock of the Raft leader's host.
+    /// The Raft leader's wall-clock time.
     pub at: UnixTime,
-    /// The number of the last entry of the history that the event log has.
+    /// The number of the last history entry that has been written to the event log.
     pub written_history: u64,
 }
 
@@ -530,7 +533,7 @@ fn need(is_needed: bool) -> &'static str {
     if is_needed { "still need" } else { "do not need" }
 }
 
-/// The reasons for an election, for logs and for the history.
+/// Describes the evidence behind an election, for the log and the history.
 pub(super) fn election_basis(
     reports: &BTreeMap<NodeId, Option<WalPosition>>,
     proof: &FencingProof,

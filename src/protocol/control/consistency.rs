@@ -1,6 +1,6 @@
-//! What must hold between the fields of the control state, whatever commands were applied. Only
-//! builds with the feature `sim` have this: a seed then fails at the first wrong command, and not
-//! at its late effect.
+//! Invariants between the fields of the control state, which must hold after any sequence of
+//! commands. They are checked only with the `sim` feature, where they make a simulation fail at the
+//! offending command rather than at some later symptom.
 
 use crate::ids::Epoch;
 use crate::rules::Rules;
@@ -9,8 +9,8 @@ use super::outage::Writes;
 use super::state::{ControlState, ElectedPrimary, RequestOutcome};
 
 impl ControlState {
-    /// Panics if the fields contradict each other. A mutant may cause that, and has to be noticed
-    /// by the invariant that it violates.
+    /// Panics if the fields contradict each other. The check is skipped for mutants, which must be
+    /// caught by the simulator invariant that they violate.
     pub(super) fn assert_consistent(&self, rules: Rules) {
         if !rules.are_all_kept() || self.cluster.is_empty() {
             return;

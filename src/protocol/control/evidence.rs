@@ -1,9 +1,16 @@
-//! The evidence that an election needs (L4, L5): can the former primary still acknowledge a commit,
-//! and does the new one have every commit that was acknowledged?
+//! The evidence that an election needs (L4, L5). It must show that the former primary can no longer
+//! acknowledge commits, and that the new primary has every commit that was acknowledged.
 //!
-//! [`missing_evidence`] runs twice for each election: on the Raft leader, which proposes it
-//! (`ha::coordinator::election`), and on every member that applies it (`apply`). The second run
-//! refuses an election for which the synchronous standbys have changed since the first one.
+//! Suppose that n1 was the primary with `ANY 2 (n2, n3, n4, n5)`, and that n2 and n3 have detached
+//! and reported their WAL positions. That proves nothing yet: n1 may still be committing with
+//! confirmations from n4 and n5. A third report, say from n4, settles both questions. Only n5 is
+//! left to confirm commits, so n1 is fenced. And every acknowledged commit is on two of the four
+//! standbys, at least one of which has reported, so the most advanced of the three has them all. In
+//! general, `ANY k (S)` requires `|S| - k + 1` reports.
+//!
+//! [`missing_evidence`] is evaluated twice: by the Raft leader before it proposes an election
+//! (`ha::coordinator::election`), and by every member that applies it (`apply`). The second check
+//! catches changes to the control state that were committed in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,23 +25,23 @@ use super::state::ControlState;
 /// What an election still needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MissingEvidence {
-    /// L5: reports of more members of a synchronous set.
+    /// L5: too few members of a synchronous set have reported.
     Reports {
-        /// The synchronous set.
+        /// The set that is not yet covered.
         config: SyncStandbys,
-        /// How many of its members have to report.
+        /// Number of reports required.
         needed: usize,
-        /// How many have reported.
+        /// Number of usable reports received.
         have: usize,
-        /// L6: the members whose reports do not count, because they have less WAL than they had.
+        /// L6: members whose reports are disregarded because they have lost WAL.
         went_back: BTreeSet<NodeId>,
-        /// The members that have more WAL than the candidate, and are tagged `no_failover`.
+        /// Members that are ahead of the candidate but are tagged `no_failover`.
         barred: BTreeSet<NodeId>,
-        /// A member of the set that has more WAL than the candidate, and is tagged `no_vote`.
+        /// A member of the set that is ahead of the candidate but is tagged `no_vote`.
         without_vote: Option<NodeId>,
     },
-    /// L4: the former primary can acknowledge commits without any standby, so the election needs
-    /// the end of its lease, or a report that its PostgreSQL has stopped.
+    /// L4: the former primary can acknowledge commits without any standby, so the election must
+    /// wait until its lease expires or it reports that PostgreSQL has stopped.
     LeaseOrStop,
 }
 
@@ -72,20 +79,20 @@ impl fmt::Display for MissingEvidence {
     }
 }
 
-/// Each member that has stopped receiving WAL, and the end of its WAL. `None`: it has no database.
+/// The WAL position of each detached member, or `None` for a member without a database.
 pub type Positions = BTreeMap<NodeId, Option<WalPosition>>;
 
-/// What is missing for the election of `chosen` after the last epoch; `None` if nothing is.
+/// Returns the evidence that is still missing to elect `chosen`, if any.
 ///
-/// `reports` holds the end of the WAL of each member that has stopped receiving WAL. `None`
-/// guarantees two things, under the assumption that the reports are true and that `proof`, if it is
-/// [`FencingProof::LeaseExpired`], was checked by the Raft leader, which has a clock:
+/// The reports are assumed to be truthful. If `proof` is [`FencingProof::LeaseExpired`], the Raft
+/// leader must have verified that against its clock. A result of `None` then guarantees two things:
 ///
-/// 1. **The former primary acknowledges no more commits** (I1), because its lease has expired, or
-///    its own node has reported that it stopped, or so many members of its synchronous set have
-///    reported that fewer than the `k` confirmations which a commit needs can still arrive.
-/// 2. **`chosen` has every commit that standbys had to confirm** (I3). This is shown for each
-///    recorded synchronous set, in one of the three ways of `Evidence::is_covered`.
+/// 1. **The former primary cannot acknowledge any more commits** (I1). Either its lease has
+///    expired, or its node has reported that it stopped, or fewer than `k` of its synchronous
+///    standbys are still able to confirm a commit.
+///
+/// 2. **`chosen` has every synchronously replicated commit** (I3). This is established for each
+///    recorded synchronous set, in one of the three ways listed in `Evidence::is_covered`.
 #[must_use]
 pub fn missing_evidence(
     control: &ControlState,
@@ -96,7 +103,8 @@ pub fn missing_evidence(
 ) -> Option<MissingEvidence> {
     let evidence = Evidence::new(control, chosen, reports, None, rules);
     for set in &control.sync.configs {
-        // Only the reports of this set show that the former primary cannot acknowledge any more.
+        // Without an expired lease or a stopped server, the former primary is fenced only if enough
+        // of its own standbys have detached.
         let must_fence =
             set.epoch == control.elected.epoch && *proof == FencingProof::StandbysDetached;
         if must_fence && set.confirmations == 0 {
@@ -111,7 +119,7 @@ pub fn missing_evidence(
     (*proof == FencingProof::PrimaryStopped && !has_stopped).then_some(MissingEvidence::LeaseOrStop)
 }
 
-/// L6: whether `chosen` has every confirmed commit even if `doubted` has lost WAL unnoticed.
+/// L6: whether `chosen` would still have every confirmed commit if `doubted` had silently lost WAL.
 #[must_use]
 pub fn holds_without(
     doubted: NodeId,
@@ -121,17 +129,17 @@ pub fn holds_without(
     rules: Rules,
 ) -> bool {
     let evidence = Evidence::new(control, chosen, reports, Some(doubted), rules);
-    // Whether the former primary is fenced is another question.
+    // Only durability is in doubt here. Fencing is checked by `missing_evidence`.
     control.sync.configs.iter().all(|set| evidence.is_covered(set, false))
 }
 
-/// The reports, seen from the member that is to be elected.
+/// The reports, evaluated for one particular candidate.
 struct Evidence<'a> {
     control: &'a ControlState,
     reports: &'a Positions,
-    /// The end of the WAL of the chosen member.
+    /// The candidate's WAL position.
     chosen: WalPosition,
-    /// A member whose report is not to count.
+    /// A member whose report should be ignored.
     doubted: Option<NodeId>,
     rules: Rules,
 }
@@ -153,24 +161,25 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// I3: whether the chosen member has every commit that was confirmed under `set`, which is
-    /// `ANY k` of `S`. With `must_fence`, the standbys also have to show that they confirm no more.
+    /// I3: whether the candidate has every commit that was confirmed under `set`, written `ANY k
+    /// (S)` below. With `must_fence`, the reports must also show that the set can no longer confirm
+    /// commits.
     fn is_covered(&self, set: &SyncStandbys, must_fence: bool) -> bool {
         if set.confirmations == 0 {
-            // No standby had to confirm these commits. I4 limits their loss.
+            // These commits were asynchronous, so only the loss bound of I4 applies.
             return true;
         }
-        // 1. It has WAL of a later epoch. The primary that wrote it was elected with every commit
-        //    of the earlier epochs.
+        // 1. The candidate has WAL from a later epoch, whose primary was itself elected with every
+        //    commit of the earlier epochs.
         let has_later_wal = set.epoch < self.chosen.epoch
             || (set.epoch == self.chosen.epoch && !self.rules.require_later_epoch_as_proof());
-        // 2. It has all WAL of the member that was primary with this set, and so every commit that
-        //    this member acknowledged. (If that member was rewound since, it has the WAL of its
-        //    successor, which was elected with all of these commits.)
+        // 2. The candidate has all the WAL of the primary that used this set, and therefore every
+        //    commit that primary acknowledged. (If that primary has since been rewound, it has the
+        //    WAL of its successor, which was elected with all of those commits.)
         let primary = primary_of(self.control, set.epoch);
         let has_wal_of_primary = !must_fence && primary.is_some_and(|primary| self.counts(primary));
-        // 3. It has all WAL of `|S| - k + 1` members of `S`. Any `k` members that confirmed a
-        //    commit include one of them.
+        // 3. The candidate has all the WAL of `|S| - k + 1` members of `S`. Any `k` members that
+        //    confirmed a commit must include at least one of those.
         let has_wal_of_standbys = self.counted_in(set) >= reports_needed(set, self.rules);
         has_later_wal || has_wal_of_primary || has_wal_of_standbys
     }
@@ -179,9 +188,12 @@ impl<'a> Evidence<'a> {
         set.standbys.iter().filter(|node| self.counts(**node)).count()
     }
 
-    /// A report counts only if the chosen member has all of the reported WAL. A member that must
-    /// not become primary can have more; its commits would be lost. And if a member has no data,
-    /// or less than it is known to have had (L6), the commits that it confirmed may be gone.
+    /// Whether a member's report is usable as evidence.
+    ///
+    /// The candidate must have all the WAL in the report. If n3 is tagged `no_failover` and is
+    /// ahead of the candidate n2, n3 may be the only standby that confirmed the latest commits, and
+    /// electing n2 would lose them. A report is also unusable if the member has no data, or less
+    /// WAL than was recorded for it (L6), because commits that it confirmed may be gone.
     fn counts(&self, node: NodeId) -> bool {
         self.end_of(node).is_some_and(|end| end <= self.chosen)
             && !self.went_back(node)
@@ -197,7 +209,7 @@ impl<'a> Evidence<'a> {
             && self.rules.discount_member_that_went_back()
     }
 
-    /// What an operator has to know about a set that is not covered. It decides nothing.
+    /// Explains to the operator why a set is not covered. The result does not affect the election.
     fn advice(&self, set: &SyncStandbys) -> MissingEvidence {
         let reported = || self.reports.keys().copied();
         let has_more = |node: &NodeId| self.end_of(*node) > Some(self.chosen);
@@ -214,17 +226,17 @@ impl<'a> Evidence<'a> {
 }
 
 impl ControlState {
-    /// Whether only the tag `no_failover` keeps this member from being elected.
+    /// Whether the `no_failover` tag is all that prevents this member from being elected.
     #[must_use]
     pub fn is_barred(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|member| member.no_failover && !member.tags.no_vote)
     }
 }
 
-/// The end of the WAL of the elected member.
+/// The candidate's WAL position.
 ///
-/// A mutant that elects another member than the most advanced one breaks only the ranking: the
-/// evidence is checked as if the most advanced member had been elected.
+/// A mutant that elects a less advanced member should break only the ranking rule, so its evidence
+/// is checked as if it had chosen the most advanced member.
 fn position_of_chosen(chosen: NodeId, reports: &Positions, rules: Rules) -> WalPosition {
     let ranks_correctly = rules.elect_most_advanced() && rules.rank_by_flush_lsn();
     if !ranks_correctly {
@@ -233,16 +245,15 @@ fn position_of_chosen(chosen: NodeId, reports: &Positions, rules: Rules) -> WalP
     reports.get(&chosen).copied().flatten().unwrap_or_default()
 }
 
-/// L5: `|S| - k + 1`. If so many members of `S` have stopped receiving WAL, at most `k - 1` can
-/// still confirm a commit, and at least one of the reports has each commit that `k` members
-/// confirmed.
+/// L5: `|S| - k + 1`. Once that many members of `S` have detached, at most `k - 1` can still
+/// confirm a commit, and every commit that `k` members confirmed is covered by at least one report.
 fn reports_needed(config: &SyncStandbys, rules: Rules) -> usize {
     let needed = (config.standbys.len() + 1).saturating_sub(config.confirmations as usize);
     if !rules.require_enough_reports() { needed.saturating_sub(1) } else { needed }
 }
 
-/// The member that was elected in `epoch`. For an earlier epoch it is known only if the member was
-/// promoted.
+/// The member that was elected in `epoch`. For past epochs, this is known only if the promotion was
+/// recorded.
 fn primary_of(control: &ControlState, epoch: Epoch) -> Option<NodeId> {
     if epoch == control.elected.epoch {
         return control.elected.last_primary;

@@ -1,7 +1,7 @@
-//! The cluster's history: what happened to it, for people and for programs.
+//! The cluster's history, in both human-readable and machine-readable form.
 //!
-//! The primary's node appends every entry to the event log in PostgreSQL. The
-//! control state keeps the entries that may be missing there.
+//! The primary's node appends every entry to the event log in PostgreSQL. The control state buffers
+//! the entries that may not have reached that log.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,34 +10,35 @@ use crate::rules::Rules;
 
 use super::state::{ControlState, RequestOutcome};
 
-/// How many entries are kept if the event log cannot be written. It then says what is missing.
+/// Maximum number of entries buffered while the event log cannot be written. If older entries are
+/// dropped, the event log records the gap.
 pub const HISTORY_MAX: usize = 1_000;
-/// How many entries stay after they were written. In async mode a failover can lose the end of the
-/// event log, and the next primary writes it again.
+/// Number of entries kept even after they have been written. In async mode, a failover can lose the
+/// tail of the event log, which the next primary then writes again.
 const WRITTEN_KEPT: usize = 50;
 
-/// How many entries one command can make.
+/// The range of entry numbers reserved for each command.
 const ENTRIES_PER_COMMAND: u64 = 16;
 
 /// Something that happened to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryEntry {
-    /// The epoch in which it happened.
+    /// The epoch in which the event occurred.
     pub epoch: Epoch,
-    /// What happened, as a sentence.
+    /// A human-readable description.
     pub what: String,
-    /// Grows from entry to entry, with gaps.
+    /// A sequence number, which is increasing but not contiguous.
     pub number: u64,
     /// The number of the previous entry; zero if this is the first one.
     pub previous: u64,
-    /// When the Raft leader proposed the command, by the clock of its host.
+    /// The Raft leader's wall-clock time when it proposed the command.
     pub at: UnixTime,
-    /// The same for programs.
+    /// The machine-readable form of `what`.
     pub event: ClusterEvent,
 }
 
-/// What can happen to a cluster, with members as people write them (`n1`). The event log contains
-/// these as JSON, so a change of the names needs a new version there.
+/// The kinds of history event. Members are given as formatted IDs (`n1`). The event log stores
+/// these events as JSON, so renaming anything here requires a new event version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 #[allow(missing_docs, reason = "the names say it, and `what` has the sentence")]
@@ -46,7 +47,7 @@ pub enum ClusterEvent {
         cluster: String,
         members: Vec<String>,
     },
-    /// An operator has declared these members lost, and the others go on without them.
+    /// An operator has declared these members lost, and the cluster continues without them.
     QuorumForced {
         lost: Vec<String>,
         by: String,
@@ -59,38 +60,38 @@ pub enum ClusterEvent {
         timeline: u32,
         start_lsn: String,
     },
-    /// The elected primary was given up, or stepped down.
+    /// The elected primary was deposed or stepped down.
     EpochEnded {
         member: String,
         reason: String,
-        /// Whether it was requested.
+        /// Whether the primary was asked to step down.
         planned: bool,
-        /// For how long it had not been heard, or had been down.
+        /// How long the primary had been unreachable or down.
         down_ms: u64,
-        /// Whether clients could write until then.
+        /// Whether clients were able to write until the epoch ended.
         begins_outage: bool,
     },
-    /// An outage has begun, `down_ms` before this event, and the epoch goes on.
+    /// An outage started `down_ms` before this event, without the epoch ending.
     WritesStopped {
         member: String,
         reason: String,
-        /// Whether a switchover or a failover that an operator requested is in progress.
+        /// Whether a switchover or manual failover is in progress.
         planned: bool,
         down_ms: u64,
     },
-    /// An outage has ended, `up_ms` before this event.
+    /// An outage ended `up_ms` before this event.
     WritesResumed {
         member: String,
-        /// The number of the entry with which the outage began.
+        /// The number of the entry that recorded the start of the outage.
         outage: u64,
         up_ms: u64,
-        /// If the outage began as a planned one and lasted too long for that, its real cause.
+        /// The actual cause, if a planned outage lasted too long to be considered planned.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         overrun: Option<String>,
     },
-    /// An outage began later than was recorded: `ago_ms` before this event.
+    /// An outage actually started `ago_ms` before this event, which is later than first recorded.
     OutageCorrected {
-        /// The number of the entry with which the outage began.
+        /// The number of the entry that recorded the start of the outage.
         outage: u64,
         ago_ms: u64,
     },
@@ -112,12 +113,12 @@ pub enum ClusterEvent {
     RequestSubmitted {
         id: u64,
         request: String,
-        /// Who gave it, as far as that is known.
+        /// Who made the request, if known.
         by: Option<String>,
         outcome: String,
         message: String,
     },
-    /// A request that was in progress has ended.
+    /// A pending request has finished.
     RequestEnded {
         id: u64,
         outcome: String,
@@ -126,7 +127,7 @@ pub enum ClusterEvent {
 }
 
 impl ControlState {
-    /// The number of the last entry of the history.
+    /// The number of the latest history entry, or zero if there is none.
     #[must_use]
     pub fn last_event(&self) -> u64 {
         self.history.back().map_or(0, |last| last.number)
@@ -146,7 +147,7 @@ impl ControlState {
         });
     }
 
-    /// Sets the time of the entries that a command has added, and makes room for them.
+    /// Timestamps the entries that a command has added, and trims the history to its size limit.
     pub(super) fn complete_entries_after(&mut self, last: u64, at: UnixTime, rules: Rules) {
         for entry in self.history.iter_mut().rev().take_while(|entry| entry.number > last) {
             entry.at = at;
@@ -154,7 +155,7 @@ impl ControlState {
         self.history.drain(..self.history.len().saturating_sub(rules.limit(HISTORY_MAX)));
     }
 
-    /// Drops old entries that the event log has: those up to the number `written_history`.
+    /// Drops old entries up to number `written_history`, which are already in the event log.
     pub(super) fn drop_written_history(&mut self, written_history: u64, rules: Rules) {
         let kept = if rules.keep_written_history() { WRITTEN_KEPT } else { 0 };
         let is_written = |entry: &&HistoryEntry| entry.number <= written_history;
@@ -164,7 +165,7 @@ impl ControlState {
 }
 
 impl RequestOutcome {
-    /// The outcome in one word, and the text that comes with it.
+    /// Splits the outcome into a short status and a message.
     #[must_use]
     pub fn parts(&self) -> (&'static str, String) {
         match self {

@@ -1,8 +1,8 @@
-//! A recovery: the remaining members go on after an operator has declared a majority lost.
+//! Forced quorum: the surviving members continue after an operator has declared the majority lost.
 //!
-//! Raft cannot decide that, because it has no majority. So one member computes the first control
-//! state of a new Raft group here, and the others fetch it (`runtime::force_quorum`). Every member
-//! gets a new store ID, so the old group and the new one cannot talk to each other (I8).
+//! Without a majority, this change cannot go through Raft. Instead, one member computes the initial
+//! control state of a new Raft group here, and the others fetch it (`runtime::force_quorum`). Every
+//! survivor gets a new store ID, so the old and new groups cannot talk to each other (I8).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,30 +16,31 @@ use super::history::ClusterEvent;
 use super::settings::Mode;
 use super::state::{ControlState, ElectedPrimary, MemberKind, RequestOutcome};
 
-/// I2: the lost members may have begun epochs that no remaining one knows. The next epoch is so far
-/// ahead that it uses none of their timeline numbers. Each skipped number costs one small file.
+/// I2: the lost members may have started epochs that the survivors never saw. Skipping this far
+/// ahead avoids reusing their timeline IDs. Each skipped ID costs one small file.
 const SKIPPED_EPOCHS: u64 = 100;
-/// The same for the versions of the control state, by which routers and the event log tell what is
-/// newer, and for the entries of the Raft log.
+/// Control state versions and Raft log indexes also skip ahead, because routers and the event log
+/// compare versions to determine which state is newer.
 const VERSIONS_PER_FORCED_QUORUM: u64 = 1 << 32;
-/// The same for Raft's terms.
+/// Raft terms skip ahead of any term that the lost members may have reached.
 const TERMS_PER_FORCED_QUORUM: u64 = 1_000_000;
 
-/// The last recovery of a cluster.
+/// The cluster's most recent forced quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForcedQuorum {
-    /// How many there have been, this one included.
+    /// Number of times that a quorum has been forced, including this one.
     pub count: u64,
-    /// A random number. Two parts of a cluster that were recovered separately differ in it.
+    /// A random number that distinguishes two partitions in which a quorum was forced
+    /// independently.
     pub id: u64,
-    /// The election after this epoch is the first one of the remaining members.
+    /// The epoch that precedes the survivors' first election.
     pub epoch: Epoch,
-    /// The members that this recovery or an earlier one declared lost, with their nodes' addresses.
+    /// All members that have ever been declared lost, with their peer addresses.
     pub lost: BTreeMap<NodeId, String>,
 }
 
 impl ForcedQuorum {
-    /// The Raft term with which the new group begins.
+    /// The first Raft term of the new group.
     #[must_use]
     pub fn first_term(&self) -> Term {
         Term(self.count * TERMS_PER_FORCED_QUORUM)
@@ -47,19 +48,20 @@ impl ForcedQuorum {
 }
 
 impl ControlState {
-    /// How often a majority was declared lost.
+    /// Number of times that a quorum has been forced.
     #[must_use]
     pub fn forced_quorums(&self) -> u64 {
         self.forced_quorum.as_ref().map_or(0, |forced| forced.count)
     }
 
-    /// Whether no primary was elected since a recovery.
+    /// Whether the first election after a forced quorum is still pending.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.forced_quorum.as_ref().is_some_and(|forced| forced.epoch == self.elected.epoch)
     }
 
-    /// The first control state of the members that are not `lost`. `by` is who requested it.
+    /// Computes the initial control state for the members that are not `lost`. `by` identifies the
+    /// operator.
     #[must_use]
     pub fn recovered(
         &self,
@@ -70,7 +72,7 @@ impl ControlState {
     ) -> Self {
         let mut next = self.clone();
         let count = self.forced_quorums() + 1;
-        // It is one lower until the end, like that of any state to which a command is applied.
+        // As when applying a command, the version is incremented only at the end.
         next.version = count * VERSIONS_PER_FORCED_QUORUM - 1;
         next.give_up_primary();
         let id = random();
@@ -85,7 +87,7 @@ impl ControlState {
         next.forced_quorum = Some(ForcedQuorum { count, id, epoch, lost: addresses });
         let end_reason = Some(EndReason::MajorityLost);
         next.elected = ElectedPrimary { epoch, end_reason, ..ElectedPrimary::default() };
-        // The member with the most WAL has to be electable.
+        // Clear the tags that could prevent the member with the most WAL from being elected.
         for member in next.members.values_mut() {
             member.store_id = StoreId(random());
             member.no_failover = false;
@@ -107,7 +109,8 @@ impl ControlState {
         next
     }
 
-    /// Ends the epoch, and forgets what the next election would need of the lost members.
+    /// Ends the epoch and drops the synchronous sets, which would make the next election wait for
+    /// the lost members.
     fn give_up_primary(&mut self) {
         if let Some(switchover) = self.switchover.take() {
             let why = "a majority of the members was declared lost".into();
@@ -117,15 +120,15 @@ impl ControlState {
             let why = "a majority was declared lost, and the others keep the old version".into();
             self.record_outcome(upgrade.id, RequestOutcome::Unknown(why));
         }
-        // It is refused if the epoch has ended already.
+        // This fails harmlessly if the epoch has already ended.
         let _ = self.end_epoch(self.elected.epoch, &EndReason::MajorityLost, 0);
         self.scheduled_switchover = None;
         self.sync.configs.clear();
         self.sync.version += 1;
     }
 
-    /// What a lost member may know of the first state after a recovery. Its host may be in other
-    /// hands by now, so it gets nothing that could be a secret.
+    /// The state to send to a member that was declared lost. Its host may no longer be trustworthy,
+    /// so anything that could be secret is removed.
     #[must_use]
     pub fn for_lost_member(&self) -> Self {
         let mut told = self.clone();

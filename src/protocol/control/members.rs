@@ -1,4 +1,5 @@
-//! The members: who may be added and removed, who votes, and for whom commits wait.
+//! Membership: adding and removing members, choosing the voters, and determining how many standbys
+//! must confirm a commit.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,8 +30,8 @@ impl ControlState {
         self.members.get(&node).is_some_and(|m| m.kind == MemberKind::Data)
     }
 
-    /// Whether commits should wait for `node`. If too few such members are connected, they also
-    /// wait for others that may become primary.
+    /// Whether `node` is a preferred synchronous standby. Other electable members are used only if
+    /// too few preferred ones are connected.
     #[must_use]
     pub fn is_sync_candidate(&self, node: NodeId) -> bool {
         self.is_candidate(node) && self.members.get(&node).is_some_and(|m| !m.tags.no_sync)
@@ -47,21 +48,20 @@ impl ControlState {
         self.members.get(&node).is_some_and(Member::is_candidate)
     }
 
-    /// The candidates that have the data. Members that were added and have not caught up yet are
-    /// not among them.
+    /// The candidates, excluding new members that have not caught up yet.
     pub fn joined_candidates(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.candidates().filter(|node| !self.joining.contains(node))
     }
 
-    /// Whether `node` has the tag `no_vote`.
+    /// Whether `node` is tagged `no_vote`.
     #[must_use]
     pub fn has_no_vote(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|member| member.tags.no_vote)
     }
 
-    /// The members that vote in Raft. Their number is always odd, because one more voter than an
-    /// odd number tolerates no more failures. If the members without `no_vote` are an even number,
-    /// the last one of them is a learner until there is another one.
+    /// The Raft voters. Their number is always odd, because four voters tolerate no more failures
+    /// than three. If an even number of members are eligible, the last one to join remains a
+    /// learner until another member is added.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let mut voters = self.may_vote();
@@ -69,12 +69,13 @@ impl ControlState {
         voters.into_iter().collect()
     }
 
-    /// The members without `no_vote`, in the order in which they get votes.
+    /// The members that are not tagged `no_vote`, in the order in which they become voters.
     fn may_vote(&self) -> Vec<NodeId> {
         self.join_order.iter().copied().filter(|node| !self.has_no_vote(*node)).collect()
     }
 
-    /// The PostgreSQL parameters of one member: the cluster's, those for backups, and its delay.
+    /// A member's PostgreSQL parameters: the cluster-wide parameters, plus those for WAL archiving
+    /// and the member's replay delay.
     #[must_use]
     pub fn parameters_of(&self, node: NodeId) -> Cow<'_, BTreeMap<String, String>> {
         let mut parameters = Cow::Borrowed(&self.settings.parameters);
@@ -88,12 +89,13 @@ impl ControlState {
         parameters
     }
 
-    /// I3: how many standbys have to confirm a commit. Together with the primary they are a
-    /// majority of the voters that have the data and may become primary.
+    /// I3: the number of standbys that must confirm a commit (`k` in the proof). Together with the
+    /// primary, they make up a majority of the electable voters, so `k` is 1 for three data members
+    /// and 2 for five.
     ///
-    /// A new member counts once it votes and has the data. Before that it cannot confirm anything,
-    /// and waiting for it would stop all writes. In `quorum-sync` at least one standby has to
-    /// confirm, however few members there are: the mode never silently becomes `async`.
+    /// A new member is included only once it votes and has caught up, because waiting for it any
+    /// earlier would block all writes. In `quorum-sync` mode, the result is at least 1 however few
+    /// members there are, so the cluster never silently degrades to `async`.
     #[must_use]
     pub fn confirmations(&self) -> u32 {
         match self.settings.mode {
@@ -107,8 +109,12 @@ impl ControlState {
         }
     }
 
-    /// I3: how many standbys have to confirm a commit while the others are gone. A witness lets
-    /// Raft keep its majority with one data member fewer, so each one stands in for a standby.
+    /// I3: how far the number of confirmations may be lowered while standbys are down.
+    ///
+    /// Each witness lets Raft keep its majority with one data member fewer. Take two sites with two
+    /// data members each, and a witness at a third site. Commits normally wait for two standbys. If
+    /// one site is lost, Raft still has three of five votes, but the primary has only one standby,
+    /// so writes can continue only if one confirmation is enough.
     #[must_use]
     pub fn least_confirmations(&self, rules: Rules) -> u32 {
         let witnesses = self.voters().into_iter().filter(|node| !self.keeps_data(*node)).count();
@@ -121,7 +127,7 @@ impl ControlState {
         usual.saturating_sub(spared).max(usual.min(1))
     }
 
-    /// For how many standbys commits wait while so many are there.
+    /// The number of confirmations to require when this many standbys are available.
     #[must_use]
     pub fn confirmations_with(&self, standbys: usize, rules: Rules) -> u32 {
         if !rules.wait_for_fewer_after_site_loss() {
@@ -163,8 +169,7 @@ impl ControlState {
         Ok(RequestOutcome::Done(format!("{node} was added")))
     }
 
-    /// Ends the joining of a new member: it has almost caught up with the primary, so from here on
-    /// commits may wait for it.
+    /// Marks a new member as caught up, which allows commits to wait for it.
     pub(super) fn join(&mut self, epoch: Epoch, node: NodeId) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if !self.joining.remove(&node) {
@@ -176,15 +181,16 @@ impl ControlState {
         Ok(())
     }
 
-    /// The settings as the operator wants them: with quorum-sync, if that only waits for a copy.
+    /// The settings as the operator configured them. The mode is reported as quorum-sync even while
+    /// the cluster is still running in async mode for lack of a first standby.
     #[must_use]
     pub fn configured_settings(&self) -> Settings {
         let mode = if self.quorum_sync_after_copy { Mode::QuorumSync } else { self.settings.mode };
         Settings { mode, ..self.settings.clone() }
     }
 
-    /// A cluster that has begun with one copy of its database changes to quorum-sync, if that was
-    /// configured, once a standby that may become primary has a copy.
+    /// Switches a cluster that started with a single copy of the database to its configured
+    /// quorum-sync mode, once an electable standby has caught up.
     fn begin_quorum_sync_after_copy(&mut self) {
         if self.quorum_sync_after_copy && self.joined_candidates().count() >= 2 {
             self.quorum_sync_after_copy = false;
@@ -196,10 +202,10 @@ impl ControlState {
         }
     }
 
-    /// I6: removes a member, and never the elected primary. The number is never used again.
+    /// Removes a member. The elected primary cannot be removed, and the ID is never reused (I6).
     ///
-    /// I9: until a primary is promoted, no member that has the data can be removed. The promotion
-    /// may fail, and the next election may need that member's WAL, or its report as evidence.
+    /// Members that have the data cannot be removed until a primary has been promoted (I9). The
+    /// promotion may fail, and the next election may then need the member's WAL or its report.
     pub(super) fn remove_member(
         &mut self,
         node: NodeId,
@@ -247,8 +253,8 @@ impl ControlState {
         self.note(ClusterEvent::MemberRemoved { member: node.to_string() }, what);
     }
 
-    /// Records the addresses at which a member was found. Another member may still have them on
-    /// record: hosts can swap their addresses, and then one of the records has to change first.
+    /// Records a member's new addresses. They may still be recorded for another member as well,
+    /// because when two hosts swap addresses, one record has to change first.
     pub(super) fn member_moved(
         &mut self,
         node: NodeId,
@@ -271,7 +277,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Changes a member's name, addresses and tags: all that are given, or none.
+    /// Atomically changes a member's name, addresses and tags.
     pub(super) fn change_member(
         &mut self,
         node: NodeId,
@@ -323,7 +329,8 @@ impl ControlState {
         self.members = members;
         let mut what = format!("{node} was changed: {change}");
         if changes_vote {
-            // It takes no other member's vote.
+            // Move the member to the end of the list, so that it does not displace an existing
+            // voter.
             self.join_order.sort_by_key(|other| *other == node);
             what.extend(self.even_number_of_voters());
         }
@@ -333,7 +340,7 @@ impl ControlState {
     }
 
     fn check_loss_of_vote(&self, node: NodeId) -> Result<(), Refusal> {
-        // An election may choose the last primary whatever its tags are.
+        // The last primary can be re-elected regardless of its tags.
         if self.elected.last_primary == Some(node) {
             return Err(Refusal::IsPrimary(node));
         }
@@ -362,13 +369,13 @@ impl ControlState {
     }
 }
 
-/// Whether a cluster can be bootstrapped with these members and settings.
+/// Checks that a cluster can be bootstrapped with these members and settings.
 pub fn check_bootstrap(
     members: &BTreeMap<NodeId, Member>,
     settings: &Settings,
 ) -> Result<(), Refusal> {
     settings.check()?;
-    // Four or six are fine, as in a running cluster, because the last of them does not vote.
+    // Four or six members are fine because, as in a running cluster, the last one does not vote.
     if members.values().filter(|member| !member.tags.no_vote).count() == 2 {
         return refuse(
             "the cluster has 2 voters, which tolerate no failure; add a witness, or leave one \
@@ -384,8 +391,8 @@ pub fn check_bootstrap(
     check_identities(members)
 }
 
-/// The address becomes part of `primary_conninfo` on the other members, and nothing tries it before
-/// this member is primary.
+/// The other members use this address in `primary_conninfo`, so a mistake might otherwise go
+/// unnoticed until this member becomes primary.
 fn check_postgres_address(node: NodeId, member: &Member) -> Result<(), Refusal> {
     let postgres = reachable_address(&member.postgres)?;
     let is_remote = member.address.parse().is_ok_and(|node: Address| !node.is_loopback());
@@ -425,7 +432,7 @@ fn check_tags(node: NodeId, member: &Member) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses two entries that have the same name, node or PostgreSQL server.
+/// Checks each member's tags and store ID, and that names and addresses are unique.
 fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
     check_names(members)?;
     let mut addresses = BTreeMap::new();
@@ -433,8 +440,8 @@ fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
     for (node, member) in members {
         check_tags(*node, member)?;
         if member.store_id == StoreId::default() {
-            // I8: without a store ID, a member that lost its disk could not be told from the one
-            // that voted.
+            // I8: without a store ID, there would be no way to detect that a member has lost its
+            // disk, and with it the record of its votes.
             return refuse(format!("{node} has no store ID; start its node first"));
         }
         if let Some(other) = addresses.insert(&member.address, node) {

@@ -1,14 +1,15 @@
-//! What the members agree on through Raft: the control state, and the commands that change it.
+//! The control state that the members agree on through Raft, and the commands that change it.
 //!
-//! The Raft log contains [`Command`]s. Every member applies the same commands in the same order to
-//! its [`ControlState`]. Applying is deterministic: it reads no clock, no random number and nothing
-//! of the host. Every command names the epoch, version or request for which it was made, so a
-//! command that was delayed, repeated, or proposed by a former Raft leader is refused.
+//! The Raft log consists of [`Command`]s, which every member applies in the same order to its
+//! [`ControlState`]. Applying a command is deterministic, and does not depend on clocks, random
+//! numbers or the host. Every command carries the epoch, version or request ID that it was proposed
+//! for, so a stale command is refused, whether it was delayed, duplicated or proposed by a former
+//! Raft leader.
 //!
-//! The decisions that lead to these commands are in `ha`; the Raft log is in `runtime::raft`.
+//! The `ha` module decides which commands to propose, and `runtime::raft` implements the log.
 //!
 //! To check the proof, read `evidence` (when may a primary be elected?), then `apply` (what does
-//! each command guarantee?), then `members` (for how many standbys does a commit wait?).
+//! each command guarantee?), then `members` (how many standbys must confirm a commit?).
 
 mod access;
 mod apply;

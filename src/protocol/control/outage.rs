@@ -1,8 +1,8 @@
 //! Outages: the periods in which no client can commit.
 //!
-//! An outage begins with the end of an epoch, or earlier if the Raft leader sees that commits have
-//! stopped. It ends when commits are possible again, which may be long after a promotion. Outages
-//! decide nothing: they are for the history and for `status`.
+//! An outage starts when an epoch ends, or earlier if the Raft leader detects that commits have
+//! stopped. It lasts until commits are possible again, which may be long after the promotion.
+//! Outages are recorded only for the history and `status`, and never affect a decision.
 
 use std::collections::BTreeSet;
 
@@ -23,16 +23,16 @@ const SWITCHOVER_PAUSE_MAX_MS: u64 = 5_000;
 /// Whether clients can commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Writes {
-    /// The cluster is new, and no client has been able to commit yet. That is not an outage.
+    /// The cluster is new and has not accepted writes yet, which is not considered an outage.
     #[default]
     NotYet,
-    /// They can.
+    /// Clients can commit.
     Possible,
-    /// An outage lasts.
+    /// An outage is in progress.
     Stopped {
-        /// The number of the entry of the history with which it began.
+        /// The number of the history entry that recorded the start of the outage.
         entry: u64,
-        /// How long it had lasted when that entry was made.
+        /// How long the outage had already lasted when it was recorded.
         down_ms: u64,
     },
 }
@@ -57,7 +57,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// The last entry of the history begins an outage.
+    /// Marks the latest history entry as the start of an outage.
     pub(super) fn begin_outage(&mut self, down_ms: u64) {
         let entry = self.last_event();
         self.writes = Writes::Stopped { entry, down_ms };
@@ -71,8 +71,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Which request stops the primary, and who made it. That is not always an operator: a member
-    /// also requests a switchover when its host shuts down.
+    /// Describes the request that is stopping the primary, and who made it. The requester is not
+    /// always an operator, because a member also requests a switchover when its host shuts down.
     pub(super) fn planned_stop_reason(&self) -> String {
         let Some(switchover) = &self.switchover else {
             let reason = if self.upgrade.is_some() { "a major upgrade" } else { "a planned stop" };
@@ -95,7 +95,7 @@ impl ControlState {
             ClusterEvent::EpochEnded { planned: true, .. }
                 | ClusterEvent::WritesStopped { planned: true, .. }
         );
-        // An upgrade is planned too, but has its own limit.
+        // An upgrade is also planned, but has its own time limit.
         let request = self.requests.iter().map(|record| &record.request).rfind(|request| {
             matches!(
                 request,
@@ -109,8 +109,9 @@ impl ControlState {
         (is_planned && !is_upgrade).then(|| UnixTime(first.at.0.saturating_sub(down_ms)))
     }
 
-    /// Why an outage that began as a switchover was more than that. For example, db1 switches over
-    /// because its host reboots, db2 reboots a second later, and writes wait until one is back.
+    /// Explains why a switchover turned into an unplanned outage, if it did. For example, db1
+    /// switches over because its host is rebooting, db2 reboots a second later, and writes are
+    /// blocked until one of them is back.
     fn overrun(&self, ended_at_ms: u64, absent: &BTreeSet<NodeId>) -> Option<String> {
         let lasted_ms = ended_at_ms.saturating_sub(self.switchover_pause_began_at()?.0);
         if lasted_ms <= SWITCHOVER_PAUSE_MAX_MS {

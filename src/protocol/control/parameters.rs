@@ -1,7 +1,8 @@
-//! Which PostgreSQL parameters the cluster accepts.
+//! Validation of cluster-wide PostgreSQL parameters.
 //!
-//! A parameter reaches every member within a second, so a harmful one would stop all of them at
-//! once. What can be judged without a server is judged here, before the change is proposed.
+//! A parameter change reaches every member within a second, so a harmful value could take down all
+//! of them at once. Everything that can be validated without a server is checked here, before the
+//! change is proposed.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -54,7 +55,7 @@ pub const OWN_PARAMETERS: &[&str] = &[
     "wal_sender_shutdown_timeout",
 ];
 
-/// Whether only the node sets this PostgreSQL parameter. Upper and lower case are the same.
+/// Whether this parameter is reserved for the node. The comparison is case-insensitive.
 #[must_use]
 pub fn is_own_parameter(name: &str) -> bool {
     OWN_PARAMETERS.contains(&name.to_ascii_lowercase().as_str())
@@ -65,29 +66,29 @@ pub fn is_own_parameter(name: &str) -> bool {
 pub fn runs_programs(name: &str) -> bool {
     const ENDINGS: [&str; 6] =
         ["command", "_library", "_libraries", "_path", "_provider", "_destdir"];
-    // With these, the logging collector appends to any file, such as `postgresql.auto.conf`.
+    // These can make the logging collector append to any file, including `postgresql.auto.conf`.
     const LOG_PATH: [&str; 2] = ["log_directory", "log_filename"];
     let name = name.to_ascii_lowercase();
     ENDINGS.iter().any(|ending| name.ends_with(ending)) || LOG_PATH.contains(&name.as_str())
 }
 
-/// Words that make PostgreSQL read another file, which could set anything.
+/// Directives that make PostgreSQL read another file, which could set any parameter.
 const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
-/// The parameters of the extension that are meant for operators.
+/// The extension's parameters that operators may set.
 const OF_EXTENSION: [&str; 2] = ["pg_replica.commit_fence", "pg_replica.drain_timeout"];
 
-/// The control state is copied for every change, so the parameters have to stay small.
+/// The control state is copied on every change, so the number and size of parameters are limited.
 const PARAMETERS_MAX: usize = 500;
 /// See [`PARAMETERS_MAX`].
 const TEXT_BYTES_MAX: usize = 8_192;
 
-/// The lowest value of parameters that count what the members themselves use. None is higher than
-/// PostgreSQL's own default.
+/// The minimum for limits on resources that the members themselves use. It does not exceed any of
+/// PostgreSQL's defaults.
 const COUNT_MIN: u64 = 10;
 /// See [`COUNT_MIN`].
 const COUNTS: [&str; 3] = ["max_connections", "max_replication_slots", "max_wal_senders"];
 
-/// Durations in milliseconds, and what another value would do.
+/// Duration parameters, each with its allowed range in milliseconds and its error message.
 const DURATIONS: [(&str, RangeInclusive<u64>, &str); 4] = [
     ("recovery_min_apply_delay", 0..=0, "must be 0, or every failover would wait for it"),
     ("wal_receiver_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s, or streams would break"),
@@ -124,14 +125,14 @@ pub enum ParameterError {
     TooMany,
 }
 
-/// Refuses a parameter that could harm the cluster.
+/// Rejects a parameter that could harm the cluster.
 pub fn check_parameter(name: &str, value: &str) -> Result<(), ParameterError> {
     let is_word = |word: &str| {
         word.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
             && word.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
     };
     let name = name.to_ascii_lowercase();
-    // PostgreSQL's files allow one dot in a name.
+    // PostgreSQL's configuration file syntax allows one dot in a name.
     if !name.splitn(2, '.').all(is_word) || DIRECTIVES.contains(&name.as_str()) {
         return Err(ParameterError::InvalidName(name));
     }
@@ -159,7 +160,7 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), ParameterError> {
     }
 }
 
-/// Refuses a value that does not fit into one line of a file.
+/// Rejects a value that cannot be written as a single line of a configuration file.
 pub(super) fn check_value(name: &str, value: &str) -> Result<(), ParameterError> {
     if value.contains(char::is_control) || name.len() + value.len() > TEXT_BYTES_MAX {
         return Err(ParameterError::InvalidValue(name.to_owned()));
@@ -170,8 +171,9 @@ pub(super) fn check_value(name: &str, value: &str) -> Result<(), ParameterError>
     Ok(())
 }
 
-/// Sets parameters, and removes those whose value is `None`. Only new values are checked, so
-/// whatever is set can be corrected. Names are kept in lower case: PostgreSQL ignores their case.
+/// Sets parameters, and removes those whose value is `None`. Only new values are validated, so an
+/// existing bad value can always be corrected. Names are stored in lower case, because PostgreSQL
+/// treats them as case-insensitive.
 pub(super) fn change_parameters(
     parameters: &mut BTreeMap<String, String>,
     changes: &BTreeMap<String, Option<String>>,
@@ -188,7 +190,8 @@ pub(super) fn change_parameters(
     Ok(())
 }
 
-/// PostgreSQL would read a number with a leading zero as octal.
+/// Parses a decimal number. Leading zeros are rejected, because PostgreSQL would read the number as
+/// octal.
 fn decimal(text: &str) -> Option<u64> {
     let text = text.trim();
     text.parse().ok().filter(|number: &u64| number.to_string() == text)

@@ -11,13 +11,13 @@ use super::{InsufficientRole, InvalidSettings, InvalidZone, MemberNameError, Par
 /// A reason has its own variant if code acts on it, or if several commands share it.
 #[derive(Clone, Debug, PartialEq, Eq, Display, From, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The request names a number that no member has.
+    /// The request refers to an unknown member ID.
     #[display("{_0} is not a member")]
     NotAMember(NodeId),
-    /// The request would take the primary out of the cluster, or take its vote.
+    /// The request would remove the primary or take away its vote.
     #[display("{_0} is the primary; switch over to another member first")]
     IsPrimary(NodeId),
-    /// The mode `quorum-sync` would have no standby to wait for.
+    /// There would be no standby left to confirm commits in `quorum-sync` mode.
     #[display("quorum-sync needs two members that have the data and may become primary")]
     TooFewForQuorumSync,
     /// The request would remove the last possible primary.
@@ -26,13 +26,13 @@ pub enum Refusal {
     /// There is no switchover to cancel.
     #[display("no switchover is scheduled")]
     NoSwitchoverScheduled,
-    /// The command ends a request that has ended already.
+    /// The command refers to a request that has already finished.
     #[display("request {} is not in progress", _0.0)]
     NotInProgress(CommandId),
-    /// The command was made for an earlier version of the synchronous standbys.
+    /// The command was proposed for an earlier version of the synchronous standbys.
     #[display("the synchronous standbys have changed in the meantime")]
     SyncHasChanged,
-    /// A reason that is only shown to people. HTTP clients get every reason in this form.
+    /// A reason that is only displayed. HTTP clients receive every reason in this form.
     #[from]
     Other(Diagnostic),
 }
@@ -64,14 +64,14 @@ macro_rules! refusal_from {
 refusal_from!(InsufficientRole, InvalidSettings, InvalidZone, MemberNameError, ParameterError);
 
 impl Refusal {
-    /// The reason, as this audience may read it.
+    /// The reason, redacted for `audience`.
     #[must_use]
     pub fn text(&self, audience: Audience) -> String {
         if let Self::Other(why) = self { why.text(audience).to_owned() } else { self.to_string() }
     }
 }
 
-/// Refuses for a reason that is only shown to people.
+/// Shorthand for returning a refusal with a message.
 pub(crate) fn refuse<T>(why: impl Into<Refusal>) -> Result<T, Refusal> {
     Err(why.into())
 }

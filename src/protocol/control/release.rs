@@ -1,10 +1,10 @@
-//! Updates of pg_replica itself, one member at a time.
+//! Rolling updates of pg_replica itself.
 //!
-//! The *level* numbers the formats: messages, the Raft store, the control state, and what each
-//! command does to it. A release reads the levels from 1 to its own. A member sends, stores and
-//! applies only what the cluster's level has, so any member can go back to the previous release.
-//! That ends when an operator finishes the update, which raises the level.
-//! `docs/internals/formats.md` says how to change a format.
+//! The *level* is a version number that covers all formats: messages, the Raft store, the control
+//! state, and the effect of each command. A release supports every level up to its own. Members
+//! send, store and apply only what exists at the cluster's level, so any member can be rolled back
+//! to the previous release until an operator raises the level with `pg_replica release finalize`.
+//! `docs/internals/formats.md` explains how to change a format.
 
 use std::borrow::Cow;
 
@@ -24,31 +24,31 @@ use super::state::{ControlState, RequestOutcome};
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 #[display("pg_replica {version} (level {level})")]
 pub struct Release {
-    /// Its version, for people.
+    /// The version number, used only for display.
     pub version: Cow<'static, str>,
-    /// The highest level that it reads.
+    /// The highest format level that the release supports.
     pub level: u32,
 }
 
 impl Release {
-    /// This program.
+    /// The release of this binary.
     pub const THIS: Self = Self { version: Cow::Borrowed(env!("CARGO_PKG_VERSION")), level: 1 };
 
-    /// Whether this release can be a member of a cluster that `needs` another one.
+    /// Checks that this release supports the level of the release that a cluster `needs`.
     pub fn satisfies(&self, needs: &Self) -> Result<(), TooOld> {
         let too_old = || TooOld { runs: self.clone(), needs: needs.clone() };
         if self.level < needs.level { Err(too_old()) } else { Ok(()) }
     }
 }
 
-/// The first release. Every program reads its level.
+/// The first release, whose level every binary supports.
 impl Default for Release {
     fn default() -> Self {
         Self { version: "0.1.0".into(), level: 1 }
     }
 }
 
-/// A program does not read the cluster's level.
+/// A binary does not support the cluster's format level.
 #[derive(Debug, thiserror::Error)]
 #[error("{runs} is too old for this cluster; install {needs} or a later release")]
 pub struct TooOld {
@@ -57,7 +57,8 @@ pub struct TooOld {
 }
 
 impl Command {
-    /// The release that a member needs for the Raft log from here on, if this command changes that.
+    /// If this command sets the level, returns the release required to read the rest of the Raft
+    /// log.
     #[must_use]
     pub fn raises_level(&self) -> Option<&Release> {
         if let Self::Bootstrap { release, .. }
@@ -68,7 +69,7 @@ impl Command {
         None
     }
 
-    /// The lowest level that has everything in this command.
+    /// The lowest level that can represent this command.
     fn level(&self) -> u32 {
         #[cfg(feature = "sim")]
         if self.as_read_by(&Release::THIS) != *self {
@@ -79,8 +80,8 @@ impl Command {
 }
 
 impl ControlState {
-    /// The checks that may differ between releases. They must not be part of `apply`, because
-    /// members would then disagree about the control state for good.
+    /// Runs the checks that may differ between releases. They must not be part of `apply`, where
+    /// they would make the members' control states diverge permanently.
     pub fn check_before_proposal(&self, command: &Command, rules: Rules) -> Result<(), Refusal> {
         if command.level() > self.needs.level && rules.use_level_only_after_finish() {
             return refuse(format!(
@@ -96,7 +97,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// The request to finish an update that waits for the Raft leader.
+    /// The `release finalize` request that the Raft leader has yet to resolve, if any.
     #[must_use]
     pub fn pending_finalization(&self) -> Option<CommandId> {
         let mut pending = self.requests.iter().filter(|it| !it.has_ended());
@@ -124,20 +125,22 @@ impl ControlState {
     }
 }
 
-/// The simulator's next release. It has one more setting, which the present one does not read.
+/// A fictitious next release for the simulator. It adds one setting that the current release does
+/// not recognise.
 #[cfg(feature = "sim")]
 mod invented {
     use super::{ClusterRequest, Command, Cow, Release};
 
     impl Release {
-        /// The invented release.
+        /// The fictitious release, one level above this binary.
         pub const NEXT: Self = Self { version: Cow::Borrowed("next"), level: Self::THIS.level + 1 };
-        /// The parameter that stands for its new setting.
+        /// The parameter that represents the new setting.
         pub const NEXT_SETTING: &str = "next.setting";
     }
 
     impl Command {
-        /// What this release makes of the command: serde drops an unknown field silently.
+        /// The command as `release` would deserialize it, given that serde silently drops unknown
+        /// fields.
         #[must_use]
         pub fn as_read_by(&self, release: &Release) -> Self {
             let mut read = self.clone();

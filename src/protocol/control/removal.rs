@@ -1,6 +1,7 @@
-//! Requests after which a member confirms no commits: its removal, and the tags `no_vote` and
-//! `no_failover`. All are called a removal here. It stays pending while commits or an election
-//! would need the member, and the Raft leader ends it (`ha::coordinator::requests`).
+//! Requests that stop a member from confirming commits: removing it, or tagging it `no_vote` or
+//! `no_failover`. This module calls all three a *removal*. A removal stays pending as long as
+//! commits or an election could depend on the member, and is resolved by the Raft leader
+//! (`ha::coordinator::requests`).
 
 use crate::ids::{CommandId, NodeId};
 use crate::rules::Rules;
@@ -10,7 +11,7 @@ use super::refusal::Refusal;
 use super::state::{ControlState, RequestOutcome, RequestRecord};
 
 impl ControlState {
-    /// The oldest removal that is pending, and its member. Later ones wait for their turn.
+    /// The oldest pending removal and the member it concerns. Removals are processed one at a time.
     #[must_use]
     pub fn pending_removal(&self) -> Option<(&RequestRecord, NodeId)> {
         let mut pending = self.requests.iter().filter(|known| !known.has_ended());
@@ -23,7 +24,7 @@ impl ControlState {
         self.sync.configs.iter().any(|config| config.standbys.contains(&node))
     }
 
-    /// Carries out any request, unless it is a removal that has to wait.
+    /// Executes a request immediately, unless it is a removal that has to wait.
     pub(super) fn carry_out_or_defer(
         &mut self,
         id: CommandId,
@@ -32,7 +33,7 @@ impl ControlState {
     ) -> Result<RequestOutcome, Refusal> {
         let is_needed = leaving_member(request).is_some_and(|node| self.is_in_sync_sets(node));
         if is_needed && self.elected.primary.is_some() && rules.leave_sync_sets_before_removal() {
-            // A request that would be refused anyway must not hold up commits.
+            // Try the request on a copy first, so that an invalid request does not hold up commits.
             return self.clone().carry_out(id, request, rules).map(|_| RequestOutcome::Pending);
         }
         self.carry_out(id, request, rules)
@@ -60,7 +61,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// The epoch has ended, and the next primary may need these members, or be one of them.
+    /// Called when an epoch ends, because the next election may need the departing members or
+    /// choose one of them.
     pub(super) fn refuse_pending_removals(&mut self) {
         while let Some((&RequestRecord { id, .. }, _)) = self.pending_removal() {
             let why = "nothing was changed: a new primary is being elected; try again afterwards";

@@ -1,4 +1,4 @@
-//! Operators' requests. Each is carried out at most once, and its outcome is recorded (I10).
+//! Operator requests. Each is executed at most once, and its outcome is recorded (I10).
 //!
 //! Most requests finish immediately. Some stay pending, such as a switchover (`switchover`) or the
 //! removal of a synchronous standby (`removal`).
@@ -15,21 +15,21 @@ use super::settings::{Mode, SettingsChange};
 use super::state::{ControlState, REQUESTS_MAX, RequestOutcome, RequestRecord};
 use super::switchover::{ScheduledSwitchover, SwitchoverKind};
 
-/// How many IDs are kept of requests whose outcomes were dropped.
+/// Number of request IDs that are remembered after their outcomes have been dropped.
 const FORGOTTEN_REQUESTS_MAX: usize = 256;
-/// How far the time in a request's ID may be ahead of the cluster's: one year. A clock that is
-/// wrong by hours or days then keeps nobody from giving requests.
+/// How far the timestamp in a request ID may be ahead of the cluster's time. One year is generous
+/// enough that a clock that is off by hours or days does not prevent requests.
 const ID_AHEAD_MAX_MS: u64 = 365 * 86_400_000;
 
 impl ControlState {
-    /// The later of a clock's time and that of the last entry of the history. It is about right
-    /// even if this clock is far behind.
+    /// The later of `by_clock` and the time of the latest history entry. The result is roughly
+    /// correct even if the given clock is far behind.
     #[must_use]
     pub fn latest_time(&self, by_clock: UnixTime) -> UnixTime {
         self.history.back().map_or(by_clock, |last| last.at.max(by_clock))
     }
 
-    /// I10: carries out a request, unless the same request was received before.
+    /// Executes a request unless it is a duplicate (I10).
     pub(super) fn operate(
         &mut self,
         id: CommandId,
@@ -45,8 +45,8 @@ impl ControlState {
         }
         if id.wall_ms().saturating_sub(self.latest_time(at).0) > ID_AHEAD_MAX_MS {
             return Applied::Refused(Refusal::from(format!(
-                "the request ID {} contains a time more than a year after {at}; correct the clock of \
-                 the client, or leave the ID out",
+                "the request ID {} contains a time more than a year after {at}; correct the clock \
+                 of the client, or leave the ID out",
                 id.0
             )));
         }
@@ -102,7 +102,7 @@ impl ControlState {
         }
     }
 
-    /// The answer to a request whose ID was used before, or is so old that it may have been used.
+    /// The response to a request whose ID has been used before, or is too old to tell.
     fn answer_known_request(
         &self,
         id: CommandId,
@@ -121,16 +121,15 @@ impl ControlState {
         let is_too_old = self.newest_expired_request_at(at) >= Some(id);
         (is_too_old || self.forgotten_requests.contains(&id)).then(|| {
             Applied::Repeated(RequestOutcome::Unknown(format!(
-                "request {} is older than all requests that the cluster remembers, and may have been \
-                 carried out; check `pg_replica status` and, if it is still needed, repeat it with \
-                 a new ID",
+                "request {} is older than all requests that the cluster remembers, and may have \
+                 been carried out; check `pg_replica status` and, if it is still needed, repeat it \
+                 with a new ID",
                 id.0
             )))
         })
     }
 
-    /// An ID from the future says nothing about the age of others. It would make every correct ID
-    /// look too old.
+    /// Ignores an ID from the future, which would make every correctly generated ID look too old.
     fn newest_expired_request_at(&self, at: UnixTime) -> Option<CommandId> {
         self.newest_expired_request.filter(|id| id.wall_ms() <= at.0)
     }
@@ -203,8 +202,8 @@ impl ControlState {
         self.note(event, what);
     }
 
-    /// Keeps the last [`REQUESTS_MAX`] requests, and every request that is still pending: if it
-    /// were dropped, a repetition would start it again (I10).
+    /// Keeps the last [`REQUESTS_MAX`] requests. Pending requests are never dropped, because a
+    /// retry could then start them again (I10).
     fn remember_request(&mut self, record: RequestRecord, now: UnixTime, rules: Rules) {
         self.requests.retain(|known| known.id != record.id);
         self.requests.push_back(record);

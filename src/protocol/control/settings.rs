@@ -1,5 +1,5 @@
-//! The cluster's settings. They are part of the control state, so they are the same on every member
-//! and change at run time.
+//! Cluster-wide settings. They are part of the control state, so they are the same on every member
+//! and can be changed at run time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,25 +14,27 @@ use crate::postgres::KEEPALIVE;
 use super::backups::{BackupPlan, BackupSettingError};
 use super::parameters::{ParameterError, change_parameters, check_value};
 
-/// When a commit is acknowledged.
+/// The replication mode, which determines when a commit is acknowledged.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
 #[display("{}", self.name())]
 pub enum Mode {
-    /// When the primary has flushed it. A failover may lose the last commits (I4).
+    /// Commits are acknowledged once the primary has flushed them. A failover may lose the most
+    /// recent commits (I4).
     Async,
-    /// When so many standbys have flushed it that no failover can lose it (I3).
+    /// Commits are acknowledged once enough standbys have flushed them that no failover can lose
+    /// them (I3).
     #[default]
     QuorumSync,
 }
 
 impl Mode {
-    /// The names of all modes, as people write them.
+    /// The user-facing names of all modes.
     pub const NAMES: [&str; 2] = [Self::Async.name(), Self::QuorumSync.name()];
 
-    /// The name in files, on the command line and in JSON.
+    /// The name used in configuration files, on the command line and in JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -56,60 +58,58 @@ impl FromStr for Mode {
     }
 }
 
-/// The longest duration of a setting: one hour. This is more than anybody needs, and small enough
-/// that sums of settings cannot overflow.
+/// Upper limit for every duration setting. One hour is ample in practice, and small enough that
+/// sums of settings cannot overflow.
 const DURATION_MAX_MS: u64 = 3_600_000;
 /// PostgreSQL is observed once per heartbeat, and health checks need a recent observation.
 const HEARTBEAT_MAX_MS: u64 = 2_000;
-/// A promotion takes a few hundred milliseconds on a host that is not busy.
+/// A promotion takes a few hundred milliseconds even on an idle host.
 const PROMOTE_MIN_MS: u64 = 1_000;
-/// The largest difference between clock rates: one fifth, which is far more than any real clock
-/// has.
+/// Upper limit for `clock_rate_ppm`. At 20%, it is far beyond the drift of any real clock.
 const CLOCK_RATE_MAX_PPM: u64 = 200_000;
-/// The shortest `unresponsive_ms`. A login or a sync may take a quarter of it.
+/// Lower limit for `unresponsive_ms`. A single login or fsync is allowed a quarter of this time.
 const UNRESPONSIVE_MIN_MS: u64 = 10_000;
 
-/// The durations on which leases and failovers rely.
+/// The timeouts and intervals that govern leases and failover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timing {
-    /// How long the primary may write after it has sent a successful request for renewal (L1).
+    /// How long the primary may accept writes after sending a renewal request that succeeds (L1).
     pub lease_ms: u64,
     /// How often the primary renews its lease and every member sends a report.
     pub heartbeat_ms: u64,
-    /// How long the primary's node may be silent before the Raft leader considers a failover. It
-    /// then checks whether a standby still reaches the primary's PostgreSQL.
+    /// How long the primary's node may be unresponsive before the Raft leader considers a failover.
+    /// The leader then checks whether any standby can still reach the primary's PostgreSQL.
     pub suspect_ms: u64,
     /// L4: how much faster the clock of one host may run than that of another, in parts per
     /// million.
     pub clock_rate_ppm: u64,
-    /// How long before the end of the lease the node stops PostgreSQL.
+    /// How long before the lease expires the node stops PostgreSQL.
     pub fence_margin_ms: u64,
-    /// How long before the end of the lease the guard kills PostgreSQL. Less than
+    /// How long before the lease expires the guard kills PostgreSQL. Must be less than
     /// `fence_margin_ms`.
     pub guard_margin_ms: u64,
     /// How long PostgreSQL may take to restart on the primary after a crash, before another member
     /// is elected.
     pub restart_ms: u64,
-    /// How long a promotion may make no progress before another member is elected.
+    /// How long a promotion may stall before another member is elected.
     pub promote_ms: u64,
-    /// How long a clean shutdown may take before PostgreSQL is stopped immediately.
+    /// How long a clean shutdown may take before PostgreSQL is killed.
     pub stop_ms: u64,
-    /// How long a primary that runs may be unable to serve clients before another member is
-    /// elected.
+    /// How long a running primary may be unable to serve clients before another member is elected.
     pub unresponsive_ms: u64,
     /// L6: how long an election waits for all members, if it would otherwise have to rely on one
     /// that has restarted and not caught up since.
     pub election_wait_ms: u64,
 }
 
-/// Why a [`Timing`] is refused.
+/// Why a [`Timing`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct TimingError {
     /// The fields whose values break a rule. The first one is the most likely to be wrong.
     pub fields: Vec<&'static str>,
-    /// Names the fields and says what they have to be.
+    /// A message that names the fields and states the rule.
     pub why: String,
 }
 
@@ -132,8 +132,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Every duration with the name of its field. This is the only list of them: it names all
-    /// fields, so a new one does not compile until it is here.
+    /// Every duration, paired with its field name. The destructuring is exhaustive, so that adding
+    /// a field without listing it here is a compile error.
     pub fn durations_mut(&mut self) -> [(&'static str, &mut u64); 10] {
         let Self {
             lease_ms,
@@ -162,28 +162,29 @@ impl Timing {
         ]
     }
 
-    /// The values of [`Self::durations_mut`].
+    /// Read-only version of [`Self::durations_mut`].
     pub fn durations(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
         self.clone().durations_mut().map(|(name, ms)| (name, *ms)).into_iter()
     }
 
-    /// The lease.
+    /// `lease_ms` as a `Duration`.
     #[must_use]
     pub fn lease(&self) -> Duration {
         Duration::from_millis(self.lease_ms)
     }
 
-    /// L4: how long the Raft leader waits until a lease of `lease_ms` has certainly expired, also
-    /// on a host with a slower clock.
+    /// L4: how long to wait until a lease of `lease_ms` has definitely expired, even on a host with
+    /// a slower clock. With the default tolerance of 1%, a 1000 ms lease requires a wait of 1010
+    /// ms.
     #[must_use]
     pub fn lease_wait(&self, lease_ms: u64) -> Duration {
         Duration::from_micros(lease_ms * 1_000 + lease_ms * self.clock_rate_ppm / 1_000)
     }
 
-    /// Checks the durations, each alone and then together.
+    /// Validates each duration, and then the constraints between them.
     pub fn check(&self) -> Result<(), TimingError> {
         let t = self;
-        // The bounds come first, so that the sums below cannot overflow.
+        // Check the bounds first, so that the arithmetic below cannot overflow.
         t.check_bounds()?;
         if t.heartbeat_ms * 3 > t.lease_ms {
             let why = format!(
@@ -277,22 +278,21 @@ impl Timing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Grows with every change.
+    /// Incremented on every change.
     pub version: u64,
     /// When commits are acknowledged.
     pub mode: Mode,
-    /// The durations.
+    /// Lease and failover timing.
     pub timing: Timing,
-    /// L4: the longest lease that the cluster ever had. A new Raft leader waits for this one,
+    /// L4: the longest lease that the cluster has ever used. A new Raft leader waits this long,
     /// because the last renewal may have been granted before `timing.lease_ms` was reduced.
     pub longest_lease_ms: u64,
     /// I4: how many bytes of WAL an automatic failover may lose in `async` mode.
     pub max_lag_bytes: u64,
-    /// I1: whether an election after a restart of most voters waits for every member with data. Any
-    /// of them may have gone on alone, by a recovery.
+    /// I1: whether an election waits for every data member after most voters have restarted. An
+    /// operator may have run `force-quorum` on any of them in the meantime.
     pub wait_for_all: bool,
-    /// Whether automatic failover is off. Leases still expire, and a primary without one is
-    /// stopped.
+    /// Whether automatic failover is disabled. A primary whose lease expires is still fenced.
     pub paused: bool,
     /// PostgreSQL parameters for every member.
     pub parameters: BTreeMap<String, String>,
@@ -319,10 +319,10 @@ pub enum InvalidSettings {
 }
 
 impl Settings {
-    /// The parameters that make PostgreSQL write to an archive.
+    /// The parameters that control WAL archiving.
     pub const ARCHIVING: [&str; 3] = ["archive_command", "archive_library", "archive_mode"];
 
-    /// Checks the durations and the parameters. The error says what they have to be.
+    /// Validates the durations and parameter values.
     pub fn check(&self) -> Result<(), InvalidSettings> {
         self.timing.check()?;
         if self.longest_lease_ms > DURATION_MAX_MS {
@@ -334,7 +334,7 @@ impl Settings {
         Ok(())
     }
 
-    /// The settings after this change. An error says what is wrong with the change.
+    /// Validates a change and returns the resulting settings.
     pub fn after(&self, change: &SettingsChange) -> Result<Self, InvalidSettings> {
         let mut next = self.clone();
         if let Some(timing) = &change.timing {
@@ -377,29 +377,29 @@ impl Default for Settings {
     }
 }
 
-/// A change of settings. `None` leaves a setting as it is.
+/// A change to the settings. Fields that are `None` are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SettingsChange {
-    /// The version of the settings for which the change was made; `None` accepts any version.
+    /// If set, the change is refused unless the settings are still at this version.
     pub expected_version: Option<u64>,
     /// The new mode.
     pub mode: Option<Mode>,
     /// The new durations.
     pub timing: Option<Timing>,
-    /// The new limit on the loss of an automatic failover.
+    /// The new limit on data loss in an automatic failover.
     pub max_lag_bytes: Option<u64>,
     /// The new value of [`Settings::wait_for_all`].
     pub wait_for_all: Option<bool>,
     /// PostgreSQL parameters to set, or to remove if the value is `None`.
     pub parameters: BTreeMap<String, Option<String>>,
-    /// All new lines of [`Settings::hba`].
+    /// Replaces all of [`Settings::hba`].
     pub hba: Option<Vec<String>>,
-    /// Settings of backups to set, or to remove if the value is `None`.
+    /// Backup settings to set, or to remove if the value is `None`.
     pub backup: BTreeMap<String, Option<String>>,
 }
 
-/// Names the parameters without their values, which may be secret.
+/// Lists parameters without their values, which may be secret.
 impl fmt::Display for SettingsChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
@@ -466,7 +466,7 @@ mod tests {
         assert_eq!(why, "unknown mode \"sync\"; expected one of async, quorum-sync");
     }
 
-    /// A panic while a committed command is applied would stop every member, at each start again.
+    /// A panic while applying a committed command would put every member into a crash loop.
     #[test]
     fn a_duration_out_of_bounds_is_refused_before_any_arithmetic() {
         for (index, (name, _)) in Timing::default().durations().enumerate() {

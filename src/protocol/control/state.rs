@@ -1,5 +1,5 @@
-//! The control state: the members, the elected primary, the history of timelines, the synchronous
-//! standbys and the operators' requests.
+//! The control state: the members, the elected primary, the timeline history, the synchronous
+//! standbys, and operator requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -21,21 +21,22 @@ use super::release::Release;
 use super::switchover::{PendingSwitchover, ScheduledSwitchover};
 use super::upgrade::{FormerVersion, Upgrade};
 
-/// How many requests are kept with their outcomes. An older request is answered with "unknown".
+/// Number of requests kept with their outcomes. The outcome of an older request is reported as
+/// unknown.
 pub(super) const REQUESTS_MAX: usize = 64;
-/// How many timelines are kept. A member that missed more of them gets a new base backup.
+/// Number of timelines kept. A member that has missed more than this needs a new base backup.
 pub(super) const TIMELINES_MAX: usize = 256;
 
-/// The shortest lease while standbys confirm every commit.
+/// The minimum lease duration while all commits are synchronous.
 const CONFIRMED_LEASE_MIN_MS: u64 = 2_000;
-/// How long a primary may take to restart in quorum-sync mode. It is short, because a failover
-/// loses no commit there.
+/// How long a primary may take to restart in quorum-sync mode. The limit is short because a
+/// failover in this mode loses no commits.
 const QUORUM_RESTART_LIMIT: Duration = Duration::from_millis(1_500);
-/// In async mode the primary's position is written to the control state each time it has advanced
-/// by this fraction of `max_lag_bytes`.
+/// In async mode, the primary's position is recorded in the control state this many times per
+/// `max_lag_bytes` of WAL.
 const POSITION_STEPS_PER_MAX_LAG: u64 = 4;
 
-/// What a member contributes.
+/// Whether a member runs PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberKind {
@@ -54,45 +55,46 @@ impl MemberKind {
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// What people call it. Without a name, they use its number.
+    /// The name shown to users. Members without a name are shown by ID.
     pub name: Option<String>,
-    /// Whether it stores the data or only votes.
+    /// Whether the member stores the data or only votes.
     pub kind: MemberKind,
-    /// The address of its node, `host:port`.
+    /// The `host:port` at which other nodes reach this member's node.
     pub address: String,
-    /// The address of its PostgreSQL, `host:port`; empty for a witness.
+    /// The PostgreSQL `host:port`; empty for a witness.
     pub postgres: String,
-    /// The ID of the Raft store with which the member was added. A node that has the member's
-    /// number and another store ID has lost its votes, and is not accepted as this member (I8).
+    /// The ID of the Raft store that the member joined with. A node with the same member ID but a
+    /// different store ID has lost its record of votes, and is rejected (I8).
     pub store_id: StoreId,
-    /// Of several candidates with the same WAL, the one with the highest priority is elected.
+    /// Breaks ties between candidates with the same WAL. The highest priority wins.
     pub priority: u32,
-    /// Never elected, unless it was the last primary. A primary that gets this tag stays primary.
+    /// Excludes the member from elections, unless it was the last primary. Tagging the current
+    /// primary does not demote it.
     pub no_failover: bool,
-    /// Further tags.
+    /// The remaining tags.
     pub tags: MemberTags,
-    /// Where it is, such as a data centre. Its node reports that.
+    /// The member's location, such as a data centre, as reported by its node.
     pub zone: Option<String>,
 }
 
-/// What a member is not used for, although it could be.
+/// Tags that restrict how a member is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberTags {
-    /// Load balancers send no queries to it.
+    /// Load balancers should not send queries to this member.
     pub no_load_balance: bool,
-    /// Commits wait for it only while too few other standbys are connected.
+    /// The member is used as a synchronous standby only while too few other standbys are connected.
     pub no_sync: bool,
-    /// It does not vote and never becomes primary, so its loss stops nothing.
+    /// The member neither votes nor becomes primary, so losing it does not affect availability.
     pub no_vote: bool,
-    /// It replays each commit only so long after it was made. Needs `no_vote`.
+    /// How long the member delays the replay of each commit. Requires `no_vote`.
     pub delay_seconds: u32,
 }
 
 impl Member {
-    /// The priority of a member for which none is given.
+    /// The priority used when none is configured.
     pub const DEFAULT_PRIORITY: u32 = 100;
 
-    /// Whether it may become primary.
+    /// Whether the member may become primary.
     #[must_use]
     pub fn is_candidate(&self) -> bool {
         self.kind == MemberKind::Data && !self.no_failover && !self.tags.no_vote
@@ -106,14 +108,15 @@ pub struct ElectedPrimary {
     pub epoch: Epoch,
     /// The elected primary; `None` once the epoch has ended.
     pub primary: Option<NodeId>,
-    /// The member that was elected in this epoch, also after the epoch has ended.
+    /// The member that was elected in this epoch, even if the epoch has ended.
     pub last_primary: Option<NodeId>,
-    /// Where the elected member's WAL ended at the election. This does not change until the
-    /// promotion. `None` if the position was not reported.
+    /// The WAL position that the elected member reported for the election, if any. The position
+    /// cannot change until the member is promoted.
     pub wal_end: Option<WalPosition>,
-    /// Why the epoch ended; `None` while it lasts.
+    /// Why the epoch ended; `None` while it is still active.
     pub end_reason: Option<EndReason>,
-    /// If the primary has shut down for an upgrade: a member with this WAL has every commit.
+    /// The primary's final position, if it shut down for an upgrade. A member that has reached this
+    /// position has every commit.
     pub shut_down_at: Option<WalPosition>,
     /// Whether the primary failed during a switchover, and may have commits that no standby has.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -129,32 +132,32 @@ pub struct TimelineRecord {
     pub origin: TimelineOrigin,
 }
 
-/// The sets of synchronous standbys that an election has to consider (I3).
+/// The sets of synchronous standbys that an election must satisfy (I3).
 ///
-/// The last one is the target: PostgreSQL is to wait for these standbys. The earlier ones stay
-/// until the standbys of the target are known to have every commit that was acknowledged under
-/// them.
+/// The last set is the target, which PostgreSQL should be using. Earlier sets are kept until the
+/// target's standbys are known to have every commit that was acknowledged under them. See
+/// `ha::coordinator::sync_standbys` for an example.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncConfigs {
-    /// Grows with every change.
+    /// Incremented on every change.
     pub version: u64,
     /// Oldest first. Never empty after the first election.
     pub configs: Vec<SyncStandbys>,
-    /// The [`ControlState::version`] with which the target was set. A report of a member that had
-    /// not applied this version is no evidence that the target is in force, even if the report
-    /// names the same set: the set may have been the target before, with another one in between.
+    /// The [`ControlState::version`] at which the target was set. Reports from before this version
+    /// do not prove that the target is in effect. If the target changes from A to B and back to A,
+    /// a delayed report can show A while PostgreSQL is actually using B.
     pub target_since: u64,
 }
 
 impl SyncConfigs {
-    /// The set for which PostgreSQL is to wait.
+    /// The set that PostgreSQL should be using.
     #[must_use]
     pub fn target(&self) -> Option<&SyncStandbys> {
         self.configs.last()
     }
 
-    /// Whether standbys have confirmed every acknowledged commit. One asynchronous set is enough to
-    /// make this `false`, because under it the primary acknowledges commits alone.
+    /// Whether every acknowledged commit was confirmed by standbys. A single asynchronous set makes
+    /// this `false`, because the primary acknowledged commits on its own under that set.
     #[must_use]
     pub fn relies_on_standbys(&self) -> bool {
         self.configs.iter().all(|config| config.confirmations > 0)
@@ -167,21 +170,22 @@ impl SyncConfigs {
     }
 }
 
-/// How a request ended.
+/// The status of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequestOutcome {
-    /// It is still in progress.
+    /// The request is still in progress.
     Pending,
-    /// It was carried out, once.
+    /// The request was executed exactly once.
     Done(String),
-    /// It was not carried out and will not be.
+    /// The request was not executed and never will be.
     Refused(Refusal),
-    /// It may have been carried out, or may still take effect. The text says what is known.
+    /// The request may have been executed, or may still take effect. The message explains what is
+    /// known.
     Unknown(String),
 }
 
 impl RequestOutcome {
-    /// The request is refused for a reason that is only shown to people.
+    /// Shorthand for a refusal with a message.
     pub fn refused(why: impl Into<Refusal>) -> Self {
         Self::Refused(why.into())
     }
@@ -202,13 +206,13 @@ impl fmt::Display for RequestOutcome {
 /// A request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestRecord {
-    /// The ID that the sender gave to the request.
+    /// The client-assigned ID.
     pub id: CommandId,
-    /// The request. Another request with the same ID is refused.
+    /// The request itself, kept so that a different request with the same ID can be refused.
     pub request: ClusterRequest,
-    /// Who gave it, as far as that is known.
+    /// Who made the request, if known.
     pub by: Option<String>,
-    /// Its outcome.
+    /// The outcome, which is also returned for any retry.
     pub outcome: RequestOutcome,
 }
 
@@ -223,103 +227,104 @@ impl RequestRecord {
 /// Everything that the members agree on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlState {
-    /// Grows with every command that changes the state.
+    /// Incremented by every command that changes the state.
     pub version: u64,
     /// The cluster's name; empty before the bootstrap.
     pub cluster: String,
-    /// The cluster's identity: the store ID of a member at the bootstrap; zero before that.
+    /// The cluster's identity, taken from a member's store ID at bootstrap; zero until then.
     pub id: ClusterId,
-    /// The cluster's level, and the release with which it got there.
+    /// The cluster's format level, and the release that raised it to that level.
     pub needs: Release,
-    /// The members.
+    /// The current members, including those that are still joining.
     pub members: BTreeMap<NodeId, Member>,
     /// The members in the order in which they were added.
     pub join_order: Vec<NodeId>,
     /// Data members that were added to a running cluster and do not have its data yet.
     pub joining: BTreeSet<NodeId>,
-    /// Only one member has the database. The cluster is to change to quorum-sync as soon as one
-    /// standby has a copy. Until then commits cannot wait for standbys.
+    /// Whether to switch to quorum-sync as soon as a standby has caught up. Set while only one
+    /// member has the database, when commits cannot wait for standbys.
     pub quorum_sync_after_copy: bool,
-    /// The numbers of removed members. They are never used again (I6).
+    /// The IDs of removed members, which are never reused (I6).
     pub removed_members: BTreeSet<NodeId>,
-    /// The names that they had, for the history.
+    /// The names of removed members, kept for displaying the history.
     pub former_names: BTreeMap<NodeId, String>,
-    /// The last time that an operator declared a majority lost; `None` if that never happened.
+    /// The most recent `force-quorum`, if there has been one.
     pub forced_quorum: Option<ForcedQuorum>,
     /// The cluster's settings.
     pub settings: Settings,
-    /// This cluster's part of the repository of backups; `None` if it makes no backups.
+    /// The cluster's stanza in the backup repository; `None` if backups are disabled.
     pub backup_stanza: Option<String>,
-    /// Whether a primary has created that stanza. If it is missing later, a disk is not mounted or
-    /// the backups are lost, and creating it again would hide that.
+    /// Whether a primary has created the stanza. If the stanza later goes missing, either a disk is
+    /// not mounted or the backups have been lost, and recreating it would hide the problem.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup_stanza_exists: bool,
-    /// The roles of certificates and tokens, by their names.
+    /// The roles granted to certificates and tokens, keyed by name.
     pub grants: BTreeMap<String, Grant>,
-    /// The elected primary.
+    /// The current epoch and its primary.
     pub elected: ElectedPrimary,
     /// The last epoch whose election may have lost acknowledged commits; zero if there was none.
     /// Routers close the sessions of earlier epochs.
     pub last_lossy_epoch: Epoch,
-    /// The last epoch that ended because PostgreSQL failed while its node ran; zero if there was
-    /// none. Routers do not repeat a request that may have been the cause.
+    /// The last epoch that ended because PostgreSQL failed while its node kept running; zero if
+    /// there was none. Routers do not retry a request that may have caused the crash.
     pub last_crashed_epoch: Epoch,
-    /// Whether clients can commit, as far as the history says.
+    /// Whether clients can commit, according to the history.
     pub writes: Writes,
-    /// The last epoch whose primary fell silent, and the entry of the history with which that
-    /// outage began. `None` once the primary has corrected the time.
+    /// The last epoch whose primary stopped responding, and the history entry that holds the
+    /// estimated start of that outage. Cleared once the former primary has corrected the estimate.
     pub estimated_outage: Option<(Epoch, u64)>,
-    /// How many epochs in a row have ended because their primary could not serve clients. Each one
-    /// doubles the wait before the next such failover.
+    /// Number of consecutive epochs that ended because the primary could not serve clients. Each
+    /// one doubles the wait before the next such failover.
     pub unserved_epochs: u32,
-    /// How many promotions have taken too long since the last one that succeeded. Each doubles the
-    /// limit of the next one, because the cause may be the same on all members.
+    /// Number of promotions that have timed out since the last successful one. Each one doubles the
+    /// next timeout, because promotion may be equally slow on every member.
     pub overdue_promotions: u32,
     /// PostgreSQL's system identifier. `None` until the first primary is promoted, unless the
     /// cluster was bootstrapped on an existing database.
     pub system_id: Option<SystemId>,
-    /// What the database was before each major upgrade, oldest first.
+    /// The database as it was before each major upgrade, oldest first.
     pub former_versions: Vec<FormerVersion>,
-    /// The values of the cluster's `archive_command` that upgrades have replaced; `None` for one
-    /// that was set in the hosts' own files.
+    /// The `archive_command` values that upgrades have replaced. `None` stands for a command that
+    /// was set in the hosts' own configuration files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_archive_commands: Vec<Option<String>>,
     /// The major upgrade in progress.
     pub upgrade: Option<Upgrade>,
-    /// The timelines by epoch. An epoch without an entry had no promoted primary, or ended before
-    /// the promotion was recorded.
+    /// The timeline created in each epoch. An epoch is absent if it ended before a promotion was
+    /// recorded.
     pub timelines: BTreeMap<Epoch, TimelineRecord>,
-    /// The timeline history of the last promoted primary, oldest first. A timeline that a later
-    /// primary does not descend from is in `timelines` and not here.
+    /// The timeline history of the last promoted primary, oldest first. Unlike `timelines`, this
+    /// omits abandoned timelines.
     pub timeline_history: Vec<TimelineOrigin>,
     /// The synchronous standbys.
     pub sync: SyncConfigs,
-    /// The members that stream from a standby of their zone in this epoch, each with that standby.
+    /// Maps each member that streams from a standby in its zone to that standby. Cleared when the
+    /// epoch ends.
     pub cascades: BTreeMap<NodeId, NodeId>,
-    /// A recent WAL position of the primary, so that a new Raft leader that never heard from this
-    /// primary can limit the loss of a failover (I4). Recorded each time the primary has written a
-    /// certain part of `max_lag_bytes`.
+    /// A recent WAL position of the primary, which lets a new Raft leader bound the data loss of a
+    /// failover even if it never received a report from that primary (I4). See
+    /// [`Self::must_record_position`].
     pub recorded_position: Option<WalPosition>,
-    /// L6: WAL that each member was seen to have on its disk, recorded every few seconds. A member
-    /// that later has less has lost writes, or was restored from a snapshot.
+    /// L6: how much WAL each member is known to have on disk, updated every few seconds. A member
+    /// that later reports less has lost writes or was restored from a snapshot.
     pub known_wal: BTreeMap<NodeId, WalPosition>,
     /// The switchover or manual failover in progress.
     pub switchover: Option<PendingSwitchover>,
-    /// The switchover that begins at a set time.
+    /// A switchover scheduled for a later time.
     pub scheduled_switchover: Option<ScheduledSwitchover>,
-    /// The last requests and their outcomes, oldest first.
+    /// The most recent requests and their outcomes, oldest first.
     pub requests: VecDeque<RequestRecord>,
-    /// The IDs of the requests that were dropped last from `requests`, oldest first (I10).
+    /// The IDs most recently dropped from `requests`, oldest first (I10).
     pub forgotten_requests: VecDeque<CommandId>,
-    /// The highest ID that was dropped from `forgotten_requests` as well. IDs grow with time, so an
-    /// request with this ID or a lower one may have been carried out already (I10).
+    /// The highest ID that has also been dropped from `forgotten_requests`. IDs increase over time,
+    /// so a request with this ID or a lower one may already have been executed (I10).
     pub newest_expired_request: Option<CommandId>,
-    /// What happened to the cluster, oldest first. The event log in PostgreSQL has older entries.
+    /// Recent cluster events, oldest first. Older entries are in the event log in PostgreSQL.
     pub history: VecDeque<HistoryEntry>,
 }
 
 impl ControlState {
-    /// Whether no epoch is in force: none has begun yet, or the last one has ended.
+    /// Whether the last epoch has ended, or the first has not started yet.
     #[must_use]
     pub fn has_no_primary(&self) -> bool {
         self.elected.primary.is_none()
@@ -331,8 +336,8 @@ impl ControlState {
         !self.timelines.is_empty()
     }
 
-    /// Whether this cluster has created a database that names `created_by` as its creator. It
-    /// creates none before its first election.
+    /// Whether a database marked `created_by` was created by this cluster. That cannot be the case
+    /// before the cluster's first election.
     #[must_use]
     pub fn has_created(&self, created_by: Option<ClusterId>) -> bool {
         created_by == Some(self.id) && self.elected.epoch != Epoch::default()
@@ -344,9 +349,9 @@ impl ControlState {
         !self.has_no_primary() && self.current_timeline().is_some()
     }
 
-    /// How long a lease lasts that is renewed now. While standbys confirm every commit, no failover
-    /// waits for the lease. So a longer one costs nothing, and the primary survives more lost
-    /// messages.
+    /// The duration of a lease granted now. While all commits are synchronous, a failover does not
+    /// have to wait for the lease, so a longer lease costs nothing and lets the primary ride out
+    /// more packet loss.
     #[must_use]
     pub fn lease_ms(&self) -> u64 {
         let configured = self.settings.timing.lease_ms;
@@ -354,14 +359,14 @@ impl ControlState {
         if is_confirmed { configured.max(CONFIRMED_LEASE_MIN_MS) } else { configured }
     }
 
-    /// L4: after this time, every lease that was renewed before has certainly expired.
+    /// L4: how long to wait until every previously granted lease has definitely expired.
     #[must_use]
     pub fn longest_lease_wait(&self) -> Duration {
         self.settings.timing.lease_wait(self.settings.longest_lease_ms)
     }
 
-    /// I4: whether the primary's WAL `position` is so far ahead of the `recorded` one that it has
-    /// to be written to disk.
+    /// I4: whether the primary's `position` has advanced far enough past the `recorded` one that it
+    /// must be persisted.
     #[must_use]
     pub fn must_record_position(
         &self,
@@ -375,13 +380,14 @@ impl ControlState {
             })
     }
 
-    /// L6: if a member's WAL ends at `position` and it is known to have had more, what it had.
+    /// L6: returns the member's recorded position if `position` is behind it, which means that the
+    /// member has lost WAL.
     #[must_use]
     pub fn went_back_from(&self, node: NodeId, position: WalPosition) -> Option<WalPosition> {
         self.known_wal.get(&node).copied().filter(|known| position < *known)
     }
 
-    /// How long the cluster waits for a primary whose PostgreSQL restarts.
+    /// How long the cluster waits for PostgreSQL to restart on the primary.
     #[must_use]
     pub fn restart_limit(&self) -> Duration {
         let limit = Duration::from_millis(self.settings.timing.restart_ms);

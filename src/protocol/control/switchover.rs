@@ -51,29 +51,30 @@ pub enum SwitchoverKind {
 pub struct PendingSwitchover {
     /// The ID of the operator's request.
     pub id: CommandId,
-    /// Switchover or failover.
+    /// Whether the old primary shuts down cleanly first.
     pub kind: SwitchoverKind,
-    /// The epoch that the request is to end.
+    /// The epoch that the request should end.
     pub from: Epoch,
-    /// The primary of that epoch, or its last primary if the epoch had ended already.
+    /// The member that was elected in that epoch, even if the epoch had already ended.
     pub former: Option<NodeId>,
-    /// The member that is to become primary; `None` means the most advanced one.
+    /// The requested new primary; `None` means the most advanced standby.
     pub to: Option<NodeId>,
-    /// Whether the epoch was ended for this request, or an election followed it. From then on the
-    /// request cannot be refused any more: its outcome depends on who becomes primary.
+    /// Whether the epoch has been ended for this request, or has been followed by an election. From
+    /// then on, the outcome depends on which member becomes primary, so a timeout can no longer
+    /// refuse the request.
     pub begun: bool,
 }
 
-/// A switchover that begins at a set time.
+/// A switchover that is scheduled for a later time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledSwitchover {
-    /// The ID of the request that scheduled it.
+    /// The request that scheduled the switchover.
     pub id: CommandId,
-    /// When it begins, by the clock of the Raft leader's host.
+    /// The start time, according to the Raft leader's wall clock.
     pub at: UnixTime,
-    /// The member that has to be the primary then; `None` means any.
+    /// If set, the switchover starts only if this member is still the primary.
     pub from: Option<NodeId>,
-    /// The member that is to become primary; `None` means the most advanced one.
+    /// The requested new primary; `None` means the most advanced standby.
     pub to: Option<NodeId>,
 }
 
@@ -94,7 +95,7 @@ pub(super) fn to_member(to: Option<NodeId>) -> String {
     to.map(|node| format!(" to {node}")).unwrap_or_default()
 }
 
-/// The words that follow a failover that may lose commits.
+/// The suffix for describing a failover that may lose commits.
 pub(super) fn with_data_loss(is_accepted: bool) -> &'static str {
     if is_accepted { " with data loss accepted" } else { "" }
 }
@@ -163,8 +164,9 @@ impl ControlState {
         Ok(RequestOutcome::Done(format!("the switchover {scheduled} was cancelled")))
     }
 
-    /// Two Raft leaders may give this order, and only the first one finds the switchover. If it
-    /// cannot begin now, it is cancelled, and not tried again later.
+    /// Two successive Raft leaders may both submit this request, but only the first finds the
+    /// switchover still scheduled. A switchover that cannot start at its scheduled time is
+    /// cancelled, not retried.
     pub(super) fn begin_scheduled_switchover(
         &mut self,
         id: CommandId,
@@ -200,10 +202,11 @@ impl ControlState {
         }
     }
 
-    /// The epoch has ended. If an operator requested that, the switchover goes on with an election.
-    /// If the primary failed, a switchover is refused, because what follows is a failover. The
-    /// switchover's own shutdown may have caused the failure, so that election waits for the
-    /// primary's WAL, unless the primary was still running and could not serve.
+    /// Updates the pending switchover when its epoch ends. If the primary stepped down as
+    /// requested, the switchover continues with an election. If the primary failed, the switchover
+    /// is refused and a failover follows. The switchover's own shutdown may have caused that
+    /// failure, so the election waits for the old primary's WAL, unless the primary was still
+    /// running but unable to serve clients.
     pub(super) fn switchover_after_epoch_end(&mut self, epoch: Epoch, why: &EndReason) {
         let Some(switchover) =
             self.switchover.as_mut().filter(|switchover| switchover.from == epoch)
@@ -223,8 +226,8 @@ impl ControlState {
         }
     }
 
-    /// An election has followed the epoch that the switchover is to end, so the next promoted
-    /// primary decides its outcome.
+    /// Once the switchover's epoch has been followed by an election, the next promotion determines
+    /// the outcome.
     pub(super) fn switchover_after_election(&mut self, after: Epoch) {
         if let Some(switchover) =
             self.switchover.as_mut().filter(|switchover| switchover.from == after)
@@ -233,11 +236,11 @@ impl ControlState {
         }
     }
 
-    /// The promotion of `primary` in `epoch` ends a switchover from an earlier epoch. It is done
-    /// only if the new primary is the one that was requested or, if none was named, another one
-    /// than before.
+    /// Completes a switchover when a primary is promoted in a later epoch. The request succeeds
+    /// only if the requested member was promoted or, if no member was named, the primary has
+    /// changed.
     pub(super) fn finish_switchover(&mut self, epoch: Epoch, primary: NodeId) {
-        // The request may have come between the election of its own epoch and this promotion.
+        // A request that arrived between this epoch's election and its promotion stays pending.
         let Some(switchover) = self.switchover.take_if(|switchover| switchover.from < epoch) else {
             return;
         };
@@ -253,8 +256,9 @@ impl ControlState {
         self.record_outcome(switchover.id, outcome);
     }
 
-    /// Gives up a switchover. If its epoch has been ended already, the outcome is unknown and not
-    /// refused (I10): the election continues, and may still elect the member that was requested.
+    /// Abandons a switchover. If the epoch has already been ended, the outcome is reported as
+    /// unknown rather than refused (I10), because the election continues and may still choose the
+    /// requested member.
     pub(super) fn end_switchover(
         &mut self,
         id: CommandId,

@@ -1,12 +1,14 @@
-//! The upgrade to another major version of PostgreSQL (`docs/tasks/major-upgrade.md`).
+//! Major version upgrades of PostgreSQL (`docs/tasks/major-upgrade.md`).
 //!
-//! The primary shuts down and runs `pg_upgrade --link`. Each standby then *re-links*: it fetches
-//! the new catalogs, and adds hard links to its own table files. Now these members have two data
-//! directories, and nobody writes to either, because nobody is elected during an upgrade.
+//! The primary shuts down and runs `pg_upgrade --link`. Each standby then *relinks*: it fetches the
+//! new catalogs and creates hard links to its own table files. At that point these members have two
+//! data directories. Neither receives writes, because no primary can be elected during an upgrade.
 //!
-//! One Raft entry decides: [`Command::CommitUpgrade`](super::Command::CommitUpgrade), or any other
-//! end of the upgrade. Each member deletes the directory that has lost, and an ordinary election
-//! follows. The steps are in `ha::coordinator::upgrade` and `ha::agent::decide::upgrade`.
+//! A single Raft entry determines the outcome.
+//! [`Command::CommitUpgrade`](super::Command::CommitUpgrade) selects the new version, and anything
+//! else that ends the upgrade selects the old one. Each member then deletes the other directory,
+//! and a normal election follows. The steps are driven by `ha::coordinator::upgrade` and carried
+//! out by each member's agent.
 
 use std::collections::BTreeSet;
 
@@ -23,53 +25,53 @@ use super::refusal::{Refusal, refuse};
 use super::settings::{Settings, SettingsChange};
 use super::state::{ControlState, RequestOutcome};
 
-/// From this version on, `pg_upgrade` keeps the planner's statistics.
+/// The first version in which `pg_upgrade` preserves planner statistics.
 const OLDEST_TARGET: u32 = 18;
 const PAUSE_MAX_S: u64 = 86_400;
 const ARCHIVE_COMMAND: &str = "archive_command";
 
-/// What an operator has asked for.
+/// The options of an upgrade request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Display, Serialize, Deserialize)]
 #[display("{}upgrade to PostgreSQL {to}", if *check_only { "check the " } else { "" })]
 pub struct UpgradePlan {
     /// The new major version.
     pub to: u32,
-    /// Whether the request ends after the check.
+    /// Whether to run only the pre-upgrade checks.
     pub check_only: bool,
-    /// After so many seconds without a primary, the old version serves again.
+    /// The upgrade is rolled back if the cluster has no primary for this long.
     pub max_pause_seconds: u64,
-    /// The member that keeps its old data directory, and takes a base backup.
+    /// A standby that keeps its old data directory and takes a base backup instead of relinking.
     pub keep: Option<NodeId>,
-    /// Whether replication slots may be lost that `pg_upgrade` cannot carry over.
+    /// Whether to accept losing replication slots that `pg_upgrade` cannot migrate.
     pub lose_slots: bool,
     /// The user's own `archive_command` for the new version.
     pub archive_command: Option<String>,
-    /// Whether `pg_upgrade` may run functions of ordinary roles as a superuser.
+    /// Whether `pg_upgrade` may run functions owned by ordinary roles with superuser privileges.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_functions: bool,
 }
 
-/// How far an upgrade has come.
+/// The steps of an upgrade, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum UpgradeStep {
-    /// Clients still write.
+    /// The members run the pre-upgrade checks while the primary keeps accepting writes.
     #[display("step 1 of 4: every member checks the new version")]
     Checking,
-    /// As in a switchover.
+    /// The primary shuts down cleanly, as in a switchover.
     #[display("step 2 of 4: the primary writes a checkpoint and shuts down")]
     Stopping,
-    /// The epoch has ended.
+    /// The epoch has ended, and the former primary is running `pg_upgrade`.
     #[display("step 3 of 4: pg_upgrade runs")]
     Converting {
         /// Where the old version's WAL ends.
         old_end: WalPosition,
     },
-    /// The former primary runs the new version, as a standby.
+    /// The former primary is running the new version as a standby.
     #[display("step 4 of 4: the standbys fetch the new catalogs")]
     Relinking {
-        /// That of the new database.
+        /// The upgraded database's system identifier.
         system_id: SystemId,
-        /// Where its WAL ends.
+        /// Where the upgraded database's WAL ends.
         new_end: WalPosition,
     },
 }
@@ -80,25 +82,27 @@ pub enum UpgradeStep {
 pub struct Upgrade {
     /// The ID of the operator's request.
     pub id: CommandId,
-    /// The request.
+    /// The target version and options.
     pub plan: UpgradePlan,
-    /// How far it has come.
+    /// The current step.
     pub step: UpgradeStep,
 }
 
-/// The database as it was before an upgrade. A member that was late may still have it.
+/// The database as it was before an upgrade. A member that missed the upgrade may still have this
+/// version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerVersion {
-    /// Its system identifier.
+    /// The old system identifier.
     pub system_id: SystemId,
-    /// Where its WAL ended. Only a directory that has replayed this can re-link.
+    /// The end of the old WAL. A standby can relink only if it has replayed up to this point.
     pub wal_end: WalPosition,
     /// The member that must not re-link.
     pub keep: Option<NodeId>,
 }
 
 impl UpgradePlan {
-    /// The usual `max_pause_seconds`. It is below the time for which a router usually waits.
+    /// The default `max_pause_seconds`, which is shorter than a router's default wait for a
+    /// primary.
     pub const DEFAULT_PAUSE_S: u64 = 25;
 
     fn settings_change(&self) -> Option<SettingsChange> {
@@ -107,8 +111,8 @@ impl UpgradePlan {
     }
 }
 
-/// How a change of the settings would undo `upgrade --archive-command`. The usual cause is a
-/// settings file from before the upgrade.
+/// How a settings change would undo `upgrade --archive-command`. The usual cause is a settings file
+/// that predates the upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 pub enum FormerArchive {
     /// The change sets a command that an earlier version used.
@@ -117,7 +121,8 @@ pub enum FormerArchive {
          not share an archive; use the command that `pg_replica config show` prints"
     )]
     Restored,
-    /// The change removes the command. What the hosts' own files contain is not known here.
+    /// The change removes the command, which exposes whatever is set in each host's own
+    /// configuration files.
     #[display(
         "this change removes the archive_command that the upgrade has set, so the members would \
          use the one in their own configuration, which may write to the old version's archive"
@@ -147,15 +152,16 @@ impl ControlState {
         self.former_versions.iter().any(|former| Some(former.system_id) == system_id)
     }
 
-    /// How many standbys need the new version before it is chosen. Then the first commit can be
-    /// confirmed, and the new database survives the loss of a host.
+    /// Number of standbys that must be upgraded before the upgrade is committed. This ensures that
+    /// the first commit can be confirmed, and that the new database survives the loss of a host.
     #[must_use]
     pub fn standbys_for_upgrade(&self) -> usize {
         let has_standby = self.candidates().any(|it| Some(it) != self.elected.last_primary);
         (self.confirmations() as usize).max(has_standby.into())
     }
 
-    /// The check has seen these members and settings, so they stay.
+    /// Membership and settings are frozen during an upgrade, because a change would invalidate the
+    /// pre-upgrade checks.
     pub(super) fn refuse_during_upgrade(&self, request: &ClusterRequest) -> Result<(), Refusal> {
         use ClusterRequest::{AddMember, ChangeMember, Configure, RemoveMember};
         let interferes = matches!(request, ClusterRequest::Upgrade(_) | Configure(_))
@@ -194,13 +200,13 @@ impl ControlState {
             }
         }
         plan.settings_change().map(|change| self.settings.after(&change)).transpose()?;
-        // A cascading standby may stop before it has passed the last WAL on.
+        // A cascading standby might shut down before it has forwarded the last WAL.
         self.cascades.clear();
         self.upgrade = Some(Upgrade { id, plan: plan.clone(), step: UpgradeStep::Checking });
         Ok(RequestOutcome::Pending)
     }
 
-    /// Whether this member replays late on purpose, and so cannot re-link.
+    /// Whether this member is a delayed standby, which cannot relink.
     #[must_use]
     pub fn is_delayed(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|member| member.tags.delay_seconds > 0)
@@ -222,7 +228,8 @@ impl ControlState {
             }
             (Checking, Stopping) | (Converting { .. }, Relinking { .. }) => {}
             (Stopping, Converting { old_end }) => {
-                // Any other end of the epoch aborts the upgrade.
+                // `end_epoch` aborts any upgrade in progress, so clear the field and restore it
+                // below.
                 self.upgrade = None;
                 self.end_epoch(self.elected.epoch, &EndReason::Operator, down_ms)?;
                 self.elected.shut_down_at = Some(old_end);
@@ -234,7 +241,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Decides for the new version, which the former primary and these `standbys` have.
+    /// Commits the upgrade, which has completed on the former primary and on `standbys`.
     pub(super) fn commit_upgrade(
         &mut self,
         id: CommandId,
@@ -256,7 +263,7 @@ impl ControlState {
         self.begin_backup_stanza();
         self.former_versions.push(former);
         self.system_id = Some(system_id);
-        // Positions and timelines of the old database say nothing about the new one.
+        // WAL positions and timelines of the old database are meaningless in the new one.
         let epoch = self.elected.epoch;
         self.elected.shut_down_at = Some(new_end);
         self.recorded_position = Some(new_end);
@@ -274,7 +281,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// The present database, once an upgrade has shut it down.
+    /// The database being upgraded; `None` until the primary has shut down.
     #[must_use]
     pub fn version_to_replace(&self) -> Option<FormerVersion> {
         let keep = self.upgrade.as_ref()?.plan.keep;
@@ -285,7 +292,7 @@ impl ControlState {
         })
     }
 
-    /// Decides for the old version, if an upgrade is in progress.
+    /// Rolls back to the old version, if an upgrade is in progress.
     pub(super) fn abort_upgrade(&mut self, why: &Diagnostic) {
         self.end_upgrade(RequestOutcome::refused(diagnostic!("the old version stays: {}", why)));
     }

@@ -1,7 +1,8 @@
-//! Zones. A zone is a name for members that may fail together, such as those of one data centre.
+//! Zones, which group members that may fail together, such as those in one data centre.
 //!
-//! No promise depends on zones: a commit is on a majority of the voters with data, wherever they
-//! are. Zones tell the operator what a loss would mean, and keep traffic off the long links.
+//! The guarantees do not depend on zones, because a commit is stored on a majority of the voting
+//! data members wherever they are. Zones are used to tell the operator what losing a site would
+//! mean, and to reduce traffic between sites.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use super::history::ClusterEvent;
 use super::refusal::{Refusal, refuse};
 use super::state::ControlState;
 
-/// The longest value of a label in Kubernetes.
+/// Maximum length of a Kubernetes label value.
 const ZONE_MAX: usize = 63;
 
 /// A zone name that is empty, is too long, or contains an invalid character.
@@ -32,13 +33,13 @@ pub fn check_zone(zone: &str) -> Result<(), InvalidZone> {
 }
 
 impl ControlState {
-    /// The zone of a member; `None` if it has none.
+    /// The member's zone, if it has one.
     #[must_use]
     pub fn zone_of(&self, node: NodeId) -> Option<&str> {
         self.members.get(&node)?.zone.as_deref()
     }
 
-    /// Whether both members have a zone, and it is the same one.
+    /// Whether both members are in the same zone. Members without a zone never match.
     #[must_use]
     pub fn share_zone(&self, one: NodeId, other: NodeId) -> bool {
         self.zone_of(one).is_some_and(|zone| self.zone_of(other) == Some(zone))
@@ -56,8 +57,9 @@ impl ControlState {
         zones
     }
 
-    /// The standby from which this member streams; `None` if it streams from the primary. A member
-    /// that has got a vote since does so at once, because commits may wait for it.
+    /// The standby that this member streams from; `None` if it streams from the primary. A member
+    /// whose `no_vote` tag is removed switches to the primary immediately, because commits may now
+    /// wait for it.
     #[must_use]
     pub fn cascade_source(&self, node: NodeId) -> Option<NodeId> {
         let via = self.cascades.get(&node).copied();
@@ -73,7 +75,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// A cascading standby streams from the primary itself, so there is no cycle.
+    /// Only one level of cascading is allowed, which rules out cycles.
     pub(super) fn set_cascades(
         &mut self,
         epoch: Epoch,

@@ -1,7 +1,7 @@
-//! The actions that the core asks for. Their `Display` is what a trace shows.
+//! The actions that the core emits. Their `Display` output appears in traces.
 //!
-//! An action is complete: the runtime adds no decision of its own. It starts actions in order, and
-//! those that take time end with an event.
+//! Each action is fully specified, so the runtime makes no decisions of its own. The runtime starts
+//! the actions in order, and reports the completion of asynchronous ones as events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,147 +18,148 @@ use super::lease::Lease;
 use super::report::Report;
 use super::role::Role;
 
-/// An operation on this member's PostgreSQL. There is one at a time, but a stop may interrupt any
-/// other.
+/// An operation on the local PostgreSQL. Operations run one at a time, except that a stop can
+/// interrupt any other operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Create a database in the empty data directory.
     Initdb(ClusterId),
-    /// Replace the data directory by a base backup of one of these members. The last one is the
-    /// primary.
+    /// Replace the data directory with a base backup from one of these members. The primary is
+    /// listed last.
     BaseBackup(Vec<Upstream>),
-    /// Remove the WAL that the primary does not have, with `pg_rewind`.
+    /// Run `pg_rewind` to undo the changes that the primary does not have.
     Rewind(Upstream),
     /// Start PostgreSQL.
     Start(StartMode),
     /// Set the synchronous standbys, then promote the standby.
     Promote(SyncStandbys),
-    /// Stream from the primary.
+    /// Start streaming from this upstream.
     Follow(Upstream),
     /// Stop streaming.
     Detach,
-    /// Remove what holds up the replay of this standby.
+    /// Unblock WAL replay on this standby.
     ReleaseReplay,
     /// Set the synchronous standbys.
     SetSyncStandbys(SyncStandbys),
-    /// Begin a checkpoint, so that a planned shutdown has little left to write.
+    /// Start a checkpoint, so that a planned shutdown has little left to write.
     Checkpoint,
     /// Let clients connect.
     AcceptClients,
     /// Set the cluster's PostgreSQL parameters.
     SetParameters(BTreeMap<String, String>),
-    /// Delete the data directories and WAL that were retained.
+    /// Delete retained data directories and WAL.
     Purge,
-    /// Take a step of a major upgrade.
+    /// Run one step of a major upgrade.
     Upgrade(UpgradeWork),
     /// Stop PostgreSQL.
     Stop(StopMode),
 }
 
-/// An action.
+/// Something for the runtime to do on the core's behalf.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Observe PostgreSQL. Ends with `Observed`.
+    /// Observe PostgreSQL. Completes with `Observed`.
     Observe {
-        /// The number of this action.
+        /// Echoed in the completion event.
         id: ActionId,
     },
-    /// Try something that clients need. Ends with `Checked`.
+    /// Run a disk or login check. Completes with `Checked`.
     Check {
-        /// What to try.
+        /// The check to run.
         check: Check,
-        /// After this time the check has failed.
+        /// The timeout, after which the check fails.
         limit: Duration,
     },
-    /// Run an operation on PostgreSQL. Ends with `OperationDone`.
+    /// Run an operation on PostgreSQL. Completes with `OperationDone`.
     Postgres {
-        /// The number of this action.
+        /// Echoed in the completion event.
         id: ActionId,
-        /// The epoch for which it was decided.
+        /// The epoch in which the agent chose this operation.
         epoch: Epoch,
-        /// The operation.
+        /// The operation to run.
         operation: Operation,
     },
-    /// Give the guard and the commit fence a new deadline. Ends with `GuardArmed`.
+    /// Set a new deadline for the guard and the commit fence. Completes with `GuardArmed`.
     ArmGuard {
-        /// The number of this action.
+        /// Echoed in the completion event.
         id: ActionId,
-        /// The lease.
+        /// The lease that the deadline enforces.
         lease: Lease,
         /// When the guard kills PostgreSQL.
         deadline: Moment,
     },
-    /// Remove the guard's deadline: this epoch's PostgreSQL has stopped.
+    /// Clear the guard's deadline, because PostgreSQL can no longer accept writes in this epoch.
     DisarmGuard {
-        /// The epoch.
+        /// The epoch whose deadline should be cleared.
         epoch: Epoch,
     },
-    /// Send a heartbeat. Ends with `HeartbeatAnswered`.
+    /// Send a heartbeat. Completes with `HeartbeatAnswered`.
     SendHeartbeat {
         /// The Raft leader, or another member.
         to: NodeId,
-        /// Whether this asks the member itself for a [`LeasePromise`](super::LeasePromise). If not,
-        /// a member that is not the leader passes the heartbeat on to the leader.
+        /// Whether to ask the recipient itself for a [`LeasePromise`](super::LeasePromise).
+        /// Otherwise, a recipient that is not the Raft leader forwards the heartbeat.
         promise: bool,
-        /// The current time. A lease is counted from it.
+        /// The current time, from which any resulting lease is measured (L1).
         sent: Moment,
         /// This member's report.
         report: Box<Report>,
         /// What the heartbeat asks for.
         ask: Ask,
     },
-    /// Have a Raft quorum confirm that this member is the leader (ReadIndex). Ends with
+    /// Confirm with a Raft quorum that this member is still the leader (ReadIndex). Completes with
     /// `ReadConfirmed`.
     ConfirmLeadership {
-        /// The request that waits for it.
+        /// The heartbeat that is waiting for the confirmation.
         request: RequestId,
     },
-    /// Answer a member's heartbeat.
+    /// Respond to a member's heartbeat.
     AnswerHeartbeat {
-        /// The request.
+        /// The heartbeat being answered.
         request: RequestId,
-        /// The answer.
+        /// The response, which may renew a lease.
         answer: HeartbeatReply,
     },
-    /// Answer an operator's request for this member's PostgreSQL.
+    /// Respond to an operator's request concerning the local PostgreSQL.
     AnswerOperator {
-        /// The request.
+        /// The request being answered.
         request: RequestId,
-        /// What will be done, or why it is refused.
+        /// What the member will do, or why the request is refused.
         answer: Result<String, Refusal>,
     },
-    /// Propose a command to Raft. Ends with `Proposed`.
+    /// Propose a command to Raft. Completes with `Proposed`.
     Propose {
-        /// The number of this action.
+        /// Echoed in the completion event.
         id: ActionId,
-        /// Whether the command may be sent to another Raft leader. An agent's command may: it is
-        /// about its own PostgreSQL. A coordinator's may not: another leader decides for itself.
+        /// Whether the command may be forwarded to the Raft leader on another member. An agent's
+        /// commands may, because they concern its own PostgreSQL. A coordinator's must not, because
+        /// a deposed leader may have based them on a partitioned view of the cluster.
         through_leader: bool,
-        /// The command.
+        /// The command to append to the Raft log.
         command: Box<Command>,
     },
     /// Make another voter the Raft leader.
     TransferLeadership {
-        /// The voter.
+        /// The new leader.
         to: NodeId,
     },
     /// Make these members the Raft voters, and all others learners.
     ChangeVoters {
-        /// The voters.
+        /// The complete new set of voters.
         voters: BTreeSet<NodeId>,
     },
     /// Write a line to the node's log.
     Log(String),
-    /// Log that this member has another role now.
+    /// Log a change of this member's role.
     AnnounceRole {
-        /// The role before.
+        /// The previous role.
         from: Role,
-        /// The role now.
+        /// The new role.
         to: Role,
-        /// The epoch in which it changed.
+        /// The epoch in which the role changed.
         epoch: Epoch,
     },
-    /// I7: tell the operator which WAL is about to be retained.
+    /// I7: log the range of diverged WAL before the data directory is rewound or replaced.
     AnnounceDivergence(Divergence),
 }
 
@@ -166,9 +167,9 @@ pub enum Action {
 /// replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Divergence {
-    /// Where it starts.
+    /// The start of the diverged WAL.
     pub from: Lsn,
-    /// Where it ends. `None` if only crash recovery can tell.
+    /// The end of the diverged WAL; `None` if it cannot be determined without crash recovery.
     pub to: Option<Lsn>,
 }
 
@@ -184,7 +185,7 @@ impl fmt::Display for Divergence {
 }
 
 impl Operation {
-    /// Whether PostgreSQL may accept writes afterwards.
+    /// Whether PostgreSQL may accept writes after this operation.
     #[must_use]
     pub fn makes_primary(&self) -> bool {
         match self {
@@ -206,17 +207,17 @@ impl Operation {
         }
     }
 
-    /// Whether it may move WAL aside that only this member has.
+    /// Whether the operation may remove diverged WAL from the data directory.
     pub(super) fn replaces_data(&self) -> bool {
         matches!(self, Self::BaseBackup(_) | Self::Rewind(_))
     }
 
-    /// Whether it gets data or WAL from another server.
+    /// Whether the operation fetches data or WAL from another server.
     pub(super) fn connects(&self) -> bool {
         self.replaces_data() || (self.changes_upstream() && *self != Self::Detach)
     }
 
-    /// Whether it changes the upstream that PostgreSQL's configuration names.
+    /// Whether the operation changes PostgreSQL's configured upstream.
     #[must_use]
     pub fn changes_upstream(&self) -> bool {
         match self {
@@ -238,7 +239,7 @@ impl Operation {
     }
 }
 
-/// What the node is doing: "taking a base backup from n2".
+/// Describes the operation as an activity, such as "taking a base backup".
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

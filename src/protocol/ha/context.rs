@@ -1,4 +1,4 @@
-//! What the agent and the coordinator both see in a step, and where they put what they ask for.
+//! The inputs and outputs of a step that are common to the agent and the coordinator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use super::action::Action;
 use super::event::RaftView;
 use super::timers::{Timer, Timers};
 
-/// The facts of a step that do not concern this member's PostgreSQL, and the step's results.
+/// Everything a step needs other than the state of the local PostgreSQL, plus the actions and
+/// timers it produces.
 #[derive(Debug, Default)]
 pub(crate) struct Context {
     pub(super) me: NodeId,
@@ -30,17 +31,16 @@ impl Context {
         Self { me, rules, ..Self::default() }
     }
 
-    /// The epoch of the last election, also after it has ended.
+    /// The epoch of the last election, even if that epoch has ended.
     pub(super) fn epoch(&self) -> Epoch {
         self.control.elected.epoch
     }
 
-    /// Whether this member is the elected primary.
     pub(super) fn is_elected(&self) -> bool {
         self.control.elected.primary == Some(self.me)
     }
 
-    /// Whether another member is primary, and this one is to be its standby.
+    /// Whether another member has been promoted and this member should be its standby.
     pub(super) fn should_stream(&self) -> bool {
         self.control.keeps_data(self.me) && self.control.primary_is_promoted() && !self.is_elected()
     }
@@ -49,7 +49,6 @@ impl Context {
         &self.control.settings.timing
     }
 
-    /// How often this member sends a heartbeat.
     pub(super) fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.timing().heartbeat_ms)
     }
@@ -58,7 +57,7 @@ impl Context {
         self.actions.push(Action::Log(line.into()));
     }
 
-    /// Makes the agent observe PostgreSQL and decide again, at this time at the latest.
+    /// Makes the agent observe PostgreSQL and re-evaluate no later than `at`.
     pub(super) fn review_agent_at(&mut self, at: Moment) {
         self.timers.set_no_later(Timer::AgentReview, at);
     }

@@ -1,5 +1,5 @@
-//! The state of one member's protocol: the agent, the coordinator while this member is the Raft
-//! leader, and what both use.
+//! One member's protocol state: the agent, the coordinator (only on the Raft leader), and their
+//! shared context.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,24 +20,25 @@ use super::lease::Lease;
 use super::report::Report;
 use super::role::Role;
 
-/// The first wait after a failure.
+/// The initial delay before retrying after a failure.
 pub(super) const RETRY_MIN: Duration = Duration::from_millis(100);
 /// How long a proposal to Raft may take before it is considered lost.
 pub(super) const PROPOSAL_LIMIT: Duration = Duration::from_secs(2);
 
-/// One member's protocol. It takes events and asks for actions; it never waits and never fails.
+/// The protocol state machine of one member. It turns events into actions, and never blocks or
+/// fails.
 #[derive(Debug)]
 pub struct Core {
     pub(super) cx: Context,
     pub(super) agent: Agent,
     /// Present while this member is the Raft leader and has applied every earlier entry.
     pub(super) coordinator: Option<Coordinator>,
-    /// The term in which this member is the Raft leader, and since when.
+    /// The term in which this member is the Raft leader, and when it became leader.
     pub(super) leads_since: Option<(Term, Moment)>,
 }
 
 impl Core {
-    /// The protocol of member `me` when its node starts.
+    /// The initial state of member `me` when its node starts.
     #[must_use]
     pub fn new(me: NodeId, rules: Rules) -> Self {
         Self {
@@ -48,7 +49,7 @@ impl Core {
         }
     }
 
-    /// This member.
+    /// This member's ID.
     #[must_use]
     pub fn me(&self) -> NodeId {
         self.cx.me
@@ -66,19 +67,19 @@ impl Core {
         self.agent.role
     }
 
-    /// The lease in force.
+    /// The lease that this member holds, if any.
     #[must_use]
     pub fn lease(&self) -> Option<Lease> {
         self.agent.lease
     }
 
-    /// The control state as this member has applied it.
+    /// The latest control state that this member has applied.
     #[must_use]
     pub fn control(&self) -> &Arc<ControlState> {
         &self.cx.control
     }
 
-    /// Raft as this member sees it.
+    /// This member's view of Raft.
     #[must_use]
     pub fn raft(&self) -> &RaftView {
         &self.cx.raft
@@ -90,7 +91,7 @@ impl Core {
         self.agent.postgres.last()
     }
 
-    /// The operation on PostgreSQL in progress.
+    /// The PostgreSQL operation in progress, if any.
     #[must_use]
     pub fn current_operation(&self) -> Option<&Operation> {
         self.agent.operation()
@@ -109,15 +110,15 @@ impl Core {
         Some(reports.map(|(node, report, at)| (node, (report.clone(), now.since(at)))).collect())
     }
 
-    /// Why no primary can be elected now. `None` if this member is not the Raft leader, or if
-    /// nothing prevents it.
+    /// What is blocking the election of a primary. `None` if nothing is, or if this member is not
+    /// the Raft leader.
     #[must_use]
     pub fn election_blocker(&self) -> Option<&ElectionBlocker> {
         self.coordinator.as_ref()?.blocker.as_ref()
     }
 
-    /// Why no primary can be elected, or why commits have stopped on it. Only the Raft leader can
-    /// tell, because it takes a series of reports.
+    /// Why no primary can be elected, or why commits have stopped on the current primary. Only the
+    /// Raft leader can determine this, because it requires a series of reports.
     #[must_use]
     pub fn write_blocker(&self) -> Option<String> {
         if self.cx.control.elected.primary.is_none() {
@@ -126,21 +127,22 @@ impl Core {
         self.coordinator.as_ref()?.outage_cause(self.cx.now)
     }
 
-    /// Why this member cannot do what the control state requires.
+    /// Problems that prevent this member from doing what the control state requires.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
         self.agent.findings(&self.cx)
     }
 
-    /// Whether a primary may be serving, judged without a Raft leader: this member is serving,
-    /// streams from the primary, was asked to renew its lease, or has only just started.
+    /// Whether there is local evidence of a working primary, for use when there is no Raft leader.
+    /// True if this member is the serving primary, is streaming from the primary, has been asked to
+    /// renew the primary's lease, or has only just started.
     #[must_use]
     pub fn has_sign_of_primary(&self) -> bool {
         self.agent.has_sign_of_primary(&self.cx)
     }
 
-    /// Asserts what must hold between the fields, and for the actions of the step in progress.
-    /// `unfinished` is the operation that was in progress when the agent decided.
+    /// Checks the invariants of the state and of the current step's actions. `unfinished` is the
+    /// operation that was in progress when the agent made its decision.
     #[cfg(feature = "sim")]
     pub(super) fn assert_consistent(&self, unfinished: Option<crate::ids::ActionId>) {
         self.coordinator.iter().for_each(|it| it.assert_consistent(self.cx.now));

@@ -1,4 +1,4 @@
-//! The events that the core takes. Their `Display` is what a trace shows.
+//! The events that drive the core. Their `Display` output appears in traces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,49 +15,53 @@ use crate::postgres::{Check, CheckFailure, Observation, Outcome, RewindReport};
 use super::lease::{Lease, LeasePromise};
 use super::report::Report;
 
-/// The number that the runtime gives to a request from another member or an operator, so that the
-/// core's answer finds its way back.
+/// Assigned by the runtime to each incoming request, so that the core's response can be routed back
+/// to the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// How many Raft log entries a member may lack and still become a voter or the leader: about as
-/// many as a busy leader has in flight. A voter that lacks more would weaken its quorum.
+/// How many Raft log entries a member may be behind and still become a voter or the leader. This is
+/// roughly the number that a busy leader has in flight. A voter that is further behind would weaken
+/// the quorum.
 pub const NEAR_ENTRIES_MAX: u64 = 10;
 
-/// Raft, as this member sees it.
+/// This member's view of Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftView {
     /// The current term.
     pub term: Term,
-    /// The leader, as far as this member knows.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// Whether this member is the leader.
     pub leads: bool,
-    /// The voters.
+    /// The voters in Raft's current configuration.
     pub voters: BTreeSet<NodeId>,
-    /// The members that receive the Raft log and do not vote.
+    /// The members that receive the Raft log but do not vote.
     pub learners: BTreeSet<NodeId>,
-    /// If this member is the leader: how many entries each other member lacks.
+    /// On the leader, how many entries each other member is behind.
     pub behind: BTreeMap<NodeId, u64>,
     /// Whether a change of the voters is in progress.
     pub changing: bool,
-    /// If this member is the leader: the members to which it cannot connect. Usually no process
-    /// listens there any more.
+    /// On the leader, the members that are refusing connections, usually because their process has
+    /// exited.
     pub refusing: BTreeSet<NodeId>,
 }
 
-/// Whether this process may act as its member.
+/// Whether this process has established that it is the member it claims to be, rather than a clone
+/// or an outdated snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// It may: the others reach it at the member's address, and it knows the newest epoch that the
-    /// member can have known before this start.
+    /// Other members reach this process at the member's address, and its epoch is at least as new
+    /// as any that the member saw before the restart.
     Member,
-    /// No other member has reached it yet. With the reason, once an operator should know it.
+    /// No other member has reached this process yet. Carries a message once the wait is worth
+    /// reporting.
     Unproven(Option<String>),
-    /// Its control state may be from before a restore of its host. With the reason, once an
-    /// operator should know it.
+    /// The control state may be outdated, if the host was restored from a snapshot. Carries a
+    /// message once the wait is worth reporting.
     Recalling(Option<String>),
-    /// Another process is the member. With a sentence for the operator.
+    /// This process is a clone, and another process is the real member. Carries a message for the
+    /// operator.
     Copy(String),
 }
 
@@ -68,7 +72,7 @@ impl Default for Standing {
 }
 
 impl Standing {
-    /// What an operator should know.
+    /// The message to show to the operator, if any.
     #[must_use]
     pub fn problem(&self) -> Option<&str> {
         match self {
@@ -81,144 +85,145 @@ impl Standing {
 /// The result of an operation on PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperationResult {
-    /// Nothing but its effect, which the next observation shows.
+    /// The operation returns no value. Its effect appears in the next observation.
     Plain,
     /// What a rewind has removed from the data directory.
     Rewound(RewindReport),
 }
 
-/// An event.
+/// An input to the core.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The node has started.
     Started {
-        /// The deadline that the guard has kept since before the start, if it has one.
+        /// The deadline that the guard still holds from before the restart, if any.
         armed: Option<GuardDeadline>,
     },
     /// A timer is due.
     Wake,
-    /// The control state has changed. It is on this member's disk, so a restart cannot undo it.
+    /// The control state has changed. The new state is already on disk, so a restart cannot undo
+    /// it.
     Control(Arc<ControlState>),
     /// Raft's leader, term or members have changed.
     Raft(RaftView),
-    /// Whether this process may act as its member has changed.
+    /// This process's [`Standing`] has changed.
     Standing(Standing),
-    /// This member is the Raft leader and has applied every entry that was committed before.
+    /// This member is the Raft leader and has applied all previously committed entries.
     LeadershipReady {
-        /// The term in which it leads.
+        /// The term in which this member is the leader.
         term: Term,
     },
-    /// An observation of PostgreSQL has ended.
+    /// An observation of PostgreSQL has completed.
     Observed {
-        /// The action that requested it.
+        /// The action that requested the observation.
         id: ActionId,
         /// What was observed.
         outcome: Outcome<Box<Observation>>,
     },
-    /// A check has ended.
+    /// A check has completed.
     Checked {
-        /// What was tried.
+        /// The check that was run.
         check: Check,
-        /// Why it failed; `None` if it succeeded.
+        /// Why the check failed; `None` if it passed.
         failure: Option<CheckFailure>,
     },
-    /// The server that was observed last has ended.
+    /// The most recently observed server process has exited.
     PostgresEnded,
-    /// An operation on PostgreSQL has ended.
+    /// An operation on PostgreSQL has completed.
     OperationDone {
-        /// The action that started it.
+        /// The action that started the operation.
         id: ActionId,
-        /// Its outcome.
+        /// Whether the operation succeeded.
         outcome: Outcome<OperationResult>,
     },
-    /// The guard has answered a new deadline.
+    /// The guard has responded to a new deadline.
     GuardArmed {
         /// The action that sent the deadline.
         id: ActionId,
         /// The lease that the deadline belongs to.
         lease: Lease,
-        /// Whether the guard enforces it.
+        /// Whether the guard accepted the deadline.
         ok: bool,
     },
     /// A member has sent a heartbeat.
     Heartbeat {
-        /// The request to answer.
+        /// Identifies the heartbeat in the response.
         request: RequestId,
         /// The member's report.
         report: Box<Report>,
-        /// What the member asks for.
+        /// What the member is requesting.
         ask: Ask,
     },
-    /// The answer to this member's own heartbeat.
+    /// One of this member's own heartbeats has been answered or has failed.
     HeartbeatAnswered {
-        /// Who was asked.
+        /// The recipient of the heartbeat.
         to: NodeId,
-        /// The time noted before the heartbeat was sent.
+        /// The time recorded just before the heartbeat was sent.
         sent: Moment,
-        /// The answer. `None` if none came.
+        /// The response, if one arrived.
         answer: Option<HeartbeatReply>,
     },
-    /// The result of a Raft ReadIndex: whether a quorum has confirmed, after the request arrived,
-    /// that this member is the leader. Everything that was committed by then is applied.
+    /// A Raft ReadIndex has completed. On success, a quorum confirmed this member's leadership
+    /// after the request arrived, and every entry committed by then has been applied.
     ReadConfirmed {
-        /// The request that waits for it.
+        /// The heartbeat that is waiting for the confirmation.
         request: RequestId,
-        /// The term in which it was confirmed. `None` if it was not.
+        /// The term in which leadership was confirmed; `None` on failure.
         term: Option<Term>,
     },
-    /// An operator requests something for this member's PostgreSQL.
+    /// An operator has sent a request concerning the local PostgreSQL.
     MemberRequest {
-        /// The request to answer.
+        /// Identifies the request in the response.
         request: RequestId,
-        /// What is requested.
+        /// What the operator asked for.
         member_request: MemberRequest,
     },
-    /// A proposal to Raft has ended.
+    /// A Raft proposal has completed.
     Proposed {
-        /// The action that made it.
+        /// The action that made the proposal.
         id: ActionId,
-        /// Its result. `None` if that is unknown.
+        /// The result of applying the command; `None` if the outcome is unknown.
         applied: Option<Applied>,
     },
 }
 
-/// What a heartbeat asks for, besides delivering a report. The leader grants it only after a Raft
-/// quorum has confirmed its leadership.
+/// What a heartbeat requests, in addition to delivering a report. The leader grants a request only
+/// after confirming its leadership with a Raft quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Ask {
-    /// Nothing.
+    /// The heartbeat only delivers a report.
     Nothing,
     /// A renewal of the lease for this epoch.
     Renewal(Epoch),
-    /// The current version of the control state. A member needs it before it replaces its data
-    /// directory.
+    /// The current version of the control state, which a member must check before replacing its
+    /// data directory.
     IsCurrent,
 }
 
-/// The answer to a heartbeat.
+/// The response to a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// The Raft leader, as far as the answering member knows.
+    /// The Raft leader, if known to the responding member.
     pub leader: Option<NodeId>,
     /// Whether the Raft leader has received the report.
     pub heard: bool,
-    /// The epoch whose lease was renewed, if one was.
+    /// The epoch whose lease was renewed, if any.
     pub renewed: Option<Epoch>,
-    /// How long the lease lasts, counted from when the heartbeat was sent, in milliseconds.
+    /// The lease duration, measured from when the heartbeat was sent.
     pub lease_ms: u64,
     /// The version of the control state that was current when a quorum confirmed the leader. `None`
     /// if the heartbeat asked for nothing.
     pub current_version: Option<u64>,
-    /// The promise of a voter that was asked for one.
+    /// The voter's lease promise, if one was requested and given.
     pub promise: Option<LeasePromise>,
-    /// For how long clients have been unable to commit; 0 if they can, or if the history has this
-    /// outage already. A primary whose node has just started cannot know it.
+    /// How long clients have been unable to commit; 0 if they can commit or the outage is already
+    /// in the history. A primary whose node has just restarted has no other way of finding out.
     pub down_ms: u64,
 }
 
 impl HeartbeatReply {
-    /// The answer of a member that is not the Raft leader, or grants nothing.
+    /// A response that grants nothing, such as one from a member that is not the Raft leader.
     #[must_use]
     pub fn nothing(leader: Option<NodeId>) -> Self {
         Self { leader, ..Self::default() }

@@ -1,13 +1,29 @@
-//! The lease: until when the elected primary may accept writes without hearing from the Raft quorum
-//! again.
+//! The lease, which limits how long the elected primary may accept writes without contacting a Raft
+//! quorum.
 //!
-//! Both sides of the rule are here. The primary counts its lease from the moment of its request
-//! (L1) and stops before the end (I5). The coordinator waits until the lease has certainly expired,
-//! on clocks that may run at slightly different rates (L4). Nothing here reads a clock. Every
-//! [`Rules`] method is `true` in production; the simulator breaks one rule at a time.
+//! Both sides of the rule are implemented here. The primary measures its lease from when it sent
+//! the request (L1), and stops before the lease expires (I5). The coordinator measures the same
+//! lease from when it granted the request, which is later, and adds a margin for clock drift (L4).
+//! The two clocks need to run at nearly the same rate, but do not need to be synchronised.
 //!
-//! While no Raft leader answers, the voters renew the lease themselves: see [`PromisedLeases`]. So
-//! the death of the Raft leader stops no primary, however long the next Raft election takes.
+//! For example, in async mode with the default settings, where n1 is the primary and n2 is the Raft
+//! leader:
+//!
+//! ```text
+//!     0 ms  n1 reads its clock and requests a renewal.
+//!    30 ms  n2 has confirmed its leadership with a quorum (L2), and grants 1000 ms.
+//!    50 ms  n1 receives the response, and is then partitioned from the other members.
+//!   800 ms  n1's node kills PostgreSQL (fence_margin_ms before expiry).
+//!   950 ms  If the node is dead or frozen, the guard kills PostgreSQL (guard_margin_ms).
+//!  1000 ms  The lease expires on n1's clock.
+//!  1040 ms  n2 has waited 1000 ms plus 1% since the grant, and may elect a new primary.
+//! ```
+//!
+//! While no Raft leader is responding, the voters renew the lease directly (see
+//! [`PromisedLeases`]). Losing the Raft leader therefore does not stop the primary, however long
+//! the next Raft election takes.
+//!
+//! Every [`Rules`] method returns `true` in production. Only the simulator disables rules.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,18 +35,19 @@ use crate::control::{Command, FencingProof, Timing};
 use crate::ids::{Epoch, Moment, NodeId};
 use crate::rules::Rules;
 
-/// A lease, as the elected primary counts it.
+/// A lease, from the primary's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The epoch of its election.
+    /// The epoch in which the primary was elected.
     pub epoch: Epoch,
-    /// When the lease ends, on the primary's clock.
+    /// When the lease expires, on the primary's clock.
     pub until: Moment,
 }
 
 impl Lease {
-    /// L1: the lease begins when its renewal was requested. The Raft quorum confirms it later, so
-    /// the coordinator never counts a shorter lease than the primary.
+    /// L1: the lease starts when the renewal was requested. If it started when the response
+    /// arrived, a response delayed by five seconds would give the primary a fresh lease long after
+    /// the coordinator had considered it expired and elected a successor.
     #[must_use]
     pub fn granted(
         epoch: Epoch,
@@ -43,7 +60,7 @@ impl Lease {
         Self { epoch, until: start + duration }
     }
 
-    /// When the node begins to stop PostgreSQL.
+    /// When the node starts fencing PostgreSQL.
     #[must_use]
     pub fn fence_at(&self, timing: &Timing) -> Moment {
         self.until.before(Duration::from_millis(timing.fence_margin_ms))
@@ -62,43 +79,46 @@ impl Lease {
     }
 }
 
-/// What a Raft leader knows of the leases that it and earlier leaders have granted.
+/// The Raft leader's bound on the leases that it and earlier leaders have granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GrantedLeases {
-    /// Since when this member has been the Raft leader.
+    /// When this member became the Raft leader.
     leads_since: Moment,
-    /// The newest epoch that began under this leader. Only this leader grants its leases.
+    /// The latest epoch that started under this leader. No earlier leader can have granted a lease
+    /// for it.
     own_epoch: Option<Epoch>,
-    /// When the leases of the current epoch that this leader has granted are over; `None` if it has
-    /// granted none.
+    /// When the last lease that this leader granted in the current epoch expires; `None` if it has
+    /// not granted any.
     over_at: Option<Moment>,
 }
 
 impl GrantedLeases {
-    /// The knowledge of a new Raft leader.
     #[must_use]
     pub(super) fn new(leads_since: Moment) -> Self {
         Self { leads_since, own_epoch: None, over_at: None }
     }
 
-    /// A new epoch has begun under this leader.
+    /// Records that a new epoch has started under this leader.
     pub(super) fn begin_epoch(&mut self, epoch: Epoch) {
         self.own_epoch = Some(epoch);
         self.over_at = None;
     }
 
-    /// This leader has renewed a lease, which is certainly over at `over_at`.
+    /// Records a renewal that will definitely have expired by `over_at`.
     pub(super) fn note_renewal(&mut self, over_at: Moment) {
         self.over_at = self.over_at.max(Some(over_at));
     }
 
-    /// L4: when every lease of `epoch` that a Raft leader has renewed has certainly expired.
-    /// `longest` is the longest lease that
-    /// an earlier leader can have granted, on the slowest clock.
+    /// L4: the time by which every lease that any Raft leader granted for `epoch` has definitely
+    /// expired. `longest` is the longest lease that an earlier leader could have granted, allowing
+    /// for clock drift.
     ///
-    /// Every lease that an earlier leader renewed was requested before this one was elected, and a
-    /// lease begins with its request (L1). In an epoch that began under this leader, no other
-    /// leader can have renewed a lease.
+    /// Suppose that n3 takes over from n2 as Raft leader. n3 has no record of n2's last renewal.
+    /// However, one quorum confirmed that renewal and another quorum elected n3, and the two have a
+    /// voter in common. That voter stopped confirming n2 when it voted for n3, so the renewal was
+    /// requested before n3 became leader. A lease starts at its request (L1), so it is enough for
+    /// n3 to wait `longest` from its own election. This wait is unnecessary if the epoch started
+    /// under n3, because n2 cannot have granted a lease for it.
     #[must_use]
     pub(super) fn expired_at(&self, epoch: Epoch, longest: Duration, rules: Rules) -> Moment {
         if !rules.wait_for_lease_end() {
@@ -113,23 +133,28 @@ impl GrantedLeases {
 /// majority of the voters has promised it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeasePromise {
-    /// The voter. The promise may have come through another member.
+    /// The voter that made the promise, which may have been relayed by another member.
     pub voter: NodeId,
     /// The epoch of the lease.
     pub epoch: Epoch,
-    /// How long the lease lasts, counted from when it was requested, in milliseconds.
+    /// The lease duration, measured from when the promise was requested.
     pub lease_ms: u64,
-    /// The voters, as this one knows them. Only promises of voters that agree on this count.
+    /// This voter's view of the Raft voters. A majority is valid only if all its promises agree on
+    /// this set.
     pub voters: BTreeSet<NodeId>,
 }
 
-/// The newest promises that the elected primary has got, each with the time when it was requested.
+/// The latest promise that the primary has received from each voter, and when it was requested.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReceivedPromises(BTreeMap<NodeId, (Moment, LeasePromise)>);
 
 impl ReceivedPromises {
-    /// Notes a promise. If a majority of the voters has promised the lease, returns since when it
-    /// lasts, which is the oldest of their requests, and how long.
+    /// Records a promise. If a majority of the voters has now promised the lease, returns its start
+    /// and duration.
+    ///
+    /// The lease starts at the oldest request in the most recent majority. With five voters and
+    /// promises requested at 100, 200, 300 and 300 ms, the latest three form a majority, so the
+    /// lease runs from 200 ms.
     pub(super) fn add(
         &mut self,
         requested: Moment,
@@ -147,14 +172,14 @@ impl ReceivedPromises {
     }
 }
 
-/// An entry of the Raft log that may have to wait until a promised lease is over.
+/// A Raft log entry that may have to be held back until a promised lease expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecisiveEntry {
-    /// The election of this epoch's primary.
+    /// The election of a new primary.
     Election {
         /// The new epoch.
         epoch: Epoch,
-        /// Whether the end of the lease is the proof that the former primary is fenced.
+        /// Whether the election relies on lease expiry to prove that the former primary is fenced.
         relies_on_lease: bool,
     },
     /// A change of the Raft voters.
@@ -162,7 +187,7 @@ pub enum DecisiveEntry {
 }
 
 impl DecisiveEntry {
-    /// The election that this command holds, if it is one.
+    /// Returns `Some` if the command is an election.
     #[must_use]
     pub fn of(command: &Command) -> Option<Self> {
         let Command::Elect { after, proof, .. } = command else { return None };
@@ -173,28 +198,33 @@ impl DecisiveEntry {
 
 /// L4: the leases that this member has promised.
 ///
-/// An election takes effect once a majority of the voters has it in the Raft log. At least one of
-/// them has also promised the lease, and does not let the election into its log before the lease is
-/// over. Changes of the voters wait, too: otherwise the election might need another majority.
+/// Suppose that the primary n1 cannot reach the Raft leader n3, and renews its lease with promises
+/// from itself and n2. n3 is unaware of this lease, so it may propose an election too early. But
+/// the election commits only when a majority has appended it, and every majority includes n1 or n2.
+/// Both hold the entry back until their promise has expired.
+///
+/// Changes to the set of voters are held back as well, because a majority of the new voters might
+/// not overlap with the majority that promised the lease.
 #[derive(Clone, Copy, Debug)]
 pub struct PromisedLeases {
-    /// When the promised leases are over, on this member's clock.
+    /// When the last promised lease expires, on this member's clock.
     over_at: Moment,
     /// The newest epoch whose election this member has received.
     newest_election: Epoch,
-    /// How many changes of the voters this member has received that may not be in its log yet.
+    /// Number of voter changes that have been received but may not be in the local log yet.
     voter_changes: u32,
 }
 
 impl PromisedLeases {
-    /// The state of a member that starts in this epoch. The member does not know
-    /// which leases it promised before its restart. They are over at `over_at`.
+    /// The state at startup. Promises are not persisted, so `over_at` must be late enough to cover
+    /// any lease that was promised before the restart.
     #[must_use]
     pub fn new(epoch: Epoch, over_at: Moment) -> Self {
         Self { over_at, newest_election: epoch, voter_changes: 0 }
     }
 
-    /// Promises a lease that is certainly over at `over_at`. Returns whether that is possible.
+    /// Promises a lease that will definitely have expired by `over_at`. Returns `false` if a later
+    /// election or a pending voter change prevents the promise.
     pub fn promise(&mut self, epoch: Epoch, over_at: Moment) -> bool {
         let is_possible = self.newest_election <= epoch && self.voter_changes == 0;
         if is_possible {
@@ -203,8 +233,8 @@ impl PromisedLeases {
         is_possible
     }
 
-    /// This member has received an entry for its Raft log. Returns when the log may get it. From
-    /// now on, no lease is promised that this entry would have to wait for.
+    /// Registers an incoming Raft entry and returns the earliest time at which it may be appended.
+    /// From now on, this member makes no promise that the entry would have to wait for.
     pub fn receive(&mut self, entry: DecisiveEntry, rules: Rules) -> Moment {
         let waits = match entry {
             DecisiveEntry::Election { epoch, relies_on_lease } => {
@@ -219,7 +249,7 @@ impl PromisedLeases {
         if waits && rules.keep_lease_promise() { self.over_at } else { Moment::default() }
     }
 
-    /// A change of the voters that was received is in the log now, or never will be.
+    /// Called once a received voter change has been either appended to the log or discarded.
     pub fn end_voter_change(&mut self) {
         self.voter_changes -= 1;
     }
@@ -230,10 +260,10 @@ impl PromisedLeases {
 pub struct GuardDeadline {
     /// The epoch of the lease.
     pub epoch: Epoch,
-    /// When the guard kills every PostgreSQL process of this host.
+    /// When the guard kills all PostgreSQL processes on this host.
     pub deadline: Moment,
-    /// When the lease itself ends, which is a little later. The guard does not use it. It returns
-    /// it to a node that was restarted, because that node may be configured with another margin.
+    /// When the lease itself expires, slightly after the deadline. The guard only stores this value
+    /// and hands it back to a restarted node, which may be configured with a different margin.
     pub until: Moment,
 }
 

@@ -1,16 +1,15 @@
-//! The protocol that decides which member is the primary. Nothing else is in here.
+//! The protocol that decides which member is the primary.
 //!
-//! [`Core::step`] takes one [`Event`] and appends the [`Action`]s that follow from it. It does no
-//! IO, waits for nothing, reads no clock and cannot fail: failures arrive as events. So the
-//! simulator attacks exactly the code that runs in production.
+//! [`Core::step`] consumes one [`Event`] and appends the resulting [`Action`]s. It performs no I/O,
+//! never blocks, reads no clock and cannot fail, because failures arrive as events. The simulator
+//! can therefore test exactly the code that runs in production.
 //!
 //! # Raft and PostgreSQL
 //!
-//! *Leader*, *voter* and *term* belong to Raft, which replicates small decisions: the **control
-//! state**. *Primary*, *standby* and *timeline* belong to PostgreSQL, which replicates the data.
-//! The connection between the two is the **elected primary**: the control state names at most one
-//! member that may be primary. Each election has a number, the **epoch**. It grows by one with each
-//! election.
+//! *Leader*, *voter* and *term* refer to Raft, which replicates a small **control state**.
+//! *Primary*, *standby* and *timeline* refer to PostgreSQL, which replicates the data. The two are
+//! linked by the **elected primary**: the control state names at most one member that may run as
+//! primary. Elections are numbered consecutively, and that number is called the **epoch**.
 //!
 //! # Agent and coordinator
 //!
@@ -21,56 +20,58 @@
 //!
 //! # The protocol
 //!
-//! 1. The elected primary has a **lease**. It asks the Raft leader to renew it several times per
-//!    second, and counts it from the moment of the request (L1). The leader renews it only after a
-//!    Raft quorum has confirmed its leadership, and only for the elected primary (L2). While no
-//!    Raft leader answers, a majority of the voters renews the lease instead. See `lease`.
-//! 2. PostgreSQL is stopped before the lease ends: by the node, which is the `pg_replica` process
-//!    on this host (I5, `agent::decide::fencing`), or by the **guard**, a separate process that
-//!    also works if the node is dead or frozen. The primary uses a lease only after the guard knows
-//!    when it ends.
-//! 3. If the primary is silent and no standby receives anything from it either, the coordinator
-//!    ends its epoch. Nobody renews its lease from then on (`coordinator::failure_detection`).
-//!    It does the same if the primary runs and cannot serve clients (`coordinator::cannot_serve`).
-//! 4. Each standby first stops receiving WAL and then reports where its WAL ends (L3). So these
+//! 1. The elected primary holds a **lease**, which it asks the Raft leader to renew several times
+//!    per second. The lease is measured from the time of the request (L1). The leader renews it
+//!    only for the elected primary, and only after confirming its own leadership with a quorum
+//!    (L2). While no Raft leader is responding, a majority of the voters renews the lease instead
+//!    (`lease`).
+//! 2. PostgreSQL is stopped before the lease expires (I5). This is normally done by the node, the
+//!    `pg_replica` process on that host (`agent::decide::fencing`). If the node is dead or frozen,
+//!    a separate **guard** process does it. The primary does not use a lease until the guard has
+//!    accepted its deadline.
+//! 3. If the primary stops reporting and no standby can reach it either, the coordinator ends the
+//!    epoch, and the lease is no longer renewed (`coordinator::failure_detection`). The same
+//!    happens if the primary is running but cannot serve clients (`coordinator::cannot_serve`).
+//! 4. Each standby stops receiving WAL before it reports its WAL position (L3), so the reported
 //!    positions cannot change during the election (`agent::knowledge::observe`).
-//! 5. The next primary is elected when the former one certainly cannot acknowledge commits any
-//!    more: its PostgreSQL has stopped; or its lease has expired (L4); or too few synchronous
-//!    standbys are left to confirm its commits (L5).
-//! 6. The member with the most WAL is elected: first by the epoch of its newest timeline, then by
-//!    its flush LSN (I3, I4, `coordinator::election`). A disk can be older than it was. So a
-//!    primary that has crashed stands for election, too, and the election does not rely on a member
-//!    that has restarted while others may still come (L6, `agent::knowledge::continuity`).
-//! 7. The elected primary gets a lease, sets its synchronous standbys and promotes PostgreSQL. Its
-//!    new timeline is recorded in the control state before any standby follows it (I2).
-//! 8. In quorum-sync mode, clients can connect once enough synchronous standbys have the WAL that
-//!    the primary started with. So nobody reads a row that the next failover could lose.
-//! 9. While the set of synchronous standbys changes, an election needs enough reports from the old
-//!    set and from the new one, until the new standbys have all earlier WAL
-//!    (`coordinator::sync_standbys`).
-//! 10. A former primary compares its timelines with the recorded history. It follows, is rewound,
-//!     or gets a base backup. WAL that only it has is retained, never deleted (I7,
-//!     `agent::decide::rejoin`).
+//! 5. The next primary is elected once the former primary provably cannot acknowledge commits: its
+//!    PostgreSQL has stopped, its lease has expired (L4), or too few synchronous standbys are left
+//!    to confirm its commits (L5).
+//! 6. The member with the most WAL is elected, comparing first the epoch of its latest timeline and
+//!    then its flush LSN (I3, I4, `coordinator::election`). Disks can lose writes or be restored
+//!    from snapshots. A crashed primary therefore has to be re-elected, and the election waits for
+//!    missing members before it relies on one that has restarted (L6,
+//!    `agent::knowledge::continuity`).
+//! 7. The elected primary obtains a lease, sets its synchronous standbys and promotes PostgreSQL.
+//!    Its new timeline is then recorded in the control state (I2). A standby waits for that record
+//!    before following, unless the elected member already had all of that standby's WAL.
+//! 8. In quorum-sync mode, clients are admitted once enough synchronous standbys have the WAL that
+//!    the primary started with, so no client reads a row that the next failover could lose.
+//! 9. While the synchronous standbys are changing, an election needs enough reports from both the
+//!    old and the new set, until the new set has all earlier WAL (`coordinator::sync_standbys`).
+//! 10. A former primary compares its timelines with the recorded history, and then follows the new
+//!     primary directly, rewinds, or takes a base backup. Its diverged WAL is retained, never
+//!     deleted (I7, `agent::decide::rejoin`).
 //!
 //! # The invariants
 //!
 //! **I1** single writer · **I2** one primary per epoch · **I3** durability in quorum-sync · **I4**
 //! bounded loss in async · **I5** self-fencing · **I6** a removed member never returns · **I7**
-//! nothing destroyed · **I8** Raft's own guarantees · **I9** liveness · **I10** every order of an
-//! operator is carried out once, refused, or reported as unknown.
+//! nothing destroyed · **I8** Raft's own guarantees · **I9** liveness · **I10** every operator
+//! request is executed once, refused, or reported as unknown.
 //!
-//! `docs/internals/proof.md` has the proof, with its lemmas L1 to L6. For each invariant it names
-//! the check in the simulator, the scenarios that need it, and the mutants that it catches: builds
-//! in which one of the [`crate::rules`] is broken on purpose.
+//! `docs/internals/proof.md` contains the proof and lemmas L1 to L6. For each invariant, it lists
+//! the simulator's check, the scenarios that exercise it, and the mutants that it catches. A mutant
+//! is a variant in which one of the [`crate::rules`] is deliberately broken.
 //!
 //! # Limits
 //!
-//! Safety needs no clocks in quorum-sync mode. In async mode the lease keeps two primaries apart.
-//! So the clocks of two hosts may differ in speed by the configured rate at most. And if a host
-//! freezes together with its clock, there can be two primaries for a moment. If both the node and
-//! its guard fail, only the commit fence inside PostgreSQL (`extension/commit_fence.c`) stops the
-//! server. A client that turns off `synchronous_commit` for its session gives up the guarantee for
-//! its own commits.
+//! In quorum-sync mode, safety does not depend on clocks. In async mode, the lease is what prevents
+//! two primaries, so the hosts' clock rates must not differ by more than `clock_rate_ppm`. If a
+//! host is frozen along with its clock, two primaries can briefly coexist when it resumes. If both
+//! the node and its guard fail, only the commit fence inside PostgreSQL
+//! (`extension/commit_fence.c`) stops the server from committing. A client that turns off
+//! `synchronous_commit` forfeits the durability guarantee for its own commits.
 
 mod action;
 mod agent;

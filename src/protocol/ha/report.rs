@@ -1,4 +1,4 @@
-//! What a member reports about itself to the Raft leader, several times per second.
+//! The status report that each member sends to the Raft leader several times per second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,54 +16,54 @@ use crate::postgres::{
     SyncStandbys, TimelineOrigin,
 };
 
-/// How many heartbeats in a row may be lost before a member counts as dead.
+/// Number of consecutive heartbeats that may be lost before a member is considered dead.
 const HEARTBEATS_LOST_MAX: u32 = 4;
-/// A member that is silent for less than this counts as alive, however short the heartbeats are.
+/// The minimum silence before a member is considered dead, however short the heartbeat interval is.
 const REPORT_LIMIT_MIN: Duration = Duration::from_secs(1);
 
-/// How long a member counts as alive after a report.
+/// How long a member is considered alive after its last report.
 #[must_use]
 pub fn report_limit(timing: &Timing) -> Duration {
     let heartbeat = Duration::from_millis(timing.heartbeat_ms);
     (heartbeat * (HEARTBEATS_LOST_MAX + 1)).max(REPORT_LIMIT_MIN)
 }
 
-/// A standby's WAL receiver. The time is an age, because clocks differ between hosts.
+/// A standby's WAL receiver. Times are relative, because clocks differ between hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReceiverReport {
-    /// The server that it streams from.
+    /// The member that the standby is streaming from.
     pub upstream: NodeId,
-    /// The epoch under whose name it is connected.
+    /// The epoch in the connection's `application_name`.
     pub epoch: Epoch,
-    /// How long ago it last heard from that server, in milliseconds.
+    /// Time since the last contact with the upstream.
     pub silent_ms: u64,
 }
 
-/// What a node does to its PostgreSQL.
+/// The operation that a node is currently performing on its PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
-    /// What it does: "taking a base backup from n1".
+    /// A description, such as "taking a base backup".
     pub what: String,
-    /// For how long, in milliseconds.
+    /// How long the operation has been running.
     pub for_ms: u64,
-    /// How far it is; `None` if that cannot be determined.
+    /// The operation's progress, if it can be determined.
     pub progress: Option<Progress>,
 }
 
-/// A check whose last attempt has failed.
+/// A check whose latest attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[display("{}", failure.sentence(check))]
 pub struct FailedCheck {
-    /// What was tried.
+    /// The check that was run.
     pub check: Check,
-    /// Why it failed.
+    /// Why the check failed.
     pub failure: CheckFailure,
-    /// The time since its last sign of life, in milliseconds.
+    /// Time since the check last got any sign of life.
     pub silent_ms: u64,
 }
 
 impl FailedCheck {
-    /// This failure of one of the member's own checks, as `status` shows it.
+    /// Converts the failure of one of the member's local checks to a finding for `status`.
     #[must_use]
     pub fn finding(&self, member: NodeId) -> Finding {
         let code = match (&self.check, &self.failure) {
@@ -79,112 +79,116 @@ impl FailedCheck {
 /// A member's report about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The member.
+    /// The reporting member.
     pub node: NodeId,
-    /// The version of the control state that it has applied. It only grows, so it tells which of
-    /// two reports is older.
+    /// The version of the control state that the member has applied. Versions never decrease, so a
+    /// lower version identifies an outdated report.
     pub version: u64,
-    /// Whether it has observed PostgreSQL since its node started. Until then its data directory may
-    /// have a database although the fields below do not say so.
+    /// Whether the node has observed PostgreSQL since it started. Until then, the fields below may
+    /// describe an empty data directory even though it holds a database.
     pub observed: bool,
-    /// The system identifier of its database. `None` if the data directory is empty.
+    /// The database's system identifier; `None` if the data directory is empty.
     pub system_id: Option<SystemId>,
-    /// The cluster whose node created that database; `None` if no node did.
+    /// The cluster whose node ran `initdb` for this database; `None` if it was created some other
+    /// way.
     pub created_by: Option<ClusterId>,
-    /// Whether that database may become the first primary of a cluster that takes it over.
+    /// Whether this copy of the database may become the first primary of a cluster that adopts it.
     pub may_be_first: bool,
-    /// The request to upgrade whose check it has passed.
+    /// The upgrade request whose pre-upgrade check this member has passed.
     pub checked_upgrade: Option<CommandId>,
-    /// What its PostgreSQL process is doing.
+    /// The state of the PostgreSQL process.
     pub process: Process,
     /// Whether PostgreSQL is in recovery.
     pub side: Side,
-    /// The newest timeline of its data directory.
+    /// The latest timeline in the data directory.
     pub origin: Option<TimelineOrigin>,
-    /// The end of its WAL. `None` if only crash recovery can tell.
+    /// The end of the local WAL; `None` if it cannot be determined without crash recovery.
     pub position: Option<WalPosition>,
-    /// L6: whether its node has seen that it has all WAL that it ever wrote or confirmed. After a
-    /// start of the node, that is so once it has caught up with a primary.
+    /// L6: whether the member is known to still have all the WAL that it ever wrote or confirmed.
+    /// After the node restarts, this becomes true once the member has caught up with a primary.
     pub has_caught_up: bool,
-    /// How far it has replayed its WAL.
+    /// How far the WAL has been replayed.
     pub replay_lsn: Option<WalPosition>,
-    /// Why it does not replay; `None` if nothing holds the replay up.
+    /// What is blocking WAL replay, if anything.
     pub replay_hold: Option<ReplayHold>,
-    /// Whether its replay has stood still for seconds without such a reason.
+    /// Whether replay has made no progress for several seconds, with no known cause.
     pub is_replay_stalled: bool,
-    /// How many bytes of WAL it has lately received in a second; `None` if that is not known.
+    /// The recent rate at which WAL has been arriving, in bytes per second, if known.
     pub receive_speed: Option<u64>,
-    /// The same for its replay; `None` unless that runs as fast as it can.
+    /// The recent replay rate in bytes per second; `None` unless replay is running at full speed.
     pub replay_speed: Option<u64>,
-    /// Whether a session of this primary waits until WAL is written or synced.
+    /// Whether any session on this primary is waiting for a WAL write or sync.
     pub waits_for_wal_disk: bool,
-    /// The names of the users' replication slots that it has.
+    /// Names of the user-created replication slots on this member.
     pub user_slots: BTreeSet<String>,
-    /// The checks that fail. A member checks only while its PostgreSQL is up.
+    /// The checks that are currently failing. A member runs checks only while its PostgreSQL is up.
     pub failed_checks: Vec<FailedCheck>,
-    /// The newest end of the primary's WAL that the primary has sent to this member, because no
-    /// Raft leader answered. The next leader needs it (I4).
+    /// The latest WAL position that the primary sent to this member while no Raft leader was
+    /// responding. The next leader needs it to bound data loss (I4).
     pub primary_position: Option<WalPosition>,
-    /// Its WAL receiver, if one is running.
+    /// The WAL receiver, if one is running.
     pub receiver: Option<ReceiverReport>,
-    /// The promise that an election relies on: this epoch has ended, and before the next one begins
-    /// this member receives no WAL and runs no primary.
+    /// The epoch that the member has detached from. This is the promise that elections rely on
+    /// (L3): until the next epoch starts, the member will neither receive WAL nor run as a primary.
     pub detached: Option<Epoch>,
     /// The standbys that are connected to this primary.
     pub attached_standbys: Vec<AttachedStandby>,
-    /// The synchronous standbys that this primary's commits wait for. Empty unless it is certain
-    /// that no other set can come into force.
+    /// The synchronous standbys that this primary's commits wait for. Empty if a different set
+    /// could still take effect.
     pub sync: SyncStandbys,
     /// Whether clients can connect.
     pub accepts_clients: bool,
-    /// How long ago this primary was last seen to accept clients, in milliseconds; zero if it never
-    /// was in this epoch.
+    /// Time since this primary was last seen accepting connections; zero if it has not accepted any
+    /// in this epoch.
     pub down_ms: u64,
-    /// An outage that a Raft leader has told this primary of, and that the history lacks: how long
-    /// it had lasted, and how long ago that was, in milliseconds.
+    /// An outage that a Raft leader reported to this primary but that is missing from the history.
+    /// The values are the outage's duration when it was reported and the time since then, in
+    /// milliseconds.
     pub unrecorded_outage: Option<(u64, u64)>,
-    /// The last epoch in which it committed although its lease was not being renewed, and how many
-    /// milliseconds ago. The others may have counted that time as an outage.
+    /// The last epoch in which this member committed while its lease was not being renewed, and how
+    /// many milliseconds ago it did so. The other members may have recorded that period as an
+    /// outage.
     pub unheard_commit: Option<(Epoch, u64)>,
-    /// Whether it has a lease of the current epoch.
+    /// Whether the member holds a lease for the current epoch.
     pub leased: bool,
-    /// What it has found to be wrong, usually with itself.
+    /// Problems that the member has detected, usually about itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,
-    /// The space on its disks, by their purpose: `data`, `wal`, `state` or a tablespace.
+    /// Disk space by volume: `data`, `wal`, `state` or a tablespace.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub disks: BTreeMap<String, DiskSpace>,
-    /// The time on its host when it sent this report. Only the health checks use it.
+    /// The host's wall-clock time when the report was sent. Used only by the health checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_clock: Option<UnixTime>,
-    /// The voters for which it has just waited `election_wait_ms` after a boot of its host.
+    /// The voters that this member has just spent `election_wait_ms` waiting for after its host
+    /// booted.
     pub awaited_voters: BTreeSet<NodeId>,
-    /// The members whose nodes run, but with which its TLS fails because of a certificate.
+    /// Members whose nodes are running, but whose TLS connections fail with a certificate error.
     pub untrusted: BTreeSet<NodeId>,
-    /// The members whose nodes do not answer it. Only the forecast uses this.
+    /// Members that this node cannot reach. Used only by the forecast.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<NodeId>,
-    /// Whether its node is about to shut down, and PostgreSQL with it.
+    /// Whether the node is about to shut down, along with PostgreSQL.
     pub leaving: bool,
-    /// The zone in its configuration.
+    /// The zone in the member's configuration.
     pub zone: Option<String>,
-    /// When its node was started.
+    /// When the node started.
     pub started_at: UnixTime,
-    /// The program that its node runs.
+    /// The release that the node is running.
     pub release: Release,
-    /// What its node does to PostgreSQL now.
+    /// The PostgreSQL operation in progress, if any.
     pub activity: Option<Activity>,
-    /// What `status` shows besides.
+    /// Additional information for `status`.
     pub details: Details,
-    /// The address of its HTTP interface, such as `https://10.0.0.1:8008`.
+    /// The URL of the member's HTTP API, such as `https://10.0.0.1:8008`.
     pub api: Option<String>,
-    /// The last epoch in which it has written the cluster's history to the event log, and the
-    /// number of the last entry that it wrote.
+    /// The last epoch in which this member wrote history to the event log, and the number of the
+    /// last entry written.
     pub written_history: (Epoch, u64),
 }
 
 impl Report {
-    /// Why clients could not use this member as their primary; `None` if they could.
+    /// Why this member could not serve clients as the primary; `None` if it could.
     #[must_use]
     pub fn unfitness(&self) -> Option<Diagnostic> {
         let mut failures = self.own_failures().map(|failed| &failed.failure);
@@ -195,43 +199,43 @@ impl Report {
         }
     }
 
-    /// The failed checks of its own server and disks, without its logins to other members.
+    /// Failed checks of the local server and disks, excluding logins to other members.
     pub fn own_failures(&self) -> impl Iterator<Item = &FailedCheck> {
         self.failed_checks.iter().filter(|failed| !matches!(failed.check, Check::Login(..)))
     }
 
-    /// The volume on which its tables cannot grow, if there is one.
+    /// The failure for a volume that is too full for tables to grow, if any.
     #[must_use]
     pub fn full_volume(&self) -> Option<&CheckFailure> {
         let mut failures = self.own_failures().map(|failed| &failed.failure);
         failures.find(|failure| matches!(failure, CheckFailure::Full { .. }))
     }
 
-    /// Why its PostgreSQL is running without some of the cluster's parameters, if it is.
+    /// Why PostgreSQL is running without some of the cluster's parameters, if that is the case.
     #[must_use]
     pub fn rejected_parameters(&self) -> Option<&Finding> {
         self.findings.iter().find(|finding| finding.code == HealthCode::ParametersRejected)
     }
 
-    /// Why it cannot do what the control state requires.
+    /// A problem that prevents the member from doing what the control state requires.
     #[must_use]
     pub fn blocker(&self) -> Option<&Finding> {
         self.findings.iter().find(|finding| finding.code.blocks_member())
     }
 
-    /// Whether its data directory has a database.
+    /// Whether the data directory holds a database.
     #[must_use]
     pub fn has_data(&self) -> bool {
         self.system_id.is_some()
     }
 
-    /// Whether its PostgreSQL is up and not in recovery.
+    /// Whether PostgreSQL is up and not in recovery.
     #[must_use]
     pub fn runs_as_primary(&self) -> bool {
         self.process == Process::Up && self.side == Side::Primary
     }
 
-    /// Its WAL receiver, if that streams from `upstream` under the name of `epoch`.
+    /// The WAL receiver, if it is streaming from `upstream` and connected in `epoch`.
     #[must_use]
     pub fn receiver_from(&self, upstream: NodeId, epoch: Epoch) -> Option<ReceiverReport> {
         self.receiver.filter(|it| it.upstream == upstream && it.epoch == epoch)

@@ -1,5 +1,4 @@
-//! The roles of a member, as far as its PostgreSQL is concerned, and which changes between them are
-//! legal.
+//! A member's PostgreSQL roles, and the legal transitions between them.
 
 use strum::{Display, VariantArray};
 
@@ -7,37 +6,39 @@ use strum::{Display, VariantArray};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Display, VariantArray)]
 #[strum(serialize_all = "lowercase")]
 pub enum Role {
-    /// It is not a member yet, or the cluster has had no primary yet.
+    /// The node has not joined a cluster yet, or the cluster has never had a primary.
     #[default]
     Idle,
-    /// It votes and stores no data.
+    /// The member votes but stores no data.
     Witness,
-    /// It follows the primary, or will.
+    /// The member is following the primary, or is about to.
     Standby,
-    /// No primary is elected: it receives no WAL and waits for the election.
+    /// There is no elected primary, so the member has stopped receiving WAL and is waiting for the
+    /// election.
     Detached,
-    /// Its data directory is being rewound or replaced.
+    /// The data directory is being rewound or replaced.
     Rejoining,
-    /// It is the elected primary and was not promoted yet.
+    /// The member has been elected but not yet promoted.
     Preparing,
-    /// It is the primary and has a lease.
+    /// The member is the primary and holds a lease.
     Primary,
-    /// It is stopping a PostgreSQL that may no longer accept writes.
+    /// The member is stopping PostgreSQL, which must no longer accept writes.
     Fencing,
-    /// It was removed from the cluster.
+    /// The member has been removed from the cluster.
     Removed,
 }
 
 impl Role {
-    /// Whether this role may change to another one.
+    /// Whether the transition to `next` is legal.
     pub(super) fn may_become(self, next: Self) -> bool {
         match next {
-            // While it prepares, it gets its lease, arms its guard and sets the synchronous
-            // standbys. But the node may have been restarted while its PostgreSQL and its lease
-            // lived on. Or a hung PostgreSQL could not be stopped, and answers again in time.
+            // A member normally goes through `Preparing`, where it obtains a lease, arms the guard
+            // and sets the synchronous standbys. It comes from `Idle` if the node restarted while
+            // PostgreSQL and the lease survived, and from `Fencing` if a hung PostgreSQL could not
+            // be stopped but started responding again in time.
             Self::Primary => matches!(self, Self::Preparing | Self::Idle | Self::Fencing),
             Self::Witness => self == Self::Idle,
-            // A primary is fenced before.
+            // A primary must be fenced first.
             Self::Rejoining => !matches!(self, Self::Witness | Self::Removed | Self::Primary),
             Self::Standby | Self::Detached | Self::Preparing => {
                 !matches!(self, Self::Witness | Self::Removed)

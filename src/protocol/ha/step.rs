@@ -1,4 +1,4 @@
-//! One step of the protocol: takes an event, updates the state, and then lets the agent and the
+//! One step of the protocol: handle an event, update the state, and then let the agent and the
 //! coordinator decide what to do next.
 
 use std::sync::Arc;
@@ -16,14 +16,15 @@ use super::lease::Lease;
 use super::report::Report;
 use super::timers::Timer;
 
-/// How long a member that is not the Raft leader may take to apply what the leader has applied.
+/// The time allowed for a follower to apply an entry that the Raft leader has already applied.
 const APPLY_DELAY: Duration = Duration::from_millis(10);
-/// How often the Raft leader observes its own stream just after the primary's node has died.
+/// How often the Raft leader polls its own replication stream just after the primary's node has
+/// died.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Core {
-    /// Processes one event. Appends the actions that follow from it, in the order in which they
-    /// must start.
+    /// Processes one event and appends the resulting actions, in the order in which they must
+    /// start.
     pub fn step(&mut self, now: Moment, event: Event, actions: &mut Vec<Action>) {
         #[cfg(feature = "sim")]
         self.assert_consistent(None);
@@ -48,7 +49,7 @@ impl Core {
         match event {
             Event::Started { armed } => {
                 if let Some(GuardDeadline { epoch, until, .. }) = armed {
-                    // The guard has kept the lease while the node was not running.
+                    // The guard kept enforcing the lease while the node was down.
                     agent.take_lease(Lease { epoch, until }, cx);
                 }
                 cx.timers.set(Timer::Heartbeat, cx.now);
@@ -111,7 +112,7 @@ impl Core {
             self.cx.timers.clear(Timer::CoordinatorReview);
         }
         if self.cx.is_elected() && view.leader.is_some() && view.leader != self.cx.raft.leader {
-            // The election has used up a part of the lease.
+            // The Raft election has used up part of the lease, so renew it right away.
             self.cx.timers.set(Timer::Heartbeat, self.cx.now);
         }
         self.cx.raft = view;
@@ -160,7 +161,7 @@ impl Core {
 
     fn on_proposed(&mut self, id: ActionId, applied: Option<&Applied>) {
         let is_applied = applied == Some(&Applied::Done);
-        // An applied proposal changes the control state, which is here already or about to come.
+        // After a successful proposal, the new control state has either arrived or is about to.
         let wait = if is_applied { APPLY_DELAY } else { RETRY_MIN };
         self.agent.on_proposed(id, self.cx.now + wait, &mut self.cx);
         if let Some(coordinator) = &mut self.coordinator {
@@ -172,7 +173,7 @@ impl Core {
         let Some(coordinator) = &mut self.coordinator else { return };
         let cx = &mut self.cx;
         if coordinator.note_refusal(cx.now, &cx.raft) {
-            // Is the primary's PostgreSQL gone as well? The stream from it tells.
+            // The local replication stream will show whether the primary's PostgreSQL has died too.
             self.agent.observe_again(cx);
         }
         if coordinator.is_newly_refused(cx.now) {

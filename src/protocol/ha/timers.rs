@@ -1,30 +1,29 @@
-//! The core's timers. Each has a reason, and there is at most one per reason.
+//! The core's timers, of which there is at most one of each kind.
 
 use std::collections::BTreeMap;
 
 use crate::ids::Moment;
 
-/// Why the core wants to be woken. Timers that are due together are handled in this order.
+/// Why the core needs to wake up. Timers that are due at the same time are handled in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// To fence PostgreSQL, because the lease is about to end.
+    /// Fence PostgreSQL, because the lease is about to expire.
     LeaseEnd,
-    /// To observe PostgreSQL, report, and renew the lease.
+    /// Observe PostgreSQL, send a report, and renew the lease.
     Heartbeat,
-    /// To retry a failed operation, or to interrupt one that makes no progress.
+    /// Retry a failed operation, or interrupt one that has stalled.
     AgentReview,
-    /// To decide for the cluster, although no event has arrived.
+    /// Re-evaluate the coordinator's decisions even though no event has arrived.
     CoordinatorReview,
 }
 
-/// The timers of one core.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Timers {
     due: BTreeMap<Timer, Moment>,
 }
 
 impl Timers {
-    /// Sets a timer, or moves it.
+    /// Sets a timer, replacing any previous deadline.
     pub(super) fn set(&mut self, timer: Timer, at: Moment) {
         self.due.insert(timer, at);
     }
@@ -35,7 +34,6 @@ impl Timers {
         *due = at.min(*due);
     }
 
-    /// Removes a timer.
     pub(super) fn clear(&mut self, timer: Timer) {
         self.due.remove(&timer);
     }

@@ -1,38 +1,37 @@
-//! The part of an observation that is only shown to operators.
+//! The informational part of an observation, which is displayed to operators.
 
 use serde::{Deserialize, Serialize};
 
 use crate::backup::BackupState;
 use crate::diagnostic::{Audience, Diagnostic};
 
-/// What an operator wants to know about a server. It travels unchanged from the host through the
-/// member's report to `status`, and no election depends on it.
+/// Server details for operators. They are passed unchanged from the host, through the member's
+/// report, to `status`. Elections never depend on them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
-    /// Whether a base backup is being taken from this server. A shutdown would end it.
+    /// Whether a base backup is being taken from this server. A shutdown would abort the backup.
     pub serves_backup: bool,
-    /// How many commits were acknowledged without the confirmations of standbys, because their
-    /// clients cancelled the wait, since the node started.
+    /// Number of commits since the node started that were acknowledged without standby
+    /// confirmation, because the client cancelled the wait.
     pub cancelled_waits: u64,
-    /// The size of the data directories and WAL that base backups and rewinds have retained.
+    /// Total size of the data directories and WAL retained after base backups and rewinds.
     pub retained_bytes: u64,
-    /// How long its promotion would take after the replay, as last measured while it was a standby.
+    /// Estimated promotion time excluding replay, as last measured while the server was a standby.
     pub promotion_ms: u64,
-    /// What this primary has yet to archive; `None` if it archives no WAL.
+    /// The primary's archiving backlog; `None` if WAL archiving is disabled.
     pub archive: Option<ArchiveState>,
-    /// What this member knows of the cluster's backups; `None` if they are off.
+    /// This member's view of the backups; `None` if backups are disabled.
     pub backup: Option<BackupState>,
-    /// The version of the extension `pg_replica` that the running server has loaded.
+    /// The version of the `pg_replica` extension that the running server has loaded.
     pub extension: Option<String>,
-    /// The names of the parameters whose new values need a restart.
+    /// Parameters whose new values take effect only after a restart.
     pub pending_restart: Vec<String>,
-    /// The file and line of the user's configuration that PostgreSQL would refuse, and why; `None`
-    /// if all files are valid.
+    /// The file, line and error if PostgreSQL would reject the user's configuration.
     pub broken_file: Option<Diagnostic>,
-    /// A binary or library of the running server that has been replaced on disk since its start.
+    /// A binary or library that has been replaced on disk since the server loaded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_binary: Option<Diagnostic>,
-    /// Why the server refuses clients or their writes, although it is healthy.
+    /// Reasons why an otherwise healthy server is rejecting connections or writes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_limits: Vec<ClientLimit>,
     /// The size of this primary's unlogged tables; `None` if all of them are empty.
@@ -40,20 +39,21 @@ pub struct Details {
     pub unlogged_bytes: Option<u64>,
 }
 
-/// A reason why a healthy server refuses clients or their writes. None causes a failover, because
-/// the next primary would get the same clients, the same data and usually the same settings.
+/// A reason why a healthy server rejects connections or writes. These never trigger a failover,
+/// because the next primary would have the same clients, the same data and usually the same
+/// settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientLimit {
     /// `default_transaction_read_only` is on for all databases and roles.
     ReadOnly,
-    /// PostgreSQL assigns no more transaction IDs, to prevent a wraparound.
+    /// PostgreSQL has stopped assigning transaction IDs to prevent wraparound.
     TransactionIds,
     /// All connection slots for ordinary roles are in use.
     Connections,
 }
 
 impl Details {
-    /// Replaces each message with its version for this audience, so that it can be serialized.
+    /// Redacts each message for `audience`, so that the result is safe to serialize.
     #[must_use]
     pub fn for_audience(mut self, audience: Audience) -> Self {
         let mut messages = Vec::new();
@@ -69,7 +69,7 @@ impl Details {
         self
     }
 
-    /// Whether new parameters or new binaries take effect only after a restart.
+    /// Whether a restart is needed to pick up new parameters or binaries.
     #[must_use]
     pub fn needs_restart(&self) -> bool {
         !self.pending_restart.is_empty() || self.replaced_binary.is_some()
@@ -79,10 +79,10 @@ impl Details {
 /// The WAL files that a primary has yet to archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveState {
-    /// How many files are waiting.
+    /// Number of files waiting to be archived.
     pub waiting_files: u64,
-    /// For how long the oldest one has been waiting, in milliseconds.
+    /// How long the oldest file has been waiting.
     pub waiting_ms: u64,
-    /// The file that could not be archived; `None` if archiving works.
+    /// The file that could not be archived; `None` if archiving is working.
     pub failed_file: Option<String>,
 }

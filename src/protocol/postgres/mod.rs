@@ -1,7 +1,7 @@
-//! What the protocol knows about a PostgreSQL server: its observed state, the arguments of
-//! operations, and their results.
+//! The protocol's view of a PostgreSQL server: its observed state, and the arguments and results of
+//! operations on it.
 //!
-//! The operations themselves are the trait `Postgres` in `src/node/env/postgres.rs`.
+//! The operations themselves are defined by the `Postgres` trait in `src/node/env/postgres.rs`.
 
 mod details;
 
@@ -20,51 +20,53 @@ use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, W
 
 pub use details::{ArchiveState, ClientLimit, Details};
 
-/// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
-/// the other operations are in `ha::agent::decide::limits`, which ends them with a stop.
+/// How long `observe` waits for the server before reporting [`Process::Hung`]. The agent enforces
+/// the timeouts of the other operations (`ha::agent::decide::limits`) by stopping the server.
 pub const OBSERVE_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long `base_backup` and `rewind` wait for a source that sends nothing.
+/// How long `base_backup` and `rewind` wait for data from an unresponsive source.
 pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A standby hears from a running primary at least this often.
+/// Maximum interval between a standby's contacts with a running primary.
 ///
-/// Whether standbys still hear the primary's PostgreSQL is the second of the two signals that a
-/// failover needs, so it must not depend on the primary's node. PostgreSQL itself is silent for
-/// many seconds on an idle connection. The standby's node therefore sends it small queries.
+/// A failover requires two signals: the primary's node is unresponsive, and no standby can reach
+/// its PostgreSQL. The second signal must be independent of the primary's node. An idle replication
+/// connection can be silent for many seconds, so the standby's node probes the primary with small
+/// queries.
 pub const KEEPALIVE: Duration = Duration::from_millis(300);
-/// PostgreSQL's `wal_sender_timeout`: after this silence the primary disconnects a standby, and its
-/// replication slot is free for the next connection. Long enough for a network that loses packets.
+/// PostgreSQL's `wal_sender_timeout`. After this time, the primary drops an unresponsive standby
+/// and frees its replication slot for the next connection. The value is high enough to tolerate
+/// packet loss.
 pub const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// How an operation ended.
+/// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome<T> {
-    /// It is done, and as durable as the operation promises.
+    /// The operation succeeded, with whatever durability it guarantees.
     Done(T),
-    /// It was not done.
+    /// The operation did not take effect.
     Failed(PostgresError),
-    /// It may have been done, completely or in part. The core observes the server before it decides
-    /// what to do next.
+    /// The operation may have taken effect, fully or partially. The core observes the server before
+    /// deciding what to do next.
     Unknown,
 }
 
 /// Why an operation failed.
 ///
-/// `Display` gives the full text, for the log and for commands that run on the host. What leaves
-/// the host is a [`Diagnostic`].
+/// `Display` includes the private parts, for the log and for commands that run on the host. Convert
+/// the error to a [`Diagnostic`] before sending it anywhere else.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PostgresError {
-    /// The same operation may succeed later, for instance when the other server answers again.
+    /// A retry may succeed, for example once the other server is reachable again.
     #[error("{}", .0.reveal())]
     Transient(Diagnostic),
     /// `pg_basebackup` ran and failed. The error is transient, but each attempt forces a checkpoint
     /// on the primary, so repeated failures get a longer backoff.
     #[error("{}", .0.reveal())]
     CopyFailed(Diagnostic),
-    /// The same operation will always fail: the two histories have no common ancestor, the required
-    /// WAL was removed, or the directory belongs to another cluster.
+    /// Retrying is pointless: the two histories have no common ancestor, the required WAL has been
+    /// removed, or the directory belongs to another cluster.
     #[error("{}", .0.reveal())]
     Permanent(Diagnostic),
-    /// The operation may or may not have been done, for instance because its deadline passed.
+    /// The operation may or may not have taken effect, for example because it timed out.
     #[error("outcome unknown: {}", .0.reveal())]
     Unknown(Diagnostic),
 }
@@ -79,49 +81,49 @@ impl ToDiagnostic for PostgresError {
 }
 
 impl PostgresError {
-    /// Whether the same operation may succeed later.
+    /// Whether a retry may succeed.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Transient(_) | Self::CopyFailed(_) | Self::Unknown(_))
     }
 
-    /// Whether the operation may have been done.
+    /// Whether the operation may have taken effect despite the error.
     #[must_use]
     pub fn outcome_unknown(&self) -> bool {
         matches!(self, Self::Unknown(_))
     }
 }
 
-/// The state of the server's process.
+/// The state of the server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Process {
-    /// There is no process.
+    /// The server is not running.
     Down {
         /// Whether the server was shut down cleanly, according to its control file.
         clean: bool,
     },
-    /// It recovers from its own WAL, or streams WAL that it needs to become consistent. It accepts
-    /// no connections and cannot be promoted.
+    /// The server is replaying local WAL, or streaming the WAL it needs to become consistent. It
+    /// does not accept connections and cannot be promoted yet.
     Starting,
-    /// It accepts connections.
+    /// The server is accepting connections.
     ///
-    /// A standby without an upstream can also be up and still reject connections, because it has
-    /// not yet heard from a primary which transactions are running. It can be promoted.
+    /// This state also covers a standby without an upstream that still rejects connections because
+    /// it has not received a snapshot of running transactions. Such a standby can be promoted.
     Up,
-    /// It is shutting down.
+    /// The server is shutting down.
     Stopping,
-    /// The process exists and did not answer within [`OBSERVE_TIMEOUT`].
+    /// The process exists but did not respond within [`OBSERVE_TIMEOUT`].
     Hung,
 }
 
 impl Process {
-    /// Whether there is no process.
+    /// Whether the server has exited, cleanly or not.
     #[must_use]
     pub fn is_down(self) -> bool {
         matches!(self, Self::Down { .. })
     }
 
-    /// What the server does instead of accepting connections; `None` if it is up.
+    /// Explains why the server is not accepting connections; `None` if it is up.
     #[must_use]
     pub fn why_not_up(self) -> Option<&'static str> {
         match self {
@@ -137,10 +139,10 @@ impl Process {
 /// Whether a server is a primary or a standby.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Side {
-    /// It is not in recovery: it accepts writes.
+    /// The server is not in recovery, so it accepts writes.
     #[display("primary")]
     Primary,
-    /// It is in recovery. A stopped server is a standby if its directory has `standby.signal`.
+    /// The server is in recovery, or is stopped and has a `standby.signal` file.
     #[display("standby")]
     Standby,
 }
@@ -161,25 +163,27 @@ impl fmt::Display for Process {
 /// One entry of a data directory's timeline history: where a timeline starts, and in which epoch it
 /// was created.
 ///
-/// PostgreSQL knows the timeline and its start; the epoch is recorded by the node. The epoch is
-/// durable before the timeline exists. Every server that gets the timeline, by streaming, base
-/// backup or rewind, gets its epoch as well.
+/// PostgreSQL records the timeline ID and start LSN. The node records the epoch, and makes it
+/// durable before the timeline is created. Any server that receives the timeline, whether by
+/// streaming, base backup or rewind, also receives its epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TimelineOrigin {
-    /// The timeline.
+    /// PostgreSQL's timeline ID.
     pub timeline: Timeline,
-    /// The epoch in which a primary of this cluster created it. Zero if no primary of this cluster
-    /// did, or if that is unknown. The control state has no timeline with epoch zero.
+    /// The epoch in which a primary of this cluster created the timeline, or zero if it was created
+    /// elsewhere or its origin is unknown. The control state never records a promotion with epoch
+    /// zero.
     pub epoch: Epoch,
-    /// The LSN at which it starts, which is where it left the previous timeline.
+    /// The LSN at which the timeline branched off from its parent.
     pub start_lsn: Lsn,
 }
 
 /// The timeline that a promotion in `epoch` creates on a server with this history.
 ///
-/// Every epoch has its own number, so no two promotions of a cluster ever use the same one, and all
-/// members can share one WAL archive. Timelines from before the cluster, which all members have in
-/// common, come first.
+/// Each epoch maps to a distinct timeline ID, so promotions never collide and all members can share
+/// one WAL archive. The ID is the epoch plus an offset for the timelines that predate the cluster,
+/// which all members have in common. For example, if a database was adopted on timeline 7, a
+/// promotion in epoch 3 creates timeline 10, whether or not the promotion in epoch 2 completed.
 #[must_use]
 pub fn timeline_of_promotion(history: &[TimelineOrigin], epoch: Epoch) -> Timeline {
     let number = |epoch: Epoch| u32::try_from(epoch.0).unwrap_or(u32::MAX);
@@ -191,60 +195,61 @@ pub fn timeline_of_promotion(history: &[TimelineOrigin], epoch: Epoch) -> Timeli
 /// The WAL receiver of a standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalReceiver {
-    /// The member that it streams from.
+    /// The member that the standby is streaming from.
     pub upstream: NodeId,
-    /// The epoch that is part of the name under which it connected.
+    /// The epoch in the connection's `application_name`.
     pub epoch: Epoch,
-    /// The time since the upstream's PostgreSQL was last heard: by a message of the stream, or by
-    /// an answer to one of this node's queries (see [`KEEPALIVE`]).
+    /// Time since the last contact with the upstream server, which is either a replication message
+    /// or a response to one of this node's probes (see [`KEEPALIVE`]).
     pub silent_for: Duration,
-    /// Where the upstream's WAL ended when it last said so; `None` before its first message.
+    /// The end of WAL last reported by the upstream; `None` until its first message arrives.
     pub upstream_end: Option<Lsn>,
     /// Whether the upstream has reported that it is a standby itself. `false` if that is unknown.
     pub is_cascading: bool,
 }
 
-/// How far something is that takes long: a copy, a checkpoint, a shutdown, a recovery.
+/// The progress of a long-running operation, such as a copy, checkpoint, shutdown or recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// How many bytes were copied, or read and written, so far.
+    /// Bytes copied, or read and written, so far.
     pub done_bytes: u64,
-    /// How many there are in total; `None` if that is not known.
+    /// The expected total, if known.
     pub total_bytes: Option<u64>,
-    /// Whether it waits for the disk, for example during a sync. No bytes are counted then. It is
-    /// also set while a shutdown waits for the kernel to end processes.
+    /// Whether the operation is blocked on the disk, as during an fsync, when the byte count does
+    /// not advance. Also set while a shutdown is waiting for the kernel to tear down processes.
     pub waits_for_disk: bool,
-    /// A number that changes when a recovery or promotion goes on to another table. Syncing
-    /// thousands of files moves no bytes. In a shutdown, it changes while large processes exit.
+    /// A value that changes whenever a recovery or promotion moves on to another table, because
+    /// syncing thousands of files does not advance the byte count. During a shutdown, the value
+    /// changes while large processes are exiting.
     pub open_tables: u64,
 }
 
 /// A standby that is connected to this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachedStandby {
-    /// The member.
+    /// The member that runs the standby.
     pub node: NodeId,
-    /// The epoch that is part of the name under which it connected.
+    /// The epoch in the standby's `application_name`.
     pub epoch: Epoch,
-    /// The flush LSN that it confirmed.
+    /// The flush LSN that the standby has confirmed.
     pub flush_lsn: Lsn,
 }
 
 /// The value of `synchronous_standby_names`: `ANY confirmations (standbys)`.
 ///
-/// The names in it contain an epoch, so a standby that connected in an earlier epoch does not
-/// count. With zero confirmations, replication is asynchronous.
+/// The standby names include the epoch, so a standby that connected in an earlier epoch cannot
+/// confirm commits. Zero confirmations means asynchronous replication.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SyncStandbys {
-    /// The epoch in the names.
+    /// The epoch included in the standby names.
     pub epoch: Epoch,
     /// How many of the standbys have to confirm a commit before it is acknowledged.
     pub confirmations: u32,
-    /// The standbys whose confirmations count.
+    /// The standbys that can confirm commits.
     pub standbys: BTreeSet<NodeId>,
 }
 
-/// In the syntax of `synchronous_standby_names`: "ANY 1 (n2, n3)".
+/// Uses the syntax of `synchronous_standby_names`: "ANY 1 (n2, n3)".
 impl fmt::Display for SyncStandbys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.confirmations == 0 {
@@ -254,32 +259,32 @@ impl fmt::Display for SyncStandbys {
     }
 }
 
-/// The server to copy, to rewind to, or to stream from.
+/// The source server for a base backup, a rewind or streaming replication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upstream {
-    /// The member: the primary, or a standby that passes its WAL on.
+    /// The primary, or a cascading standby.
     pub node: NodeId,
-    /// The address of its PostgreSQL.
+    /// The upstream's PostgreSQL address.
     pub address: String,
-    /// The current epoch. It becomes part of the name under which this server connects.
+    /// The current epoch, which this server includes in its `application_name`.
     pub epoch: Epoch,
 }
 
 /// How to start the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartMode {
-    /// As a primary. Clients cannot connect until `accept_clients`.
+    /// Start as a primary. Clients cannot connect until `accept_clients` is called.
     Primary {
         /// The epoch in which this member was elected.
         epoch: Epoch,
-        /// The synchronous standbys. They are in force before the first session exists.
+        /// The synchronous standbys, which take effect before the first session starts.
         sync: SyncStandbys,
     },
-    /// As a standby.
+    /// Start in recovery.
     Standby {
-        /// The server to stream from once the WAL on the own disk is replayed. A directory that is
-        /// not [`complete`](Observation::complete) cannot start without it. Any other directory
-        /// can, and `follow` can be called later.
+        /// The server to stream from after replaying the local WAL. Required if the directory is
+        /// not [`complete`](Observation::complete); otherwise the upstream can be set later with
+        /// `follow`.
         upstream: Option<Upstream>,
     },
 }
@@ -287,34 +292,33 @@ pub enum StartMode {
 /// How to stop the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopMode {
-    /// PostgreSQL's fast shutdown: end all sessions, send all WAL to the connected standbys, write
-    /// a checkpoint.
+    /// PostgreSQL's fast shutdown, which terminates all sessions, writes a checkpoint, and sends
+    /// all WAL to the connected standbys.
     Fast,
-    /// Kill all processes. The next start has to recover.
+    /// Kill all processes, which forces crash recovery at the next start.
     Immediate,
 }
 
-/// What a rewind removed.
+/// The range of WAL that a rewind removed from the data directory and retained.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewindReport {
-    /// The first LSN that only the rewound directory had.
+    /// The start of the diverged WAL.
     pub diverged_from: Lsn,
-    /// The end of the WAL that only the rewound directory had. The WAL between the two was moved
-    /// aside. Equal to `diverged_from` if there was nothing to rewind.
+    /// The end of the diverged WAL. Equal to `diverged_from` if there was nothing to rewind.
     pub diverged_to: Lsn,
 }
 
-/// Something that a client or a failover needs. The node tries it regularly, because an
-/// observation uses an old session and writes nothing, and so cannot show that it works.
+/// A periodic probe of something that clients or a failover depend on. Observations cannot detect
+/// these failures, because they neither open a new session nor write to disk.
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Check {
-    /// Write and sync a small file on the disks with the data, the WAL and the node's state.
+    /// Write and sync a small file on the volumes that hold the data, the WAL and the node's state.
     #[display("write to the disk of PostgreSQL")]
     Disk,
-    /// Open a new session with this host's server.
+    /// Open a new session on the local server.
     #[display("log in to its own PostgreSQL")]
     OwnLogin,
-    /// Open a new session with the server of this member, at this address.
+    /// Open a new session on another member's server, at the given address.
     #[display("log in to PostgreSQL on {_0} ({_1})")]
     Login(NodeId, String),
 }
@@ -322,22 +326,24 @@ pub enum Check {
 /// Why a check failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CheckFailure {
-    /// The answer was no: too many clients, a wrong password, too little free space. That is a
-    /// sign of life, and a client can cause it, so it never causes a failover.
+    /// The check was explicitly rejected, for example because of too many clients, a wrong password
+    /// or low disk space. This never triggers a failover, because the server is evidently alive and
+    /// a client could provoke the rejection.
     #[error("{0}")]
     Refused(Diagnostic),
-    /// The node gets in, but as primary this server would fail its clients. That is a sign of life.
+    /// The server is alive and the node can log in, but the server could not serve clients if it
+    /// were the primary.
     #[error("{0}")]
     Unfit(Diagnostic),
-    /// A volume with tables has no room for new data. The server keeps answering queries.
+    /// A volume that holds tables is full. The server still responds to queries.
     #[error("no space is left in {directory}")]
     Full {
-        /// A directory on that volume.
+        /// A directory on the full volume.
         directory: String,
         /// Whether only a tablespace is affected, so that other tables can still grow.
         is_tablespace: bool,
     },
-    /// No answer came, or one that shows a damaged server or disk.
+    /// The check got no response, or an error that indicates a broken server or disk.
     #[error("{0}")]
     Dead(Diagnostic),
 }
@@ -352,7 +358,7 @@ impl ToDiagnostic for CheckFailure {
 }
 
 impl CheckFailure {
-    /// What a member cannot do if `check` fails in this way.
+    /// Describes the failure of `check`, as a phrase to follow the member's name.
     #[must_use]
     pub fn sentence(&self, check: &Check) -> Diagnostic {
         match self {
@@ -364,12 +370,12 @@ impl CheckFailure {
     }
 }
 
-/// The space on a disk.
+/// Free and total space on a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSpace {
-    /// How much of it PostgreSQL can still use.
+    /// The space available to PostgreSQL.
     pub free_bytes: u64,
-    /// Its size.
+    /// The total capacity.
     pub size_bytes: u64,
 }
 
@@ -378,7 +384,7 @@ impl DiskSpace {
     /// at once, and the file system needs blocks for its own metadata.
     pub const FULL_BELOW_BYTES: u64 = 1 << 20;
 
-    /// Whether less than a tenth is free.
+    /// Whether less than 10% is free.
     #[must_use]
     pub fn is_low(self) -> bool {
         self.free_bytes < self.size_bytes / 10
@@ -391,88 +397,91 @@ impl DiskSpace {
     }
 }
 
-/// Why a standby does not replay the WAL that it has.
+/// Why a standby is not replaying the WAL it has received.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplayHold {
-    /// Somebody has called `pg_wal_replay_pause`, or a parameter is lower than on the primary.
+    /// `pg_wal_replay_pause` was called, or a parameter is set lower than on the primary.
     #[display("replay is paused")]
     Paused,
     /// `recovery_min_apply_delay` is set.
     #[display("recovery_min_apply_delay delays the replay")]
     Delayed,
-    /// A query needs rows or locks that the replay would take away.
+    /// A running query conflicts with recovery.
     #[display("replay waits for a query")]
     Query,
 }
 
-/// What only monitoring asks about a running server. The protocol does not use it.
+/// Information about a running server that is used only for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerFacts {
     /// The version as a number, such as 150004 for 15.4.
     pub version: u32,
     /// When the server started, in milliseconds since 1970.
     pub started_ms: u64,
-    /// When the last transaction that a standby has replayed was committed, in milliseconds since
-    /// 1970; `None` on a primary, and if there was none since the start.
+    /// Commit time of the last replayed transaction, in milliseconds since 1970; `None` on a
+    /// primary, or if no transaction has been replayed since startup.
     pub replayed_ms: Option<u64>,
-    /// Whether somebody has paused the replay of a standby.
+    /// Whether WAL replay is paused.
     pub replay_paused: bool,
 }
 
-/// Why no server can be started on a data directory.
+/// Why PostgreSQL cannot be started on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unusable {
-    /// A rewind has begun with crash recovery, and ended before `pg_rewind` changed anything. The
-    /// recovery has added WAL that no primary wrote, so the rewind has to be repeated.
+    /// A rewind ran crash recovery but was interrupted before `pg_rewind` changed anything. Crash
+    /// recovery appended WAL that no primary wrote, so the rewind must be repeated.
     AwaitsRewind,
-    /// `pg_upgrade` works on it, or was interrupted. [`UpgradeWork::KeepOld`] repairs it.
+    /// `pg_upgrade` is running or was interrupted. [`UpgradeWork::KeepOld`] repairs the directory.
     InUpgrade,
-    /// A file is damaged, or `pg_rewind` stopped halfway. Only a base backup helps. The history is
-    /// unknown, and the system identifier is zero if that is unknown, too.
+    /// A file is corrupt or `pg_rewind` stopped partway, so a new base backup is required. The
+    /// timeline history is unknown, and the system identifier is reported as zero if it cannot be
+    /// read.
     Damaged(Diagnostic),
 }
 
-/// The data directory that a major upgrade has put beside the one in use.
+/// The additional data directory that exists during a major upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecondDirectory {
-    /// An empty one of the new version, for this request. It comes with the result of the check,
-    /// which is `None` while that runs.
+    /// An empty directory of the new version, with the ID of the upgrade request and the result of
+    /// the pre-upgrade check (`None` while the check is running).
     Empty(CommandId, Option<Result<(), Diagnostic>>),
-    /// What is left of an attempt. It is never used.
+    /// The remains of an earlier attempt, which are never used.
     Unfinished,
     /// The old version's directory. It shares its table files with the new one, which is in use.
     Old,
 }
 
-/// What a major upgrade does on one member. Each step is durable when it returns.
+/// A step of a major upgrade on one member. Each step is durable by the time it returns.
 #[derive(Clone, Debug, Display, PartialEq, Eq)]
 pub enum UpgradeWork {
-    /// Begins to create and check a [`SecondDirectory::Empty`], and returns. The server runs on.
+    /// Starts creating and checking a [`SecondDirectory::Empty`] in the background, while the
+    /// server keeps running.
     #[display("checking PostgreSQL {}", plan.to)]
     Check {
-        /// The ID of the request.
+        /// The ID of the upgrade request.
         id: CommandId,
-        /// The request.
+        /// The target version and options.
         plan: UpgradePlan,
         /// Whether this member will take a base backup.
         copies: bool,
     },
-    /// Runs `pg_upgrade` on a stopped primary of this cluster, and puts the result in use as a
-    /// standby. Its first timeline belongs to the epoch that has ended.
+    /// Runs `pg_upgrade` on the stopped primary and installs the result as a standby's data
+    /// directory. The first timeline of the new database is assigned to the epoch that has just
+    /// ended.
     #[display("running pg_upgrade")]
     Convert {
-        /// The cluster.
+        /// The cluster that owns the database.
         cluster: ClusterId,
-        /// The request.
+        /// The target version and options.
         plan: UpgradePlan,
-        /// Whether it fails unless standbys can relink.
+        /// Whether to fail if the standbys would be unable to relink.
         needs_standbys: bool,
     },
-    /// Makes the database with this identifier from a member's catalogs and the own table files,
-    /// and puts it in use. It fails for good unless the server stopped at the right checkpoint.
+    /// Builds and installs the upgraded database from the upstream's catalogs and the local table
+    /// files. Fails permanently unless the server stopped at the primary's shutdown checkpoint.
     #[display("fetching the new version's catalogs from {}", _0.node)]
     Relink(Upstream, SystemId),
-    /// Deletes the new directory. If that one is in use, its server has to be down.
+    /// Deletes the new directory. If it is the active directory, PostgreSQL must be stopped first.
     #[display("deleting the new version's data directory")]
     KeepOld,
     /// Deletes the old directory.
@@ -489,71 +498,73 @@ pub struct Observation {
     pub created_by: Option<ClusterId>,
     /// Whether `pg_replica adopt` has prepared the directory. A base backup inherits this.
     pub is_adopted: bool,
-    /// Why no server can be started on the directory; `None` if one can, or runs. An unusable
+    /// Why PostgreSQL cannot be started on the directory, if that is the case. An unusable
     /// directory has no `flush_lsn`.
     pub unusable: Option<Unusable>,
-    /// `None` unless a major upgrade has made one.
+    /// The additional directory created by a major upgrade, if any.
     pub second_directory: Option<SecondDirectory>,
-    /// Whether a server was ever started in the directory. If not, it holds only what `initdb`
-    /// created, and no user data.
+    /// Whether PostgreSQL has ever been started on the directory. If not, the directory is fresh
+    /// from `initdb` and holds no user data.
     pub ever_started: bool,
-    /// The process.
+    /// Whether the server is running and responding.
     pub process: Process,
-    /// Primary or standby.
+    /// Whether the server is a primary or a standby.
     pub side: Side,
-    /// The epoch of a promotion that was requested and is not finished. The server becomes a
-    /// primary when it has replayed its WAL, even if the node that asked for it is dead.
+    /// The epoch of a pending promotion. The server will become a primary as soon as it has
+    /// replayed its WAL, even if the node that requested the promotion has died.
     pub promoting: Option<Epoch>,
-    /// The timelines of the directory, oldest first.
+    /// The directory's timeline history, oldest first.
     pub history: Vec<TimelineOrigin>,
-    /// Whether the directory has all the WAL that it needs to become consistent. After a rewind it
-    /// has not, until it has streamed the WAL that the source wrote during the rewind.
+    /// Whether the directory has all the WAL it needs to reach consistency. After a rewind, this is
+    /// false until the server has streamed the WAL that the source wrote during the rewind.
     pub complete: bool,
-    /// Whether the directory was restored from a backup or adopted without the last commits, and
-    /// has not caught up with a primary since. Commits that it had confirmed may be missing.
+    /// Whether the directory was restored from a backup, or adopted without the latest commits, and
+    /// has not yet caught up with a primary. Such a directory may be missing commits that the
+    /// member once confirmed.
     pub restored: bool,
-    /// The flush LSN: the end of the last whole record on this disk.
+    /// The end of the last complete WAL record on disk.
     ///
-    /// `None` if only a recovery can tell: while the server is starting, while it is down (unless
-    /// it was a primary and was shut down cleanly), and while a standby still replays the WAL that
-    /// it had when it started. A value that is too small could lose commits in an election; `None`
-    /// only costs time.
+    /// `None` if the position cannot be determined without recovery. That is the case while the
+    /// server is starting, while it is down (except for a cleanly stopped primary), and while a
+    /// standby is still replaying the WAL it had at startup. Reporting too low a value could make
+    /// an election lose commits, whereas `None` only delays the election.
     pub flush_lsn: Option<Lsn>,
     /// The replay LSN. On a primary it equals `flush_lsn`.
     pub replay_lsn: Option<Lsn>,
-    /// Why a standby does not replay; `None` if nothing holds the replay up.
+    /// What is blocking WAL replay on a standby, if anything.
     pub replay_hold: Option<ReplayHold>,
-    /// Whether a session of a primary waits until WAL is written or synced.
+    /// Whether any session on the primary is waiting for a WAL write or sync.
     pub waits_for_wal_disk: bool,
-    /// The names of the users' replication slots: originals on a primary, copies on a standby.
+    /// Names of user-created replication slots, or of their copies on a standby.
     pub user_slots: BTreeSet<String>,
-    /// Whether the server is starting and its configuration names an upstream.
+    /// Whether the server is starting up with an upstream configured.
     pub awaits_upstream: bool,
-    /// The WAL receiver; `None` if there is none.
+    /// The WAL receiver, if one is running.
     pub receiver: Option<WalReceiver>,
-    /// Why the upstream will never stream to this server, in the upstream's words: the required WAL
-    /// was removed, or this server's position is not in the upstream's history. A base backup
-    /// helps. It is public, because only a fixed list of messages about WAL qualifies.
+    /// The upstream's error message if it will never be able to stream to this server, because the
+    /// required WAL has been removed or this server's position is not in its history. The remedy is
+    /// a base backup. The text is public, since only a fixed list of WAL-related messages is
+    /// recognised.
     ///
-    /// `None` while it streams, and while waiting may help: the upstream cannot be reached, is
-    /// starting, or is not a primary.
+    /// `None` while the server is streaming or the problem may be temporary, as when the upstream
+    /// is unreachable, is starting, or is not a primary.
     pub stream_refusal: Option<String>,
     /// The standbys that are connected to this server.
     pub attached_standbys: Vec<AttachedStandby>,
-    /// The synchronous standbys in force: every commit really waits for them.
+    /// The synchronous standbys that commits are actually waiting for.
     pub sync: SyncStandbys,
     /// Whether clients can connect.
     pub accepts_clients: bool,
-    /// The cluster's parameters that `set_parameters` set last.
+    /// The cluster parameters most recently applied by `set_parameters`.
     pub parameters: BTreeMap<String, String>,
-    /// Whether the last checkpoint that the node began is still in progress.
+    /// Whether a checkpoint requested by the node is still in progress.
     pub checkpointing: bool,
     /// The progress of a copy, rewind, checkpoint, start or shutdown; `None` if none of these is
     /// running, or if its progress is unknown.
     pub progress: Option<Progress>,
-    /// What `status` shows besides.
+    /// Additional information for `status`.
     pub details: Details,
-    /// More about the running server; `None` if it does not answer.
+    /// Monitoring data; `None` if the server is not responding.
     pub server: Option<ServerFacts>,
 }
 
@@ -593,7 +604,7 @@ impl Observation {
         }
     }
 
-    /// The observation of a directory that only a base backup repairs.
+    /// The observation of a directory that must be replaced with a base backup.
     #[must_use]
     pub fn of_damaged_directory(system_id: SystemId, why: Diagnostic) -> Self {
         Self {
@@ -605,7 +616,7 @@ impl Observation {
         }
     }
 
-    /// What is damaged in the directory; `None` if nothing is.
+    /// Describes the damage to the directory, if any.
     #[must_use]
     pub fn damage(&self) -> Option<&Diagnostic> {
         match &self.unusable {
@@ -614,14 +625,15 @@ impl Observation {
         }
     }
 
-    /// Whether the directory has a database on which a server can be started.
+    /// Whether the directory holds a database that can be started.
     #[must_use]
     pub fn is_usable(&self) -> bool {
         self.system_id.is_some() && self.unusable.is_none()
     }
 
-    /// The end of the WAL on this disk; `None` if only a recovery can tell, if a promotion is about
-    /// to change it, or if the directory was restored and lacks commits.
+    /// The end of the local WAL. Returns `None` if the position cannot be determined without
+    /// recovery, if a pending promotion is about to change it, or if the directory was restored and
+    /// is missing commits.
     #[must_use]
     pub fn position(&self) -> Option<WalPosition> {
         if self.promoting.is_some() || self.restored {
@@ -631,7 +643,8 @@ impl Observation {
         Some(WalPosition { epoch: last.epoch, timeline: last.timeline, flush_lsn: self.flush_lsn? })
     }
 
-    /// How far this server has replayed its WAL, also during a promotion.
+    /// How far the server has replayed. Unlike [`Self::position`], this is available during a
+    /// promotion.
     #[must_use]
     pub fn replay_position(&self) -> Option<WalPosition> {
         let last = self.history.last()?;
@@ -642,7 +655,8 @@ impl Observation {
         })
     }
 
-    /// Whether this server can acknowledge commits now, or after a promotion that was requested.
+    /// Whether the server can acknowledge commits, or will be able to once a pending promotion
+    /// completes.
     #[must_use]
     pub fn may_write(&self) -> bool {
         let writes = self.side == Side::Primary || self.promoting.is_some();

@@ -1,4 +1,4 @@
-//! Roles: who has which, and that `apply` checks them.
+//! Tests of how roles are assigned, and that `apply` enforces them.
 
 use super::fixtures::*;
 use crate::control::{AccessRole, Applied, ClusterRequest, Command, Credential, Grant, Mode};

@@ -56,7 +56,8 @@ fn a_parameter_can_always_be_corrected_in_any_case() {
     assert_eq!(control.settings.parameters, [("work_mem".into(), "2MB".into())].into());
 }
 
-/// Applies a request whose ID has this time, while the Raft leader's clock shows `leader_ms`.
+/// Applies a request whose ID was generated at `id_ms`, when the Raft leader's clock reads
+/// `leader_ms`.
 fn submit(control: &mut ControlState, id_ms: u64, leader_ms: u64) -> Applied {
     let command = set(CommandId::fresh(id_ms, 0).0, "work_mem", Some("1MB"));
     control.apply(&command, UnixTime(leader_ms), Rules::ALL_KEPT)
@@ -77,7 +78,8 @@ fn an_id_of_the_far_future_is_refused_before_anything_is_written() {
 #[test]
 fn no_wrong_clock_blocks_later_requests() {
     let ahead = NOW_MS + 30 * DAY_MS;
-    // A client's clock is ahead; the leader's as well; only the leader's is, by far, behind.
+    // The cases: the client's clock is ahead, both clocks are ahead, and the leader's is far
+    // behind.
     for (client_ms, leader_ms) in [(ahead, NOW_MS), (ahead, ahead), (NOW_MS, 0)] {
         let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
         assert_eq!(submit(&mut control, NOW_MS - 1, NOW_MS), Applied::Done);

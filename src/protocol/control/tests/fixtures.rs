@@ -1,4 +1,4 @@
-//! A small cluster in a given state.
+//! Helpers that put a small cluster into a given state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,7 +70,7 @@ pub(super) fn remove(id: u64, node: u64) -> Command {
     request(id, ClusterRequest::RemoveMember { node: NodeId(node) })
 }
 
-/// A cluster of data members. The first one was promoted in epoch 1.
+/// A cluster of data members, the first of which was promoted in epoch 1.
 pub(super) fn cluster_with_primary(nodes: &[u64], mode: Mode) -> ControlState {
     let members: Vec<(u64, Member)> = nodes.iter().map(|n| (*n, member(*n))).collect();
     let mut control = ControlState::default();
@@ -80,7 +80,8 @@ pub(super) fn cluster_with_primary(nodes: &[u64], mode: Mode) -> ControlState {
     control
 }
 
-/// Elects `node`. It has the most WAL, and every other candidate is a synchronous standby.
+/// Elects `node` as the member with the most WAL, and makes every other candidate a synchronous
+/// standby.
 pub(super) fn elect(control: &mut ControlState, node: u64) {
     let epoch = control.elected.epoch.next();
     let confirmations = control.confirmations();
@@ -122,7 +123,7 @@ pub(super) fn end_epoch(control: &mut ControlState, why: EndReason) {
     assert_done(control, &Command::EndEpoch { epoch, why, down_ms: 0 });
 }
 
-/// The request that gives a member the tag `no_failover`, and this priority.
+/// A request that tags a member `no_failover` and sets its priority.
 pub(super) fn no_failover(node: u64, priority: u32) -> ClusterRequest {
     let priority = Some(priority);
     let no_failover = Some(true);

@@ -1,4 +1,4 @@
-//! The history: its numbers and times, and when entries are dropped.
+//! Tests of how history entries are numbered, timestamped and trimmed.
 
 use super::fixtures::*;
 use crate::control::{

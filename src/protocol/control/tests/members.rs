@@ -1,4 +1,4 @@
-//! Who may be added and removed, who votes, and for whom commits wait.
+//! Tests of membership changes, the choice of voters, and the number of confirmations.
 
 use super::fixtures::*;
 use crate::control::{

@@ -1,4 +1,4 @@
-//! What each command may change, and how it is answered.
+//! Tests of each command's effect on the control state, and of its result.
 
 mod access;
 mod bad_input;

@@ -1,4 +1,4 @@
-//! Operators' requests: each is done once, refused, or unknown (I10).
+//! Tests that each operator request is executed once, refused, or reported as unknown (I10).
 
 use super::fixtures::*;
 use crate::control::{
@@ -130,8 +130,8 @@ fn a_request_that_the_cluster_has_forgotten_is_unknown_and_not_repeated() {
     assert!(matches!(outcome(&control, 2), RequestOutcome::Done(_)));
 }
 
-/// The operator accepts what this one election loses. The commits that the new primary has must
-/// survive the next election, so the earlier sets of synchronous standbys still count.
+/// The operator accepts data loss for this election only. The new primary's commits must survive
+/// the next election, so the earlier synchronous sets still apply.
 #[test]
 fn a_forced_failover_keeps_the_earlier_synchronous_sets() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::QuorumSync);
@@ -143,8 +143,8 @@ fn a_forced_failover_keeps_the_earlier_synchronous_sets() {
     assert!(before.iter().all(|config| control.sync.configs.contains(config)));
 }
 
-/// A primary in `async` mode acknowledges commits that no standby has. Later elections have to know
-/// this, until an epoch in `quorum-sync` had a promoted primary and settled its standbys.
+/// A primary in `async` mode acknowledges commits that no standby has. Later elections must take
+/// this into account until a `quorum-sync` primary has been promoted and its set has settled.
 #[test]
 fn an_epoch_without_a_promotion_does_not_hide_an_earlier_asynchronous_one() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);

@@ -1,4 +1,4 @@
-//! Members without a vote, witnesses that stand in for standbys, and forced_quorums.
+//! Tests of non-voting members, witnesses that stand in for standbys, and forced quorums.
 
 use super::fixtures::*;
 use crate::control::{ClusterRequest, Command, ControlState, MemberChange, Mode};
@@ -33,7 +33,7 @@ fn the_voters_stay_odd_in_number_and_at_least_three() {
     assert_done(&mut control, &Command::EndRemoval { id: CommandId(3), is_needed: false });
     assert_eq!((voters(&control), control.confirmations()), (vec![1, 4, 5], 1));
     assert_refused(&mut control, &tag(4, 4, Some(true), None), "would have 2 voters");
-    // A member that gets its vote back takes that of no other.
+    // A member that regains its vote does not displace another voter.
     assert_done(&mut control, &tag(5, 2, Some(false), None));
     assert_eq!(voters(&control), [1, 4, 5]);
 }

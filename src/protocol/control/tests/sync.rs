@@ -23,7 +23,8 @@ fn a_synchronous_set_is_dropped_if_its_epoch_had_no_promotion() {
     assert_eq!(epochs(&control), [Epoch(1), Epoch(3)]);
 }
 
-/// Its primary may have acknowledged commits alone before its promotion was recorded.
+/// The primary of that epoch may have acknowledged commits on its own before its promotion was
+/// recorded.
 #[test]
 fn an_asynchronous_set_is_kept_even_if_its_epoch_had_no_promotion() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::QuorumSync);

@@ -1,4 +1,4 @@
-//! The texts that operators read in logs, in the history and in answers to requests.
+//! Snapshots of the messages that operators see in logs, in the history and in responses.
 
 use std::collections::BTreeSet;
 
@@ -111,7 +111,7 @@ fn a_command_is_described_in_plain_words() {
     insta::assert_snapshot!(lines(commands));
 }
 
-/// Each request is given to a cluster of two data members and a witness.
+/// The requests are sent to a cluster of two data members and a witness.
 #[test]
 fn a_refused_request_says_why_and_what_to_do() {
     let members = [(1, member(1)), (2, member(2)), (3, witness(3))];

@@ -16,7 +16,7 @@ fn promoted(epoch: u64, history: &[(u32, u64)]) -> Command {
     Command::Promoted { epoch: Epoch(epoch), system_id: SystemId(7), history }
 }
 
-/// The data directory of an earlier cluster has epochs of that cluster in its history.
+/// A data directory left over from an earlier cluster has that cluster's epochs in its history.
 #[test]
 fn a_timeline_history_with_a_later_epoch_is_refused() {
     let members: Vec<_> = [1, 2, 3].map(|node| (node, member(node))).into();

@@ -1,8 +1,7 @@
-//! What the reports of the members that are alive show when they are taken together. They contain
-//! the results of the members' checks, and only all of them tell a dead server from a broken link.
+//! Conclusions drawn from the combined reports of all live members. A single failed check cannot
+//! distinguish a dead server from a broken link, but the checks of all members together can.
 //!
-//! The election, the replacement of a primary that cannot serve, and the forecast all draw their
-//! conclusions here.
+//! The election, `cannot_serve` and the forecast all share this logic.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,14 +15,15 @@ use crate::postgres::{Check, CheckFailure, Process};
 
 use crate::ha::report::{FailedCheck, Report};
 
-/// How much WAL a standby is assumed to replay in a second, unless it is seen to be slower.
+/// The assumed replay rate, unless a standby is measured to be slower.
 const REPLAY_BYTES_PER_SECOND: u64 = 32 << 20;
-/// A lower speed is taken for a pause, or for a primary that had nothing to send.
+/// A lower measured rate is attributed to a pause or an idle primary.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-/// If the standbys' work would delay a failover for longer, `status` does not promise writes.
+/// If the standbys' backlog would delay a failover by more than this, `status` does not promise
+/// that writes would continue.
 pub(super) const DELAY_MAX: Duration = Duration::from_secs(3);
 
-/// The members that are alive, with their last reports.
+/// The live members and their latest reports.
 #[derive(Debug)]
 pub(in crate::ha) struct Alive<'a> {
     control: &'a ControlState,
@@ -59,7 +59,7 @@ impl<'a> Alive<'a> {
         self.reports.values().copied()
     }
 
-    /// L3: the members that are detached since the last epoch, and where their WAL ends.
+    /// L3: the WAL positions of the members that have detached from the last epoch.
     pub(in crate::ha) fn detached(&self) -> Positions {
         let detached = self.reports().filter(|it| it.detached == Some(self.control.elected.epoch));
         detached.map(|report| (report.node, report.position)).collect()
@@ -71,12 +71,12 @@ impl<'a> Alive<'a> {
         others.filter(|report| self.control.is_candidate(report.node))
     }
 
-    /// Those of them that an election would get a WAL position from.
+    /// The electable standbys that would be able to report a WAL position in an election.
     pub(super) fn reporting_standbys(&self) -> impl Iterator<Item = &'a Report> {
         self.standbys().filter(|report| cannot_report(report).is_none())
     }
 
-    /// The evidence against this member that has lasted longest.
+    /// The longest-lasting evidence that this member cannot serve clients.
     pub(super) fn trouble(&self, node: NodeId) -> Option<Trouble> {
         let report = self.get(node).filter(|report| report.process == Process::Up)?;
         let own = report.own_failures().filter(|failed| is_dead(failed)).map(|failed| Trouble {
@@ -86,8 +86,9 @@ impl<'a> Alive<'a> {
         own.chain(self.unreachable(node)).max_by_key(|trouble| trouble.lasts)
     }
 
-    /// For how long logins to this server have had no sign of life. The others' logins do not count
-    /// if it cannot reach them either: perhaps only the links between the members are broken.
+    /// How long logins to this server have been getting no response. Other members' failures are
+    /// ignored if this member cannot reach them either, because the fault may then be limited to
+    /// the links between members.
     pub(super) fn no_login_for(&self, node: NodeId) -> Duration {
         let mut own = self.get(node).into_iter().flat_map(Report::own_failures);
         let own = own.find(|failed| failed.check == Check::OwnLogin && is_dead(failed));
@@ -96,13 +97,14 @@ impl<'a> Alive<'a> {
         own.max(others.map(|trouble| trouble.lasts)).unwrap_or_default()
     }
 
-    /// Whether the election does without this member if it can: as primary, it would be replaced.
+    /// Whether this member has been failing its checks for so long that it would be replaced if it
+    /// were the primary. The election avoids such a member if possible.
     pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
         let limit = self.control.settings.timing.unresponsive_ms;
         self.trouble(node).is_some_and(|trouble| millis(trouble.lasts) >= limit)
     }
 
-    /// Whether this member gets no sign of life from any other server.
+    /// Whether this member's logins to all other servers are getting no response.
     pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
         let Some(report) = self.get(node) else { return true };
         self.checkers_of(node).all(|other| failed_login(report, other.node).is_some_and(is_dead))
@@ -114,7 +116,7 @@ impl<'a> Alive<'a> {
         report.own_failures().next().is_none() && self.checkers_of(report.node).any(logs_in)
     }
 
-    /// Which other members cannot log in to the PostgreSQL of this one, and why.
+    /// Describes the other members' failed logins to this member's PostgreSQL.
     pub(super) fn failed_logins_to(&self, node: NodeId) -> Vec<Diagnostic> {
         if let Some(unreachable) = self.unreachable(node) {
             return vec![unreachable.why];
@@ -128,7 +130,8 @@ impl<'a> Alive<'a> {
         standbys.filter_map(describe).collect()
     }
 
-    /// No other member gets a sign of life from this server. One broken link is not enough.
+    /// Returns evidence if no other member gets a response from this server. A single broken link
+    /// is not enough.
     fn unreachable(&self, node: NodeId) -> Option<Trouble> {
         let dead = |other| failed_login(other, node).filter(|failed| is_dead(failed));
         let failures: Option<Vec<_>> = self.checkers_of(node).map(dead).collect();
@@ -141,7 +144,7 @@ impl<'a> Alive<'a> {
         Some(Trouble { why, lasts: Duration::from_millis(newest.silent_ms) })
     }
 
-    /// The members that try to log in to this one.
+    /// The members that run login checks against `node`.
     fn checkers_of(&self, node: NodeId) -> impl Iterator<Item = &'a Report> {
         self.reports()
             .filter(move |report| report.node != node && report.process == Process::Up)
@@ -149,7 +152,7 @@ impl<'a> Alive<'a> {
     }
 }
 
-/// Why a standby could not tell an election where its WAL ends.
+/// Why a standby would be unable to report its WAL position in an election.
 pub(super) fn cannot_report(report: &Report) -> Option<&'static str> {
     if !report.has_data() {
         return Some("its data directory is empty; it needs a base backup");
@@ -167,7 +170,8 @@ fn is_dead(failed: &FailedCheck) -> bool {
     matches!(failed.failure, CheckFailure::Dead(_))
 }
 
-/// A standby replays all its WAL before it is promoted, and before it streams from a new primary.
+/// Estimates the time needed to clear a standby's replay backlog. A standby must replay all its WAL
+/// before it can be promoted or stream from a new primary.
 pub(super) fn replay_time(report: &Report) -> Duration {
     let measured = report.replay_speed.unwrap_or(u64::MAX);
     time_for(backlog_bytes(report), measured.min(REPLAY_BYTES_PER_SECOND))

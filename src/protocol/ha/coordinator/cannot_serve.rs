@@ -1,5 +1,5 @@
-//! A primary that runs, but has not served clients for `unresponsive_ms`, is replaced if a standby
-//! passes the same checks.
+//! Replaces a primary that is running but has been unable to serve clients for `unresponsive_ms`,
+//! provided that a standby passes the same checks.
 
 use std::time::Duration;
 
@@ -15,14 +15,16 @@ use super::{Coordinator, note_since};
 use crate::ha::agent::CheckPace;
 use crate::ha::report::Report;
 
-/// A primary that has served for this long does not have the trouble of its predecessor.
+/// Once a primary has served for this long, it is assumed not to share its predecessor's problem,
+/// and the backoff is reset.
 const PROVEN_AFTER: Duration = Duration::from_mins(10);
-/// A limit that ends an epoch doubles at most this often: `unresponsive_ms` to 16 minutes.
+/// Maximum number of doublings of a failover timeout, which caps the default `unresponsive_ms` at
+/// 16 minutes.
 pub(super) const DOUBLINGS_MAX: u32 = 6;
 
 impl Coordinator {
-    /// The end of the epoch, if its primary has been unable to serve for too long and a standby
-    /// could do better.
+    /// Ends the epoch if the primary has been unable to serve for too long and a standby could do
+    /// better.
     pub(super) fn replace_primary(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let may_replace =
             !self.control.settings.paused && self.rules.replace_primary_that_cannot_serve();
@@ -30,10 +32,11 @@ impl Coordinator {
         note_since(&mut self.current.replaceable_since, trouble.is_some(), now);
         let (Trouble { why, lasts }, since) = trouble.zip(self.current.replaceable_since)?;
         let (limit, earlier_failovers) = self.timeout_with_backoff(now.before(lasts));
-        // A fault of all members may just have ended, and a standby was the first to notice.
+        // A fault that affected every member may have just cleared, with a standby being the first
+        // to notice. Give the primary time to repeat its own checks.
         let is_certain =
             now.since(since) >= CheckPace::of(&self.control.settings.timing).recovery();
-        // While commits go on and the others can log in, clients have not noticed anything yet.
+        // As long as commits complete and other members can log in, clients are not affected.
         let alive = Alive::new(&self.control, self.recent_reports(now));
         let noticed = if alive.failed_logins_to(primary).is_empty() {
             lasts.min(now.since(self.current.outages.busy_at))
@@ -50,8 +53,12 @@ impl Coordinator {
         })
     }
 
-    /// How long trouble that `began` then may last, and how many primaries in a row had it before.
-    /// If clients cause the trouble, they cause it on every primary. The wait then grows.
+    /// Returns the timeout for a problem that started at `began`, and the number of consecutive
+    /// primaries that have already been replaced for this reason.
+    ///
+    /// A problem caused by the workload follows the clients to each new primary. The timeout
+    /// therefore doubles each time (15 s, 30 s, 60 s, ...), so that the cluster does not keep
+    /// failing over.
     fn timeout_with_backoff(&self, began: Moment) -> (Duration, u32) {
         let is_proven = began.since(self.current.since) >= PROVEN_AFTER;
         let before = if is_proven { 0 } else { self.control.unserved_epochs };
@@ -59,28 +66,29 @@ impl Coordinator {
         (Duration::from_millis(limit_ms), before)
     }
 
-    /// The evidence against a primary that runs, if a failover would help.
+    /// Evidence that the running primary cannot serve clients, but only if a failover would help.
     fn trouble_of_primary(&self, now: Moment, primary: NodeId) -> Option<Trouble> {
         let outages = &self.current.outages;
         let mut longest = now.since(outages.runs_since?);
         let alive = Alive::new(&self.control, self.recent_reports(now));
         if alive.is_cut_off(primary) {
-            // Only the links between the members may be broken. While commits go on, clients reach
-            // the primary, and a failover would lose their commits.
+            // The fault may be limited to the links between members. If commits are still
+            // completing, clients can reach the primary, and a failover would lose their commits.
             longest = longest.min(now.since(outages.advanced_at));
         }
         let successors = || alive.reporting_standbys().filter(|it| self.could_succeed(it, &alive));
-        // A full disk calls for a switchover, which loses no commit in any mode (`full_disk`).
+        // A full disk is handled by a switchover, which loses no commits in either mode
+        // (`full_disk`).
         let outage = outages.ongoing().filter(|outage| outage.why != OutageCause::DiskFull);
         let stalled = outage.filter(|outage| {
-            // If standbys are missing, the next primary would wait for them, too.
+            // If too few standbys are healthy, commits would stall on the next primary as well.
             let healthy = successors().filter(|report| too_much_to_replay(report).is_none());
             outage.why == OutageCause::WaitsForDisk
                 || healthy.count() >= self.control.confirmations() as usize
         });
         let lasts = now.since(outages.unblocked_at);
         let stalled = stalled.map(|outage| Trouble { why: Diagnostic::public(outage.why), lasts });
-        // A failed check names the cause, and a stalled commit only the effect.
+        // Prefer a failed check, which identifies the cause. Stalled commits are only a symptom.
         let Trouble { why, lasts } = alive.trouble(primary).or(stalled)?;
         successors().next().map(|_| Trouble { why, lasts: lasts.min(longest) })
     }
@@ -90,11 +98,13 @@ impl Coordinator {
     fn could_succeed(&self, standby: &Report, alive: &Alive<'_>) -> bool {
         let control = &self.control;
         let rules = Rules::ALL_KEPT;
-        // During a change to quorum-sync, commits wait for the standbys that lag. The end of the
-        // epoch then makes nothing worse, and it restarts a primary that is the cause.
+        // Lag is ignored during a change to quorum-sync, when commits are already waiting for the
+        // lagging standbys. Ending the epoch cannot make that worse, and it restarts the primary,
+        // which may be the cause.
         let lags = control.settings.mode == Mode::Async
             && excess_lag(control, self.current.primary_position, standby, rules).is_some();
-        // Where the standbys' WAL will end is not known yet, so all count as equal and complete.
+        // The standbys' final positions are not known yet, so assume that they all have all the
+        // WAL.
         let end = standby.position.map(|own| WalPosition { flush_lsn: Lsn(u64::MAX), ..own });
         let positions = alive.reporting_standbys().map(|it| (it.node, end)).collect();
         let proof = FencingProof::LeaseExpired;

@@ -1,8 +1,9 @@
-//! Cascades: in a zone without the primary, the members that do not vote stream from one standby of
-//! that zone. So WAL crosses the long link once.
+//! Cascading replication. In each zone other than the primary's, the `no_vote` members stream from
+//! one standby in the same zone, so that they do not each pull WAL across the link between sites.
 //!
-//! Members that may become primary always stream from the primary, so L3 and L5 do not change. In
-//! each epoch, every member streams from the primary first. That brings it to the new timeline.
+//! Electable members always stream directly from the primary, so L3 and L5 are unaffected. At the
+//! start of each epoch, every member first streams from the primary in order to reach the new
+//! timeline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,21 +14,21 @@ use crate::ids::{Moment, NodeId};
 use super::Coordinator;
 use crate::ha::report::{Report, report_limit};
 
-/// How long a member may get nothing through its cascading standby before it returns to the
-/// primary. Shorter than the time after which an upstream's refusal causes a base backup.
+/// How long a cascade may be broken before the member falls back to the primary. This must happen
+/// before the upstream's refusal to stream would trigger a base backup.
 const RETURN_AFTER: Duration = Duration::from_secs(3);
-/// How long it then stays with the primary.
+/// How long the member stays with the primary after falling back.
 const STAY_FOR: Duration = Duration::from_mins(1);
-/// A member gets a cascading standby only if neither of them is further ahead. Then the cascading
-/// standby has all WAL that the member needs, or will have it in a moment.
+/// A member is assigned to a cascading standby only if their positions are this close. The standby
+/// then has all the WAL that the member needs, or will have it shortly.
 const NEAR_BYTES: u64 = 16 << 20;
 
-/// What the coordinator remembers in one epoch.
+/// The coordinator's per-epoch state for cascading replication.
 #[derive(Debug, Default)]
 pub(super) struct Cascades {
-    /// When each member last got WAL through its cascading standby, or was told to follow it.
+    /// When each member's cascade was last seen working, or was first assigned.
     served_at: BTreeMap<NodeId, Moment>,
-    /// When a cascading standby has last failed each member.
+    /// When each member's cascade last failed.
     failed_at: BTreeMap<NodeId, Moment>,
 }
 
@@ -85,7 +86,7 @@ impl Cascades {
                     cascaded.push((node, via));
                 }
             }
-            // A delayed standby receives nothing for a while whenever its stream has ended.
+            // After a disconnect, a delayed standby does not resume streaming for a while.
             let is_prompt = |node: &NodeId| control.members[node].tags.delay_seconds == 0;
             let is_fit = |node: &NodeId| is_prompt(node) && streams(*node, primary).is_some();
             let in_use = cascaded.first().map(|(_, via)| *via);

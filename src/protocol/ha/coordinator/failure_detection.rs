@@ -1,12 +1,15 @@
-//! Failure detection: when the epoch of the elected primary ends although the primary has not
-//! stepped down.
+//! Failure detection: when to end the epoch of a primary that has not stepped down.
 //!
-//! For a silent primary two signals are needed until its lease has expired: its node is silent, and
-//! no standby receives anything from its PostgreSQL either. So neither a restarted node nor a cut
-//! connection between two members causes a failover (heartbeats then go through other members).
+//! Until the primary's lease has expired, two independent signals are required: its node has
+//! stopped reporting, and no standby can reach its PostgreSQL. Restarting the node therefore does
+//! not cause a failover. Neither does a broken link between two members, because heartbeats are
+//! then relayed through the others.
 //!
-//! If the processes have died and the host still runs, its kernel gives both signals at once: it
-//! refuses connections to the node, and closes the replication stream.
+//! If the processes have died but the host is still up, its kernel provides both signals
+//! immediately, by refusing connections to the node and closing the replication streams.
+//!
+//! These rules affect only availability (I9). Ending an epoch is always safe, because the election
+//! checks its own conditions.
 
 use std::time::Duration;
 
@@ -18,11 +21,12 @@ use super::reports::LastReport;
 use super::{Coordinator, note_since};
 use crate::ha::event::RaftView;
 
-/// The first primary has at least this long to begin `initdb`, and again to start the database.
+/// The minimum time that the first primary is given to start `initdb`, and again to start
+/// PostgreSQL.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(20);
 
 impl Coordinator {
-    /// The end of the current epoch, if its primary has failed.
+    /// Ends the current epoch if its primary has failed.
     pub(super) fn end_failed_epoch(&self, now: Moment, primary: NodeId) -> Option<Command> {
         let why = self.why_end_epoch(now, primary)?;
         let control = &self.control;
@@ -55,23 +59,26 @@ impl Coordinator {
         }
         let suspect = Duration::from_millis(timing.suspect_ms);
         let long_wait = suspect + Duration::from_millis(control.lease_ms()) / 2;
-        // Until a standby has heard this primary, the second signal says nothing.
+        // The second signal is meaningless until a standby has connected to this primary, so wait
+        // longer.
         let silence_limit =
             if is_promoted && self.current.is_unheard { long_wait } else { suspect };
         let silence = now.since(self.last_heard(primary));
-        // Without standbys that confirm every commit, the election waits for the lease in any case.
+        // With asynchronous commits there is no point in hurrying, because the election has to wait
+        // for the lease anyway.
         let can_be_quick = is_promoted && control.sync.relies_on_standbys();
         if can_be_quick && self.has_died(primary) {
             return Some(EndReason::Silent);
         }
         if silence <= silence_limit {
-            // Its heartbeats arrive, but it has no lease. For example, the answers do not reach it.
+            // The primary's heartbeats are arriving, but it may still be without a lease, for
+            // example because the responses are being lost.
             let no_lease_since = self.current.no_lease_since;
             let cannot_renew = no_lease_since.is_some_and(|since| now.since(since) > long_wait);
             return cannot_renew.then_some(EndReason::CannotRenew);
         }
         let lease_wait = control.longest_lease_wait();
-        // If the node is silent for this long, the epoch ends even if a standby hears PostgreSQL.
+        // After this long, the epoch ends even if a standby can still reach PostgreSQL.
         let is_overdue = silence > lease_wait + suspect;
         let is_received = self.last_received(primary).is_some_and(|at| now.since(at) <= suspect);
         let has_second_signal = !is_received || is_overdue;
@@ -79,8 +86,8 @@ impl Coordinator {
             .then_some(EndReason::Silent)
     }
 
-    /// When the elected primary was last heard. A new leader or a new epoch begins with a full
-    /// wait.
+    /// When the elected primary last reported. The timeout restarts with each new Raft leader and
+    /// each new epoch.
     pub(super) fn last_heard(&self, primary: NodeId) -> Moment {
         let reported = self.last_reports.get(&primary).map_or(self.leads_since, |last| last.at);
         reported.max(self.current.since).max(self.leads_since)
@@ -90,7 +97,7 @@ impl Coordinator {
         millis(now.since(self.last_heard(primary))) > self.control.lease_ms()
     }
 
-    /// When a standby that still streams from this epoch's primary last received something.
+    /// The most recent contact with the primary by any standby that is still streaming from it.
     fn last_received(&self, primary: NodeId) -> Option<Moment> {
         let streams =
             |it: &&LastReport| it.report.receiver_from(primary, self.current.epoch).is_some();
@@ -105,8 +112,9 @@ impl Coordinator {
         })
     }
 
-    /// Whether nothing listens on the primary's host any more: Raft cannot connect to its node, and
-    /// since then a standby has lost its replication stream, and none has received anything.
+    /// Whether both the node and PostgreSQL appear to have exited on the primary's host. The node
+    /// must be refusing Raft connections, and since that started, at least one standby must have
+    /// lost its replication stream and none may have received anything.
     fn has_died(&self, primary: NodeId) -> bool {
         let Some(since) = self.current.refuses_since else { return false };
         if self.last_reports.get(&primary).is_some_and(|last| last.at > since) {
@@ -119,8 +127,8 @@ impl Coordinator {
         has_second_signal || !self.rules.require_second_failure_signal()
     }
 
-    /// Notes whether Raft can connect to the primary's node. Returns whether it cannot since just
-    /// now.
+    /// Tracks whether the primary's node is refusing Raft connections. Returns `true` when it first
+    /// starts refusing them.
     pub(in crate::ha) fn note_refusal(&mut self, now: Moment, raft: &RaftView) -> bool {
         let was_refused = self.is_refused();
         let refuses = self.control.elected.primary.is_some_and(|it| raft.refusing.contains(&it));
@@ -134,7 +142,7 @@ impl Coordinator {
         self.current.refuses_since.is_some_and(|since| now.since(since) < heartbeat)
     }
 
-    /// Whether Raft cannot connect to the primary's node.
+    /// Whether the primary's node is refusing Raft connections.
     pub(in crate::ha) fn is_refused(&self) -> bool {
         self.current.refuses_since.is_some()
     }

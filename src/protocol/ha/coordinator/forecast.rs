@@ -1,9 +1,9 @@
-//! The forecast of `status`: would writes go on if the primary failed now?
+//! The forecast shown by `status`: would writes continue if the primary failed now?
 //!
-//! The election itself says whether it would find a successor. This file adds what an election does
-//! not know: whether Raft keeps its majority, whether the standbys can log in to each other, how
-//! long replay, promotion and catching up take, and whether enough of them are left to confirm
-//! commits.
+//! A dry run of the real election determines whether there would be a successor. This module adds
+//! the factors that an election does not consider: whether Raft would keep its majority, whether
+//! the standbys can log in to each other, how long replay, promotion and catch-up would take, and
+//! whether enough standbys would be left to confirm commits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,35 +20,36 @@ use super::election::{Election, ElectionBlocker, excess_lag};
 use super::outage::why_closed;
 use crate::ha::report::Report;
 
-/// How long an election, a promotion and the new connections of the standbys usually take.
+/// The typical time needed to elect and promote a primary and reconnect the standbys.
 const ELECTION_TIME: Duration = Duration::from_millis(400);
 
-/// Tells what would happen if members failed now, and which standbys could take over.
+/// Predicts what would happen if members failed now, and which standbys could take over.
 #[derive(Debug)]
 pub struct Forecaster<'a> {
     control: &'a ControlState,
     alive: Alive<'a>,
-    /// The newest known end of the primary's WAL.
+    /// The primary's latest known WAL position.
     primary_position: Option<WalPosition>,
 }
 
 /// What would happen if the primary's host failed now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Forecast {
-    /// Writes would go on after about this time.
+    /// Writes would resume after roughly this long.
     WritesContinue(Duration),
-    /// They might not, for these reasons.
+    /// Writes might not resume, for these reasons.
     Blockers(Vec<Finding>),
 }
 
 /// What would happen if all members of a zone failed now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ZoneLoss {
-    /// Writes would go on, and no acknowledged commit would be lost.
+    /// Writes would continue, and no acknowledged commit would be lost.
     NothingLost,
-    /// Writes would go on, without the last commits.
+    /// Writes would continue, but the most recent commits could be lost.
     LastCommitsLost,
-    /// Raft would keep its majority, but too few standbys would be left to elect or to confirm.
+    /// Raft would keep its majority, but too few standbys would be left to elect a primary or
+    /// confirm commits.
     WritesWait,
     /// Raft would lose its majority.
     NeedsForceQuorum,
@@ -57,19 +58,20 @@ pub enum ZoneLoss {
 }
 
 impl<'a> Forecaster<'a> {
-    /// `alive` are the reports of the members that are alive.
+    /// Creates a forecaster from the reports of the live members.
     pub fn new(
         control: &'a ControlState,
         alive: impl IntoIterator<Item = &'a Report>,
         primary_position: Option<WalPosition>,
     ) -> Self {
-        // A node that is too old reports only until it hears the Raft leader.
+        // Ignore a node whose release is too old. It will stop reporting as soon as the Raft leader
+        // contacts it.
         let alive = alive.into_iter().filter(|it| it.release.level >= control.needs.level);
         Self { control, alive: Alive::new(control, alive), primary_position }
     }
 
-    /// What would happen if the primary's host failed now. `raft_voters` differ from the voters of
-    /// the control state until Raft has followed a change.
+    /// What would happen if the primary's host failed now. `raft_voters` differs from the voters in
+    /// the control state while a membership change is in progress.
     #[must_use]
     pub fn forecast(&self, raft_voters: &BTreeSet<NodeId>) -> Forecast {
         let mut blockers = Vec::new();
@@ -119,8 +121,8 @@ impl<'a> Forecaster<'a> {
         Forecast::WritesContinue(noticed.max(lease) + ELECTION_TIME + delay)
     }
 
-    /// The new primary accepts clients when enough standbys have all its WAL. Returns how long the
-    /// last of them needs for that, and why.
+    /// A new primary admits clients only once enough standbys have all its WAL. Returns the time
+    /// that the slowest of those standbys would need, with an explanation.
     fn slowest_catching_up(&self, ready: &[&Report]) -> Option<(Duration, String)> {
         let best = ready.iter().max_by_key(|report| self.flush_lsn_of(report))?;
         let others = ready.iter().filter(|report| report.node != best.node).map(|report| {
@@ -136,16 +138,17 @@ impl<'a> Forecaster<'a> {
         Some((time, format!("{node} has to receive {lag_mb} MB of WAL before it confirms commits")))
     }
 
-    /// The primary sees all standbys at one instant, whereas their own reports differ in age.
+    /// Prefers the primary's view, which samples all standbys at the same instant. The standbys'
+    /// own reports differ in age.
     fn flush_lsn_of(&self, standby: &Report) -> Lsn {
         let primary = self.control.elected.primary.and_then(|node| self.alive.get(node));
         let mut attached = primary.into_iter().flat_map(|primary| &primary.attached_standbys);
-        // A standby that has just connected has not told the primary yet.
+        // A standby that has just connected has not sent any feedback yet.
         let seen = attached.find(|it| it.node == standby.node && it.flush_lsn > Lsn::default());
         seen.map(|it| it.flush_lsn).or(standby.position.map(|it| it.flush_lsn)).unwrap_or_default()
     }
 
-    /// What would happen if these members failed now. Members that are down count as lost, too.
+    /// What would happen if these members failed now, in addition to any that are already down.
     #[must_use]
     pub fn loss_of(&self, zone: &BTreeSet<NodeId>, raft_voters: &BTreeSet<NodeId>) -> ZoneLoss {
         let control = self.control;
@@ -176,8 +179,8 @@ impl<'a> Forecaster<'a> {
         }
     }
 
-    /// What the election would decide if the epoch ended now, the standbys detached where they
-    /// are, and the lease ran out.
+    /// Simulates an election, assuming that the epoch ends now, the standbys detach at their
+    /// current positions, and the lease expires.
     fn election(&self) -> Result<(), ElectionBlocker> {
         let mut control = self.control.clone();
         let rules = Rules::ALL_KEPT;
@@ -185,11 +188,13 @@ impl<'a> Forecaster<'a> {
         let primary = control.elected.primary;
         let end = Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 };
         control.apply(&end, UnixTime::default(), rules);
-        // These may be newer than the reports, which would then look as if they lacked WAL.
+        // The recorded positions may be newer than the reports, which would make the standbys
+        // appear to have lost WAL.
         control.known_wal.clear();
         control.recorded_position = None;
         let others = self.alive.reports().filter(|report| Some(report.node) != primary);
-        // The short waits for reports are over, and that of `election_wait_ms` has just begun.
+        // Pretend that the grace periods for reports have elapsed, but `election_wait_ms` has only
+        // just started.
         let long_ago = Moment::default();
         let now = Moment::from_origin(Duration::from_mins(1));
         let election = Election {
@@ -210,14 +215,15 @@ impl<'a> Forecaster<'a> {
         election.decide().map(drop)
     }
 
-    /// Why so many `ready` standbys, and the other voters, are too few for a failover.
+    /// Why the `ready` standbys and the remaining voters would not be enough for a failover.
     fn shortage(&self, ready: usize) -> Option<String> {
         let confirmations = self.control.least_confirmations(Rules::ALL_KEPT) as usize;
         if ready == 0 {
             return Some("no standby is ready to become primary".into());
         }
         if ready <= confirmations {
-            // A standby that is not ready has its own cause, and that usually ends by itself.
+            // Suggest a new member only if there are too few in total. A standby that is merely not
+            // ready has its own finding, and usually recovers on its own.
             let lacks_members = self.standbys().count() <= confirmations;
             let advice = if lacks_members { "; add a member that holds data" } else { "" };
             return Some(format!(
@@ -254,7 +260,8 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// Why these voters would have no majority without the primary; `None` if they would have one.
+    /// Explains why these voters would lose their majority without the primary; `None` if they
+    /// would keep it.
     fn too_few_of(&self, voters: &BTreeSet<NodeId>) -> Option<String> {
         let is_left = |node: &&NodeId| self.alive.contains(**node) && !self.is_primary(**node);
         let left = voters.iter().filter(is_left).count();
@@ -264,8 +271,8 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// Why this standby could not be promoted, or could not confirm the commits of another one.
-    /// Empty if it could.
+    /// The problems that would prevent this standby from being promoted, or from confirming the
+    /// commits of a new primary.
     #[must_use]
     pub fn blockers_of(&self, report: &Report) -> Vec<Finding> {
         let member = report.node;
@@ -289,8 +296,8 @@ impl<'a> Forecaster<'a> {
         self.blockers_of(report).iter().all(|blocker| harmless.contains(&blocker.code))
     }
 
-    /// The standby to which a primary should switch over if it may be unable to start again. `None`
-    /// unless enough other standbys would be left to confirm that successor's commits.
+    /// The switchover target for a primary that may be unable to start again. `None` unless enough
+    /// other standbys would be left to confirm the new primary's commits.
     pub(super) fn self_sufficient_successor(&self) -> Option<NodeId> {
         let successor = self.successor_for_shutdown()?;
         let others = self.alive.standbys().filter(|it| it.node != successor && !it.leaving);
@@ -298,15 +305,15 @@ impl<'a> Forecaster<'a> {
         (confirming >= self.control.confirmations() as usize).then_some(successor)
     }
 
-    /// Which other members cannot log in to the PostgreSQL of this one, and why.
+    /// Describes the other members' failed logins to this member's PostgreSQL.
     #[must_use]
     pub fn failed_logins_to(&self, node: NodeId) -> Vec<Diagnostic> {
         self.alive.failed_logins_to(node)
     }
 
-    /// The standby to which a primary hands over before its node shuts down; `None` if none is
-    /// ready. Of those with the highest priority, it is the one whose node was started last: in a
-    /// rolling update, that one is not stopped again.
+    /// The switchover target for a primary whose node is shutting down; `None` if no standby is
+    /// ready. Among the standbys with the highest priority, the most recently started one is
+    /// preferred, because a rolling update will not restart it again.
     #[must_use]
     pub fn successor_for_shutdown(&self) -> Option<NodeId> {
         let ready =
@@ -319,7 +326,7 @@ impl<'a> Forecaster<'a> {
             .map(|it| it.node)
     }
 
-    /// Why writes would stop if this member's node stopped now; `None` if they would go on.
+    /// Why writes would stop if this member's node stopped now; `None` if it is safe to stop.
     #[must_use]
     pub fn why_needed(&self, node: NodeId, raft_voters: &BTreeSet<NodeId>) -> Option<String> {
         let control = self.control;
@@ -330,7 +337,7 @@ impl<'a> Forecaster<'a> {
         if !raft_voters.contains(&node) && !control.is_candidate(node) {
             return None;
         }
-        // Of two members that are about to shut down, the one with the lower number goes first.
+        // If two members are about to shut down, the one with the lower ID goes first.
         let stays =
             |it: &&Report| it.node != node && (!it.leaving || own.leaving && it.node > node);
         let rest = Self::new(control, self.alive.reports().filter(stays), self.primary_position);
@@ -356,7 +363,8 @@ impl<'a> Forecaster<'a> {
             return Some("the primary is changing, or does not accept writes".into());
         }
         let is_ready = |standby: NodeId| {
-            // The Raft leader drops a standby that confirms nothing from the synchronous ones.
+            // The Raft leader removes a standby from the synchronous set when it stops confirming
+            // commits.
             let sync = control.sync.target().filter(|sync| sync.confirmations > 0);
             let is_dropped = control.is_sync_candidate(standby)
                 && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
@@ -377,32 +385,34 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// The users' replication slots of which this standby has no copy yet. It could take over, but
-    /// these slots would be lost.
+    /// The user-created replication slots that have not been copied to this standby yet. The
+    /// standby could take over, but these slots would be lost.
     pub fn missing_slots(&self, report: &'a Report) -> impl Iterator<Item = &'a String> + use<'a> {
         let primary = self.control.elected.primary.and_then(|node| self.alive.get(node));
         primary.into_iter().flat_map(|primary| primary.user_slots.difference(&report.user_slots))
     }
 
-    /// How many members that could confirm commits have a node that answers.
+    /// Number of electable standbys whose nodes are responding.
     #[must_use]
     pub fn standbys_alive(&self) -> usize {
         self.alive.standbys().count()
     }
 
-    /// Which check of this member's running PostgreSQL gets no sign of life, if any.
+    /// Describes a check that is getting no response although this member's PostgreSQL is running.
     #[must_use]
     pub fn why_unresponsive(&self, node: NodeId) -> Option<Diagnostic> {
         self.alive.trouble(node).map(|trouble| trouble.why)
     }
 
-    /// Why no client can connect to this elected primary and commit, if the last reports show it.
+    /// Why clients cannot connect to the elected primary and commit, if the latest reports show
+    /// that they cannot.
     #[must_use]
     pub fn why_no_commits(&self, primary: &Report) -> Option<String> {
         if let Some(cause) = why_closed(primary, self.control) {
             return Some(cause.to_string());
         }
-        // While the WAL grows, failing logins may be a fault between the members only.
+        // As long as WAL is being written, the login failures may affect only the links between
+        // members.
         let is_writing = primary.receive_speed.is_some_and(|speed| speed > 0);
         let is_shut_out = !is_writing && !self.alive.no_login_for(primary.node).is_zero();
         is_shut_out.then(|| {
@@ -428,7 +438,8 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// What keeps a standby from this primary would probably keep it from the next one, too.
+    /// Whatever prevents a standby from streaming from this primary would probably affect the next
+    /// primary as well.
     fn no_stream(&self, report: &Report) -> Option<String> {
         let primary = self.alive.get(self.control.elected.primary?)?;
         let is_attached = primary.attached_standbys.iter().any(|it| it.node == report.node);

@@ -1,8 +1,8 @@
-//! A primary that is out of disk space switches over to a standby that has room.
+//! Switches over from a primary that is out of disk space to a standby that has free space.
 //!
-//! Such a primary still serves reads and lets a DBA drop a table, but once it has stopped, it may
-//! be unable to start again. It therefore stays unless the standbys can do without it. In
-//! particular, nothing happens when the database has outgrown the disks of all members.
+//! Such a primary still serves reads and lets a DBA drop a table, but once stopped, it may be
+//! unable to start again. It is therefore left running unless the standbys can manage without it.
+//! In particular, nothing happens when the database has outgrown the disks of all members.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::ids::{CommandId, Moment, NodeId, UnixTime};
 
 use super::{Coordinator, Forecaster, note_since};
 
-/// Who requests the switchover, according to the history.
+/// The requester shown in the history.
 const AUTHOR: &str = "the disk space check";
-/// A query whose temporary files fill the disk fails, and frees them within this time. It also
-/// lets every standby check its own disks again, which may have filled up at the same moment.
+/// Long enough for a query that filled the disk with temporary files to fail and release them. The
+/// delay also lets every standby recheck its own disks, which may have filled up at the same time.
 const FIRST_WAIT: Duration = Duration::from_secs(6);
 /// A client can fill the disk of one primary after another, for example with temporary tables.
 /// Each attempt within the last hour therefore quadruples the wait, up to about 25 minutes.
@@ -23,7 +23,7 @@ const BACKOFF_STEPS_MAX: usize = 4;
 const BACKOFF_MEMORY_MS: u64 = 3_600_000;
 
 impl Coordinator {
-    /// The request for the switchover, if it is due.
+    /// Requests the switchover, if it is due.
     pub(super) fn leave_full_disk(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let successor = self.successor_with_room(now, primary);
         note_since(&mut self.current.full_disk_since, successor.is_some(), now);
@@ -35,7 +35,7 @@ impl Coordinator {
         }
         self.current.full_disk_since = None;
         Some(Command::Operate {
-            // An ID keeps only the high bits of the second number.
+            // `fresh` keeps only the high bits of its second argument, hence the reversal.
             id: CommandId::fresh(time.0, self.control.version.reverse_bits()),
             request: ClusterRequest::Switchover { to: successor },
             by: Some(Credential::Node(AUTHOR.into()).into()),
@@ -54,7 +54,8 @@ impl Coordinator {
     }
 }
 
-/// The attempts are counted in the control state, because a switchover often moves the Raft leader.
+/// Earlier attempts are looked up in the control state, because a switchover often causes a Raft
+/// leader change.
 fn wait(control: &ControlState, time: UnixTime) -> Duration {
     let attempts = control.requests.iter().filter(|request| {
         request.by.as_deref() == Some(AUTHOR)

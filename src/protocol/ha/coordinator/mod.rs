@@ -1,13 +1,13 @@
 //! The coordinator runs on the Raft leader. It decides who should be primary, and which standbys
 //! must confirm a commit.
 //!
-//! [`Coordinator::decide`] has all of these decisions in their order, and names the module of each.
-//! They follow from the control state and from the members' `reports`. Apart from them,
-//! `raft_members` changes the Raft voters and moves the Raft leader, and `forecast` tells `status`
-//! what would happen if the primary failed.
+//! [`Coordinator::decide`] lists these decisions in priority order, each with the module that
+//! implements it. They are based on the control state and the members' `reports`. In addition,
+//! `raft_members` changes the Raft voters and transfers Raft leadership, and `forecast` tells
+//! `status` what would happen if the primary failed.
 //!
-//! The coordinator forgets everything when this member stops being the Raft leader. What must
-//! survive is in the control state.
+//! The coordinator's state is discarded when this member loses Raft leadership. Anything that must
+//! survive a leader change is kept in the control state.
 
 mod alive;
 mod cannot_serve;
@@ -48,42 +48,41 @@ pub(in crate::ha) use election::LostEpoch;
 pub use forecast::{Forecast, Forecaster, ZoneLoss};
 pub(in crate::ha) use sync_standbys::SyncProgress;
 
-/// How long a primary that lost its epoch by a failure of its own ranks last among equal
-/// candidates. Longer than most failures that a member recovers from by itself.
+/// How long a primary that failed through its own fault ranks last among otherwise equal
+/// candidates. This is longer than most transient failures last.
 const FAILURE_REMEMBERED: Duration = Duration::from_mins(1);
 
-/// The coordinator's memory.
+/// The coordinator's in-memory state, which is valid for a single Raft term.
 #[derive(Debug)]
 pub(super) struct Coordinator {
     rules: Rules,
     control: Arc<ControlState>,
-    /// The Raft term in which this member is the leader, and since when.
+    /// The Raft term in which this member is the leader.
     pub(super) term: Term,
     leads_since: Moment,
     /// L4: the leases that this leader has granted.
     leases: GrantedLeases,
-    /// Heartbeats that wait until a quorum has confirmed this leader.
+    /// Heartbeats waiting for a quorum to confirm this leader.
     unconfirmed: BTreeMap<RequestId, (NodeId, Ask)>,
-    /// The members' last reports.
     last_reports: BTreeMap<NodeId, LastReport>,
     current: CurrentEpoch,
-    /// Since when the last epoch has ended, and the first version of the control state in which
-    /// this leader saw that. `None` while it lasts, and before the first one.
+    /// The time and control state version at which this leader first saw that the epoch had ended.
+    /// `None` while an epoch is active, and before the first election.
     electing_since: Option<(Moment, u64)>,
-    /// Since when no primary has been promoted. Several elections may have failed since.
+    /// When the cluster last had a promoted primary. This can span several failed elections.
     unpromoted_since: Option<Moment>,
-    /// Primaries that lost their epoch by a failure of their own.
+    /// Primaries that recently lost their epoch through their own fault.
     failed: BTreeMap<NodeId, LostEpoch>,
-    /// Since when a switchover or failover request is being carried out, or when the primary last
-    /// made progress with it.
+    /// When the pending switchover or manual failover started, or when the primary last made
+    /// progress on it.
     switchover_since: Option<Moment>,
-    /// Since when a major upgrade is in progress.
+    /// When this leader first saw the upgrade in progress.
     upgrade_since: Option<Moment>,
-    /// Since when a request to finish an update waits.
+    /// When this leader first saw the pending `release finalize` request.
     finalization_since: Option<Moment>,
     /// Why no primary can be elected now.
     pub(super) blocker: Option<ElectionBlocker>,
-    /// The proposal that awaits an answer.
+    /// The proposal in flight.
     proposal: Option<ActionId>,
     /// The earliest time for the next proposal.
     propose_after: Moment,
@@ -95,43 +94,42 @@ pub(super) struct Coordinator {
     answered_at: BTreeMap<NodeId, Moment>,
 }
 
-/// What is known of the current epoch and its elected primary.
+/// The coordinator's state for the current epoch, which is reset by each election.
 #[derive(Debug, Default)]
 struct CurrentEpoch {
     epoch: Epoch,
-    /// Since when this coordinator knows the epoch.
+    /// When this coordinator first saw the epoch.
     since: Moment,
     /// No standby has received anything from this epoch's primary yet.
     is_unheard: bool,
     /// The newest WAL position that the primary has reported.
     primary_position: Option<WalPosition>,
-    /// How far the elected primary has replayed its WAL. It is promoted after it has replayed all.
+    /// The elected primary's replay position. Promotion completes only after all WAL has been
+    /// replayed.
     replayed: Option<WalPosition>,
-    /// When it last made progress towards its promotion.
+    /// When the elected primary last made progress towards promotion.
     progressed_at: Moment,
-    /// Whether clients can commit, and since when.
     outages: OutageMeter,
-    /// The users' replication slots that the primary had when it last ran.
+    /// The user-created replication slots that the primary had when it was last up.
     user_slots: BTreeSet<String>,
-    /// Since when the primary reports that it has no lease.
+    /// When the primary started reporting that it has no lease.
     no_lease_since: Option<Moment>,
-    /// Since when Raft cannot connect to the primary's node.
+    /// When the primary's node started refusing Raft connections.
     refuses_since: Option<Moment>,
-    /// Since when the primary cannot serve clients and a standby could.
+    /// When the primary was first found unable to serve clients while a standby was able to.
     replaceable_since: Option<Moment>,
-    /// Since when the primary is out of disk space and a switchover would help.
+    /// When the primary was first found out of disk space while a switchover was possible.
     full_disk_since: Option<Moment>,
     /// The progress of a change of synchronous standbys.
     sync: SyncProgress,
-    /// The request to remove a member that was pending last, and since when.
+    /// The most recent pending removal, and when its wait started.
     removal_since: Option<(CommandId, Moment)>,
-    /// What is known about streaming through cascading standbys.
     cascades: Cascades,
-    /// When this coordinator last proposed to record the WAL that the members have.
+    /// When this coordinator last proposed `NoteKnownWal`.
     noted_wal_at: Moment,
 }
 
-/// What the coordinator proposes, and for the log: why.
+/// A command to propose, with an optional explanation for the log.
 #[derive(Debug)]
 pub(super) struct Decision {
     pub(super) command: Command,
@@ -170,48 +168,49 @@ impl Coordinator {
         }
     }
 
-    /// What the Raft leader proposes next: the first of these commands that is due. There is one at
-    /// a time, because the next decision depends on the control state that this one leads to.
+    /// Returns the highest-priority command that is due. Commands are proposed one at a time,
+    /// because each decision depends on the control state left by the previous one.
     pub(super) fn decide(&mut self, now: Moment) -> Option<Decision> {
         if self.control.cluster.is_empty() {
             return None;
         }
-        // An operator always gets an answer, with or without a primary (`switchover`, `requests`).
+        // Pending requests must be resolved even without a primary (`switchover`, `requests`).
         if let Some(end) =
             self.refuse_overdue_switchover(now).or_else(|| self.end_finalization(now))
         {
             return Some(end.into());
         }
-        // A major upgrade goes on, or is given up (`upgrade`).
+        // Advance or abort a major upgrade (`upgrade`).
         if let Some(step) = self.next_upgrade_step(now) {
             return Some(step.into());
         }
-        // Without a primary, nothing matters but the next one (`election`).
+        // Without a primary, the only thing to do is to elect one (`election`).
         let Some(primary) = self.control.elected.primary else { return self.elect(now) };
         // The primary has failed, or an operator has requested a failover (`failure_detection`).
         if let Some(end) = self.end_failed_epoch(now, primary) {
             return Some(end.into());
         }
-        // A removal has waited for a change of the synchronous standbys (`requests`).
+        // Resolve a removal that was waiting for the synchronous standbys to change (`requests`).
         if let Some(end) = self.end_removal(now, primary) {
             return Some(end.into());
         }
-        // In a pause, a silent primary stays. Only the history says that writes stopped (`outage`).
+        // While failover is paused, an unresponsive primary is not replaced, but the outage is
+        // still recorded (`outage`).
         if self.control.settings.paused && self.is_silent_beyond_lease(now, primary) {
             return self.current.outages.record_silence(now, &self.control).map(Decision::from);
         }
-        // Everything else follows from what the primary has just reported.
+        // The remaining decisions need a recent report from the primary.
         self.recent_report(primary, now)?;
-        // It runs, but clients cannot use it (`cannot_serve`).
+        // The primary is running but cannot serve clients (`cannot_serve`).
         (self.replace_primary(now, primary))
-            // Standbys have come or gone, or the mode has changed (`sync_standbys`).
+            // Standbys have connected or disconnected, or the mode has changed (`sync_standbys`).
             .or_else(|| self.change_sync_standbys(now, primary))
-            // An outage has begun or ended (`outage`).
+            // An outage has started or ended (`outage`).
             .or_else(|| self.record_outage(now))
             .or_else(|| self.correct_outage(now))
-            // It is out of disk space, and a standby has room (`full_disk`).
+            // The primary is out of disk space, but a standby is not (`full_disk`).
             .or_else(|| self.leave_full_disk(now, primary))
-            // The next election has to know how much WAL there was (`election::known_wal`).
+            // Record WAL positions for the next election (`election::known_wal`).
             .or_else(|| self.note_primary_position())
             .or_else(|| self.note_known_wal(now, primary))
             // A member has moved to another zone, or needs another cascading standby (`cascades`).
@@ -219,8 +218,8 @@ impl Coordinator {
             .map(Decision::from)
     }
 
-    /// Proposes the next decision, unless the last one awaits its answer. A change of Raft itself
-    /// does not wait for that.
+    /// Proposes the next command unless one is still in flight. Changes to Raft's voters or leader
+    /// are made regardless.
     pub(super) fn review(
         &mut self,
         me: NodeId,
@@ -242,14 +241,14 @@ impl Coordinator {
         actions.extend(self.next_raft_change(me, now, raft));
     }
 
-    /// Raft has answered a proposal. One that was refused or lost is not repeated at once.
+    /// Handles the result of a proposal, backing off briefly if it was refused or lost.
     pub(super) fn on_proposed(&mut self, id: ActionId, is_applied: bool, now: Moment) {
         if self.proposal.take_if(|own| *own == id).is_some() {
             self.propose_after = if is_applied { now } else { now + RETRY_MIN };
         }
     }
 
-    /// Notes what is new in the control state.
+    /// Updates the timers and per-epoch state for a new control state.
     pub(super) fn on_control(&mut self, control: Arc<ControlState>, now: Moment) {
         let epoch = control.elected.epoch;
         if epoch > self.current.epoch {
@@ -257,7 +256,7 @@ impl Coordinator {
             self.leases.begin_epoch(epoch);
         }
         if self.control.upgrade.is_some() && control.upgrade.is_none() {
-            // The election and its waits begin only now.
+            // The election's timeouts start only once the upgrade has finished.
             self.electing_since = None;
             self.unpromoted_since = None;
         }
@@ -277,7 +276,7 @@ impl Coordinator {
         self.control = control;
     }
 
-    /// When to decide again although no event arrives.
+    /// When to re-evaluate if no event arrives first.
     pub(super) fn next_review(&self, now: Moment) -> Moment {
         let control = &self.control;
         let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
@@ -296,8 +295,8 @@ impl Coordinator {
         }
     }
 
-    /// Panics if the coordinator's memory contradicts itself or the control state. A mutant may
-    /// cause that, and has to be noticed by the invariant that it violates.
+    /// Panics if the coordinator's state contradicts itself or the control state. The check is
+    /// skipped for mutants, which must be caught by the simulator invariant that they violate.
     #[cfg(feature = "sim")]
     pub(super) fn assert_consistent(&self, now: Moment) {
         if !self.rules.are_all_kept() {
@@ -325,7 +324,7 @@ impl CurrentEpoch {
     }
 }
 
-/// Keeps `since` at the time from which a condition has held; `None` if it does not hold now.
+/// Tracks when a condition became true, and resets `since` to `None` whenever it is false.
 fn note_since(since: &mut Option<Moment>, holds: bool, now: Moment) {
     *since = holds.then(|| since.unwrap_or(now));
 }

@@ -1,7 +1,7 @@
-//! Measures outages: from when to when no client could connect and commit.
+//! Measures outages, the periods during which clients cannot connect and commit.
 //!
-//! Every `down_ms` and `up_ms` that the Raft leader proposes for the history comes from here. This
-//! module ends no epoch; `cannot_serve` uses its measurements for that.
+//! This module supplies every `down_ms` and `up_ms` that the Raft leader records in the history. It
+//! never ends an epoch itself, but `cannot_serve` uses its measurements to do so.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,53 +17,54 @@ use super::{Coordinator, note_since};
 use crate::ha::agent::CheckPace;
 use crate::ha::report::{Report, report_limit};
 
-/// Commits that wait for this long without any progress count as an outage.
+/// Commits that make no progress for this long are treated as an outage.
 const STALL_MIN: Duration = Duration::from_secs(1);
-/// An outage that goes on is recorded after this time. Most failovers are over by then, and the
-/// end of the epoch has recorded their outage with a better reason.
+/// The delay before an ongoing outage is recorded. Most failovers finish sooner, in which case the
+/// end of the epoch records the outage with a more specific reason.
 const RECORD_AFTER: Duration = Duration::from_secs(2);
-/// An outage that ends by itself is recorded if it lasted this long. Reports are too rare to
-/// measure a shorter one.
+/// The shortest outage that is recorded if it resolves on its own. Reports are too infrequent to
+/// measure anything shorter.
 const OUTAGE_MIN: Duration = Duration::from_millis(250);
-/// If the WAL advances this often within `unresponsive_ms`, clients are committing, however
-/// slowly. An idle server writes a record of its own only every 15 s, and at a checkpoint.
+/// If the WAL advances this many times within `unresponsive_ms`, clients must be committing,
+/// however slowly. An idle server writes WAL only every 15 s and at checkpoints.
 const ADVANCES_OF_CLIENTS: usize = 3;
-/// The primary copies a new entry of the history to the event log within this time.
+/// The time that the primary needs to copy a new history entry to the event log.
 const EVENT_LOG_DELAY: Duration = Duration::from_secs(2);
-/// If a confirmation takes this long, the verdict is NO WRITES even while the standbys progress.
+/// If a confirmation takes this long, the verdict is NO WRITES even if the standbys are making
+/// progress.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(7);
-/// This covers several minutes of reports.
+/// Enough samples for several minutes of reports.
 const BACKLOG_SAMPLES_MAX: usize = 1_000;
 
-/// What the reports say about the service of the current epoch's primary.
+/// Tracks the availability of the current primary, based on the members' reports.
 #[derive(Debug, Default)]
 pub(super) struct OutageMeter {
-    /// When a Raft leader last heard the primary's node.
+    /// When a Raft leader last received a report from the primary.
     heard_at: Moment,
-    /// When a standby last heard the primary's PostgreSQL.
+    /// When a standby last had contact with the primary's PostgreSQL.
     received_at: Moment,
-    /// Since when PostgreSQL is up as the primary; `None` if it is not.
+    /// When PostgreSQL started running as the primary; `None` if it is not.
     pub(super) runs_since: Option<Moment>,
-    /// Since when it accepts clients; `None` if it does not.
+    /// When PostgreSQL started accepting connections; `None` if it is not.
     pub(super) accepts_since: Option<Moment>,
-    /// Up to where commits are complete: flushed, and confirmed by enough standbys.
+    /// The LSN up to which WAL is flushed and confirmed by enough standbys.
     committed: Lsn,
     /// When `committed` last changed.
     pub(super) advanced_at: Moment,
-    /// When `committed` last changed twice within `report_limit`. A single change does not show
-    /// that clients commit: PostgreSQL itself writes a record now and then.
+    /// When `committed` last changed twice within `report_limit`. A single change is not evidence
+    /// of client activity, because PostgreSQL occasionally writes WAL on its own.
     pub(super) busy_at: Moment,
-    /// The last times at which `committed` changed, the latest first.
+    /// The most recent times at which `committed` changed, newest first.
     advances: [Option<Moment>; ADVANCES_OF_CLIENTS],
-    /// The number of the history's last entry, and when that entry appeared.
+    /// The number of the latest history entry, and when that entry appeared.
     last_event: (u64, Moment),
-    /// When no commit had to wait, or `committed` last changed.
+    /// The last time that commits were either not waiting or making progress.
     pub(super) unblocked_at: Moment,
-    /// Since when clients can commit; `None` if they cannot, or before the first report.
+    /// When clients became able to commit; `None` if they cannot, or before the first report.
     open_since: Option<Moment>,
-    /// The outage that lasts, or the last one if the history lacks it.
+    /// The ongoing outage, or a finished one that has not been recorded yet.
     outage: Option<Outage>,
-    /// When that outage ended, if only the previous Raft leader has seen it.
+    /// When `outage` ended, if it was observed only by the previous Raft leader.
     inherited_end: Option<Moment>,
     backlog: UnconfirmedWal,
 }
@@ -123,7 +124,7 @@ pub(super) enum OutageCause {
 }
 
 impl Coordinator {
-    /// The command that records the beginning or the end of an outage, if one is due.
+    /// Records the start or end of an outage, if either is due.
     pub(super) fn record_outage(&mut self, now: Moment) -> Option<Command> {
         // Only the standbys' reports show that logins still fail, so a leader that has inherited
         // this epoch waits for them before it ends an outage.
@@ -136,8 +137,9 @@ impl Coordinator {
         self.current.outages.next_record(now, &self.control, absent)
     }
 
-    /// Why commits have stopped, unless they have only just done so. The verdict cannot take this
-    /// from the history, which stands still while the Raft leader's disk is full or stalled.
+    /// Why commits have stopped, unless the outage is very recent. The verdict cannot rely on the
+    /// history for this, because nothing is recorded while the Raft leader's disk is full or
+    /// stalled.
     pub(in crate::ha) fn outage_cause(&self, now: Moment) -> Option<String> {
         if self.current.outages.backlog.is_overdue(now) {
             return Some("commits are waiting for the synchronous standbys to catch up".into());
@@ -147,8 +149,8 @@ impl Coordinator {
         (is_recorded || now.since(since) >= RECORD_AFTER).then(|| why.to_string())
     }
 
-    /// The voters that are down, or have restarted, since a switchover stopped writes. This leader
-    /// may be one of them, so it relies on the reports instead of its own memory.
+    /// The voters that are down or have restarted since a switchover stopped writes. This leader
+    /// may be one of them, so the result is derived from the reports rather than from local state.
     fn absent_during_switchover(&self, now: Moment) -> BTreeSet<NodeId> {
         let Some(began_at) = self.control.switchover_pause_began_at() else {
             return BTreeSet::new();
@@ -158,10 +160,11 @@ impl Coordinator {
         voters
     }
 
-    /// Only a primary that was cut off knows until when it committed. It tells when it is back.
+    /// A partitioned primary may have kept committing after its last report. Corrects the start of
+    /// the outage once that member is back and has reported its last commit.
     pub(super) fn correct_outage(&self, now: Moment) -> Option<Command> {
         let (epoch, _) = self.control.estimated_outage?;
-        // An earlier report may have been on its way for as long as the link was broken.
+        // Skip older reports, which may have been delayed for as long as the link was down.
         let mut back =
             self.last_reports.values().filter(|it| it.report.version >= self.control.version);
         back.find_map(|last| {
@@ -170,8 +173,9 @@ impl Coordinator {
         })
     }
 
-    /// This member has had no contact with a Raft leader. The last sign that the primary had a
-    /// lease is from `leased`, and its PostgreSQL was last heard at `received`.
+    /// Seeds the outage measurement after a period without a Raft leader. `leased` is when the
+    /// primary was last known to hold a lease, and `received` is the last contact with its
+    /// PostgreSQL.
     pub(in crate::ha) fn after_time_without_leader(&mut self, leased: Moment, received: Moment) {
         let outages = &mut self.current.outages;
         outages.heard_at = leased;
@@ -191,12 +195,12 @@ impl OutageMeter {
         }
     }
 
-    /// A standby has heard the primary's PostgreSQL at this time.
+    /// Records that a standby had contact with the primary's PostgreSQL.
     pub(super) fn on_stream_heard(&mut self, at: Moment) {
         self.received_at = self.received_at.max(at);
     }
 
-    /// Takes a report of the primary, to which logins have failed for the time `no_login`.
+    /// Processes a report from the primary. `no_login` is how long logins to it have been failing.
     pub(super) fn on_report(
         &mut self,
         report: &Report,
@@ -205,7 +209,8 @@ impl OutageMeter {
         now: Moment,
     ) {
         if !report.leased && now > self.lease_end(control) {
-            // It has been silent, and has not served meanwhile.
+            // The primary was out of contact for longer than its lease, so it must have stopped
+            // serving.
             let since = self.served_until(control);
             self.outage.get_or_insert(Outage { since, why: OutageCause::NoLease });
         }
@@ -232,7 +237,7 @@ impl OutageMeter {
         }
         let stalled = if now.since(self.unblocked_at) >= STALL_MIN { waits } else { None };
         if let Some(why) = closed.or(stalled) {
-            // A server that hangs is noticed only a second later.
+            // Backdate the outage, because it takes about a second to detect a hung server.
             let stopped =
                 if runs { now } else { now.before(Duration::from_millis(report.down_ms)) };
             let since = if stalled.is_some() { self.unblocked_at } else { stopped };
@@ -269,23 +274,23 @@ impl OutageMeter {
     /// Whether new WAL may come from the event log rather than from clients.
     ///
     /// Suppose that a firewall blocks the primary's port. The history records the outage, and the
-    /// primary's node copies that entry to the event log through its Unix socket. If this commit
-    /// counted as a sign of clients, recording the outage would end it.
+    /// primary's node copies that entry to the event log through its Unix socket. If that commit
+    /// were taken for client activity, recording the outage would end it.
     fn may_be_logging_outage(&self, now: Moment) -> bool {
         let (_, recorded_at) = self.last_event;
         let logins_fail = self.ongoing().is_some_and(|outage| outage.why == OutageCause::NoLogin);
         logins_fail && now.since(recorded_at) < EVENT_LOG_DELAY
     }
 
-    /// Begins an outage. If one is already in progress, only its cause changes.
+    /// Starts an outage. If one is already in progress, only its cause is updated.
     fn close(&mut self, since: Moment, why: OutageCause) {
         self.open_since = None;
         self.inherited_end = None;
         self.outage.get_or_insert(Outage { since, why }).why = why;
     }
 
-    /// Since when logins have failed and commits have stopped. `None` until both have lasted for
-    /// `unresponsive_ms`, the limit for a failover.
+    /// When logins started failing and commits stopped. `None` until both conditions have lasted
+    /// for `unresponsive_ms`, the failover timeout.
     fn shut_out_since(
         &self,
         no_login: Duration,
@@ -298,14 +303,16 @@ impl OutageMeter {
             return None;
         }
         let lasted = no_login.min(now.since(self.busy_at));
-        // A new Raft leader has not watched for that long, but must not end a recorded outage.
+        // A new Raft leader has not been observing for that long, but must not declare a recorded
+        // outage over.
         let has_seen_clients = self.advances.iter().all(Option::is_some);
         let continues = !has_seen_clients && matches!(control.writes, Writes::Stopped { .. });
         let since = now.before(self.down_for(lasted, now, control));
         (lasted >= limit || continues).then(|| since.max(self.open_since.unwrap_or_default()))
     }
 
-    /// The previous Raft leader has measured an outage, and its disk did not let it record that.
+    /// Takes over an outage that the previous Raft leader measured but could not record because of
+    /// a disk problem.
     fn inherit_outage(&mut self, report: &Report, now: Moment) {
         let Some((down_ms, ago_ms)) = report.unrecorded_outage else { return };
         if self.outage.is_none() && down_ms >= millis(STALL_MIN) {
@@ -337,8 +344,8 @@ impl OutageMeter {
         Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms, absent })
     }
 
-    /// The primary has been silent for longer than its lease, and a pause keeps its epoch from
-    /// ending. Returns the command that begins the outage, unless the history has it.
+    /// Handles a primary that has been unresponsive for longer than its lease while failover is
+    /// paused. Returns the command that records the outage, unless it is already in the history.
     pub(super) fn record_silence(
         &mut self,
         now: Moment,
@@ -351,7 +358,6 @@ impl OutageMeter {
             .then(|| writes_stopped(control, OutageCause::SilentInPause, down))
     }
 
-    /// The outage that lasts.
     pub(super) fn ongoing(&self) -> Option<Outage> {
         if self.open_since.is_some() {
             return None;
@@ -359,7 +365,8 @@ impl OutageMeter {
         self.outage
     }
 
-    /// For how long clients have not been able to commit, if the history does not have that yet.
+    /// The duration of the ongoing outage, or zero if there is none or it is already in the
+    /// history.
     pub(super) fn unrecorded_for(&self, now: Moment, control: &ControlState) -> Duration {
         if control.writes != Writes::Possible {
             return Duration::ZERO;
@@ -367,7 +374,7 @@ impl OutageMeter {
         self.ongoing().map_or(Duration::ZERO, |outage| now.since(outage.since))
     }
 
-    /// How long the outage has lasted, if the primary has not served after `since`.
+    /// The duration of the outage, given that the primary last served clients at `since`.
     pub(super) fn down_since(
         &self,
         since: Moment,
@@ -377,21 +384,22 @@ impl OutageMeter {
         now.since(since).max(self.unrecorded_for(now, control))
     }
 
-    /// How long the outage has lasted, if the evidence against a running primary has `lasted`.
+    /// Estimates the duration of the outage, given how long a running primary's symptoms have
+    /// `lasted`.
     pub(super) fn down_for(
         &self,
         lasted: Duration,
         now: Moment,
         control: &ControlState,
     ) -> Duration {
-        // Commits through a Unix socket do not show that clients reach the server.
+        // Commits over a Unix socket do not prove that remote clients can reach the server.
         let served = self.busy_at.min(self.received_at);
         let least = CheckPace::of(&control.settings.timing).failing_for(lasted);
         now.since(served).clamp(least, lasted).max(self.unrecorded_for(now, control))
     }
 
-    /// Until when a silent primary has served: without its node, PostgreSQL goes on until the lease
-    /// ends.
+    /// Estimates when an unresponsive primary stopped serving. Even without its node, PostgreSQL
+    /// keeps running until the lease expires.
     pub(super) fn served_until(&self, control: &ControlState) -> Moment {
         self.received_at.clamp(self.heard_at, self.lease_end(control))
     }
@@ -400,7 +408,8 @@ impl OutageMeter {
         self.heard_at + Duration::from_millis(control.lease_ms())
     }
 
-    /// Clients can commit only while they can connect, and connect only while PostgreSQL runs.
+    /// Clients can commit only while they can connect, and can connect only while PostgreSQL is
+    /// running.
     #[cfg(feature = "sim")]
     pub(super) fn assert_consistent(&self) {
         let holds_within = |inner: Option<Moment>, outer: Option<Moment>| {
@@ -417,7 +426,7 @@ fn writes_stopped(control: &ControlState, why: OutageCause, down: Duration) -> C
     Command::WritesStopped { epoch, why: why.to_string(), down_ms: millis(down) }
 }
 
-/// Why no commit could be acknowledged at once, even with a fast disk and network.
+/// Why the primary could not acknowledge a commit right now, however fast its disk and network are.
 pub(super) fn why_closed(report: &Report, control: &ControlState) -> Option<OutageCause> {
     let committed = committed_lsn(report, control);
     match report.side {
@@ -430,9 +439,9 @@ pub(super) fn why_closed(report: &Report, control: &ControlState) -> Option<Outa
     }
 }
 
-/// Up to where the primary's WAL is flushed and confirmed by enough standbys; `None` if too few are
-/// connected. During a change of the synchronous standbys, either set may be in force until the
-/// primary reports which one is.
+/// The LSN up to which the primary's WAL is flushed and confirmed by enough standbys; `None` if too
+/// few are connected. During a change of synchronous standbys, both sets are considered until the
+/// primary reports which one is in effect.
 fn committed_lsn(report: &Report, control: &ControlState) -> Option<Lsn> {
     let flushed = report.position?.flush_lsn;
     let sets = control.sync.configs.iter().filter(|set| set.epoch == control.elected.epoch);

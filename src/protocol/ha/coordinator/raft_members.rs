@@ -1,6 +1,6 @@
-//! I6: the Raft voters follow the members of the cluster, one at a time. And the Raft leader moves
-//! away from the primary's host, so that losing one host costs either a Raft election or a
-//! failover, but not both.
+//! Keeps Raft's configuration in step with the cluster membership, changing one voter at a time
+//! (I6). Also moves Raft leadership off the primary's host, so that losing one host requires either
+//! a Raft election or a failover, but not both.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,14 +13,15 @@ use crate::ha::action::Action;
 use crate::ha::event::{NEAR_ENTRIES_MAX, RaftView};
 use crate::ha::report::report_limit;
 
-/// The pause between two changes.
+/// The minimum interval between two changes.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause before a removed leader moves. It renews no lease, so it cannot wait for longer.
+/// The interval for a leader that has been removed from the cluster. Such a leader cannot renew
+/// leases, so it must transfer leadership quickly.
 const REMOVED_LEADER_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a new primary has served clients before the Raft leader moves away from it.
+/// How long a new primary must have been serving clients before Raft leadership is moved off it.
 const SETTLED_FOR: Duration = Duration::from_secs(1);
-/// The next Raft leader was heard within this time, or within two and a half heartbeats if those
-/// are rare.
+/// The target of a leadership transfer must have reported within this time or two and a half
+/// heartbeats, whichever is longer.
 const HEARD_WITHIN_MIN: Duration = Duration::from_millis(500);
 
 impl Coordinator {
@@ -50,8 +51,8 @@ impl Coordinator {
         Some(change)
     }
 
-    /// A removed member's reports are ignored, and a removed leader gets no reports. The sign of
-    /// life is then that a node has the whole Raft log.
+    /// Tracks which nodes are alive. A removed member's reports are ignored, and a removed leader
+    /// receives none, so in those cases a node is considered alive if its Raft log is up to date.
     fn note_answers(&mut self, me: NodeId, now: Moment, raft: &RaftView) {
         let members = &self.control.members;
         self.answered_at.retain(|node, _| raft.behind.contains_key(node));
@@ -65,12 +66,16 @@ impl Coordinator {
         }
     }
 
-    /// The voters after the next change of a single one. A silent voter goes before its successor
-    /// comes, because it only raises the majority. A voter that answers goes last.
+    /// The voter set after the next single-member change.
+    ///
+    /// Suppose that n4 is replacing n3 in {n1, n2, n3}. If n3 is dead, it is removed first, because
+    /// {n1, n2, n3, n4} would raise the majority to three and require all three live members. If n3
+    /// is still responding, n4 is added first, so that the cluster can tolerate a failure
+    /// throughout.
     fn next_voters(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<BTreeSet<NodeId>> {
         let wanted = self.control.voters();
         let limit = report_limit(&self.control.settings.timing);
-        // A new leader has yet to hear who answers.
+        // A new leader must first wait for reports to find out which members are alive.
         if wanted == raft.voters || now.since(self.leads_since) <= limit {
             return None;
         }
@@ -86,7 +91,8 @@ impl Coordinator {
         let surplus = || raft.voters.difference(&wanted).filter(|node| **node != me);
         let changed = surplus().find(|it| !answers(it)).or(new).or_else(|| surplus().next())?;
         let voters = &raft.voters ^ &BTreeSet::from([*changed]);
-        // I9: Raft needs a majority of the new voters at once, even to take the change back.
+        // I9: as soon as the change starts, Raft needs a majority of the new voters, even to undo
+        // it.
         let answering = voters.iter().filter(|it| answers(it)).count();
         (answering * 2 > voters.len()).then_some(voters)
     }
@@ -94,12 +100,12 @@ impl Coordinator {
     fn next_leader(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<Action> {
         let control = &self.control;
         let voters = control.voters();
-        // The other members send no reports to a leader that was removed, so it cannot decide
-        // anything any more.
+        // Members do not send reports to a leader that has been removed, so it can no longer make
+        // decisions.
         let is_removed = !control.members.contains_key(&me);
         let should_move = control.elected.primary == Some(me) || !voters.contains(&me);
-        // Moving the leader costs a Raft election if the next one has just died. So a promotion is
-        // finished first.
+        // If the target has just died, the transfer results in a Raft election, so let any
+        // promotion finish first.
         let is_settled = control.primary_is_promoted()
             && (self.current.outages.accepts_since).is_some_and(|at| now.since(at) >= SETTLED_FOR);
         let may_move = should_move && is_settled && control.switchover.is_none();
@@ -111,8 +117,8 @@ impl Coordinator {
         let is_heard = |node: &NodeId| {
             self.last_reports.get(node).is_some_and(|last| now.since(last.at) <= limit)
         };
-        // A witness is preferred: it never becomes primary, so the leader can stay there. The
-        // primary comes last, because the leader would have to move again.
+        // Prefer a witness, which never becomes primary and can therefore remain the leader. The
+        // primary is the last resort, because leadership would have to move again.
         raft.voters
             .iter()
             .filter(|node| **node != me && voters.contains(node) && is_near(raft, node))
@@ -124,7 +130,7 @@ impl Coordinator {
     }
 }
 
-/// Whether this member has nearly all entries of the Raft log.
+/// Whether this member's Raft log is nearly up to date.
 fn is_near(raft: &RaftView, node: &NodeId) -> bool {
     raft.behind.get(node).is_some_and(|missing| *missing <= NEAR_ENTRIES_MAX)
 }

@@ -1,5 +1,5 @@
-//! The members' heartbeats: what the coordinator learns from their reports, and its answers, which
-//! renew the lease.
+//! Heartbeat handling on the Raft leader: processing the members' reports, and renewing the
+//! primary's lease.
 
 use std::time::Duration;
 
@@ -12,26 +12,26 @@ use crate::ha::action::Action;
 use crate::ha::event::{Ask, HeartbeatReply, RequestId};
 use crate::ha::report::{Report, report_limit};
 
-/// A member's last report.
 #[derive(Debug)]
 pub(super) struct LastReport {
     pub(super) report: Report,
     pub(super) at: Moment,
-    /// The epoch whose primary it no longer receives WAL from, although it did before.
+    /// Set to the epoch if the member was streaming from that epoch's primary and has lost the
+    /// stream.
     pub(super) lost_stream: Option<Epoch>,
     pub(super) recovery: CrashRecovery,
 }
 
 impl LastReport {
-    /// When the member's WAL receiver last heard the server that it streams from.
+    /// The time of the member's last contact with its upstream.
     pub(super) fn stream_heard_at(&self) -> Option<Moment> {
         Some(self.at.before(Duration::from_millis(self.report.receiver?.silent_ms)))
     }
 }
 
 impl Coordinator {
-    /// Takes a heartbeat. One that asks for something is answered only after a Raft quorum has
-    /// confirmed this leader. `nothing` is the answer of a member that is not the leader.
+    /// Handles a heartbeat. If it requests anything, the response is deferred until a Raft quorum
+    /// has confirmed this leader. `nothing` is the empty response that a non-leader would send.
     pub(in crate::ha) fn on_heartbeat(
         &mut self,
         (request, ask): (RequestId, Ask),
@@ -42,7 +42,8 @@ impl Coordinator {
         let node = report.node;
         self.on_report(report, now);
         if ask == Ask::Nothing {
-            // This leader may be unable to record the outage. The next one dates it by this answer.
+            // If the primary has failed, this leader may be unable to record the outage. The next
+            // leader then derives the start of the outage from this response.
             let failed = self.control.elected.primary.and_then(|it| self.end_failed_epoch(now, it));
             let heard = failed.is_none();
             let answer = HeartbeatReply { heard, down_ms: self.down_ms(now), ..nothing };
@@ -52,8 +53,10 @@ impl Coordinator {
         Action::ConfirmLeadership { request }
     }
 
-    /// L2: a lease is renewed only after a Raft quorum has confirmed this leader since the request
-    /// arrived, and only for the elected primary of the current epoch.
+    /// Completes the response to a heartbeat. A lease is renewed only for the elected primary of
+    /// the current epoch, and only if a quorum confirmed this leader after the request arrived
+    /// (L2). Without that confirmation, a deposed leader on the primary's side of a partition could
+    /// keep renewing the lease while the majority elects a new primary.
     pub(in crate::ha) fn on_confirmed(
         &mut self,
         request: RequestId,
@@ -79,13 +82,14 @@ impl Coordinator {
         }
     }
 
-    /// For how long clients have not been able to commit, if the history does not have that yet.
+    /// The duration of the ongoing outage, or zero if there is none or it is already in the
+    /// history.
     pub(in crate::ha) fn down_ms(&self, now: Moment) -> u64 {
         millis(self.current.outages.unrecorded_for(now, &self.control))
     }
 
-    /// Stores a member's report, unless it is outdated: a member never forgets what it has applied,
-    /// so a report with an older version of the control state was sent earlier.
+    /// Stores a member's report unless it is outdated. A member's applied version never decreases,
+    /// so a report with a lower version must have been sent earlier.
     pub(in crate::ha) fn on_report(&mut self, report: Report, now: Moment) {
         let node = report.node;
         let last = self.last_reports.get(&node);
@@ -109,7 +113,7 @@ impl Coordinator {
         self.last_reports.insert(node, LastReport { report, at: now, lost_stream, recovery });
     }
 
-    /// I4: how far the primary has written, by its own report or by what it has told a voter.
+    /// I4: tracks the primary's WAL position, as reported either directly or through a voter.
     fn note_wal_of_primary(&mut self, report: &Report) {
         let current = &mut self.current;
         let is_promoted = self.control.elected.primary == Some(report.node)
@@ -119,19 +123,21 @@ impl Coordinator {
         current.primary_position = current.primary_position.max(own).max(told);
     }
 
-    /// The limits for a promotion and for a switchover count from the primary's last progress.
+    /// Restarts the promotion and switchover timeouts whenever the primary makes progress.
     fn note_progress(&mut self, report: &Report, now: Moment) {
         let current = &mut self.current;
-        // A server that has crashed replays the same WAL again, which is no progress.
+        // Use a high-water mark, because replaying the same WAL again after a crash is not
+        // progress.
         let replays = current.replayed.is_some() && report.replay_lsn > current.replayed;
         current.replayed = current.replayed.max(report.replay_lsn);
-        // `initdb` may take any time: its own node steps down if it makes no progress.
+        // `initdb` has no time limit here, because the member steps down on its own if `initdb`
+        // stalls.
         let runs_initdb =
             !report.has_data() && report.activity.is_some() && report.blocker().is_none();
         let progress = |report: &Report| report.activity.as_ref()?.progress;
         let before = self.last_reports.get(&report.node).and_then(|last| progress(&last.report));
-        // After the replay, a promotion resets each unlogged table. Bytes do not count here: the
-        // checkpointer also writes while the promotion is stuck.
+        // After replay, a promotion resets every unlogged table. The byte count is no use here,
+        // because the checkpointer keeps writing even if the promotion is stuck.
         let resets_tables = report.process == Process::Up
             && progress(report).zip(before).is_some_and(|(a, b)| a.open_tables != b.open_tables)
             && self.rules.await_advancing_promotion();
@@ -143,8 +149,9 @@ impl Coordinator {
         }
     }
 
-    /// Notes that the member hears the primary's PostgreSQL. Otherwise, returns the epoch whose
-    /// stream it has lost. A member that hears a cascading standby says nothing about the primary.
+    /// Records the member's contact with the primary's PostgreSQL, or returns the epoch if it has
+    /// lost its stream. A member that streams from a cascading standby provides no evidence about
+    /// the primary.
     fn note_stream(&mut self, report: &Report, now: Moment) -> Option<Epoch> {
         let primary = self.control.elected.last_primary?;
         let epoch = self.current.epoch;
@@ -161,12 +168,12 @@ impl Coordinator {
         last.report.receiver_from(primary, epoch).map(|_| epoch).or(last.lost_stream)
     }
 
-    /// Every member's last report, and when it came.
+    /// Every member's latest report and its arrival time.
     pub(in crate::ha) fn reports(&self) -> impl Iterator<Item = (NodeId, &Report, Moment)> {
         self.last_reports.iter().map(|(node, last)| (*node, &last.report, last.at))
     }
 
-    /// The last report of this member, if the member counts as alive.
+    /// The member's latest report, if it is recent enough for the member to be considered alive.
     pub(in crate::ha) fn recent_report(&self, node: NodeId, now: Moment) -> Option<&Report> {
         let last = self.last_reports.get(&node)?;
         (now.since(last.at) <= report_limit(&self.control.settings.timing)).then_some(&last.report)

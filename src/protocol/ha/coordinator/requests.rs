@@ -1,8 +1,8 @@
-//! The end of the requests that stay pending: a release finalization and a removal.
+//! Resolves two kinds of pending request: finalizing a release, and removing a member.
 //!
-//! A removed member reports to no election and cannot come back. So the removal of a synchronous
-//! standby, or its tag `no_vote`, stays pending until a change of the synchronous standbys has
-//! shown that the others have every commit (I9).
+//! A removed member can never report to an election again. Removing a synchronous standby, or
+//! tagging it `no_vote`, therefore stays pending until a change of synchronous standbys has
+//! established that the remaining ones have every commit (I9).
 
 use std::time::Duration;
 
@@ -15,13 +15,14 @@ use crate::postgres::Process;
 use super::Coordinator;
 use crate::ha::report::report_limit;
 
-/// How long the other standbys have to catch up, beyond the time for their reports. It is short,
-/// because commits wait for them meanwhile.
+/// How long the other standbys have to catch up, on top of the time allowed for their reports. The
+/// limit is short because commits wait for those standbys in the meantime.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(4);
 
 impl Coordinator {
-    /// The answer to a request to finish an update. Earlier reports do not count: a member may have
-    /// stopped since, to go back. It is waited for until it counts as dead.
+    /// Resolves a `release finalize` request. Reports from before the request are not trusted,
+    /// because a member may have been stopped for a rollback since then. The leader waits until
+    /// each member has either reported again or timed out.
     pub(super) fn end_finalization(&self, now: Moment) -> Option<Command> {
         let (id, since) = self.control.pending_finalization().zip(self.finalization_since)?;
         let all_have_reported = self
@@ -50,7 +51,7 @@ impl Coordinator {
         Ok(first.map_or(&self.control.needs, |(_, release)| release).clone())
     }
 
-    /// The end of the pending removal, if it is due.
+    /// Resolves the pending removal, if it has completed or timed out.
     pub(super) fn end_removal(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let control = &self.control;
         let (&RequestRecord { id, .. }, node) = control.pending_removal()?;
@@ -62,7 +63,8 @@ impl Coordinator {
         if now.since(since) <= CATCH_UP_LIMIT + report_limit(&control.settings.timing) {
             return None;
         }
-        // A member that is gone must be removable, because commits may wait for it until then.
+        // A disconnected member must be removable, because commits may be blocked until it is
+        // removed.
         let is_gone = self.recent_report(primary, now).is_some_and(|it| {
             it.process == Process::Up && it.attached_standbys.iter().all(|it| it.node != node)
         });

@@ -1,11 +1,21 @@
-//! Changes of the synchronous standbys in quorum-sync mode: which standbys' confirmations count,
-//! and when a change is complete.
+//! Chooses the synchronous standbys in quorum-sync mode, and changes them safely.
 //!
-//! A change takes three steps. The new set is recorded beside the old one, and until the change is
-//! settled an election needs enough reports from both. PostgreSQL uses the new set. Once enough of
-//! the new standbys have all WAL that was written under the old set, the old set is dropped. Each
-//! step follows from the control state and the primary's last report, so an interruption at any
-//! point does no harm.
+//! The set cannot simply be overwritten. Suppose that the primary n1 changes from `ANY 1 (n2)` to
+//! `ANY 1 (n3)` and then crashes. Going by the new set alone, n3's report would be enough to elect
+//! n3, although the latest commits may have been confirmed only by n2. Going by the old set alone
+//! has the opposite problem. A change therefore takes three steps, much like Raft's joint
+//! consensus:
+//!
+//! 1. `ProposeSync` records the new set alongside the old one. From now on, an election needs
+//!    enough reports from both sets, in this case from n2 and n3.
+//!
+//! 2. n1 applies the new set and reports that it is in effect, with its WAL ending at, say, 0/5000.
+//!    Every commit acknowledged under the old set precedes that LSN.
+//!
+//! 3. Once n3 has flushed up to 0/5000, `SettleSync` drops the old set.
+//!
+//! Each step is derived from the control state and the primary's latest report, so a change can
+//! safely be interrupted at any point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,21 +28,20 @@ use crate::rules::Rules;
 use super::Coordinator;
 use crate::ha::report::{Report, report_limit};
 
-/// How long a synchronous standby may be disconnected before it is replaced. Longer than a restart
-/// takes, so that maintenance does not change the set twice.
+/// How long a synchronous standby may be disconnected before it is replaced. This is longer than a
+/// restart takes, so that routine maintenance does not change the set twice.
 const DROP_AFTER: Duration = Duration::from_secs(3);
-/// How close behind the primary a standby must be to become synchronous. With one that is far
-/// behind, commits could wait long and the change could stay pending.
+/// The maximum lag at which a standby can become synchronous. A standby that is far behind could
+/// stall commits and keep the change from settling.
 const JOIN_WITHIN_BYTES: u64 = 1 << 20;
 
-/// What the coordinator remembers between two reports of the primary.
+/// The state carried over from one report of the primary to the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::ha) struct SyncProgress {
-    /// Since when members of the current set have been disconnected.
+    /// When each disconnected member of the current set was first found missing.
     missing_since: BTreeMap<NodeId, Moment>,
-    /// The version of a pending change, and where the primary's WAL ended when the new set was
-    /// first reported to be in force. The change is settled once the new standbys have the WAL up
-    /// to there.
+    /// The version of the pending change, and the primary's flush LSN when it first reported the
+    /// new set in effect. The change is settled once the new standbys reach that LSN.
     pending: Option<(u64, Lsn)>,
 }
 
@@ -40,7 +49,7 @@ impl Coordinator {
     /// The next step of a change, if one is due.
     pub(super) fn change_sync_standbys(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let control = &self.control;
-        // A new leader has yet to hear from all members.
+        // A new leader must give every member time to report before treating it as unresponsive.
         let has_listened = now.since(self.leads_since) > report_limit(&control.settings.timing);
         let is_silent = |node: &NodeId| has_listened && self.recent_report(*node, now).is_none();
         let silent = control.data_members().filter(is_silent).collect();
@@ -50,7 +59,7 @@ impl Coordinator {
 }
 
 impl SyncProgress {
-    /// The next step, if one is due. `silent` are the members whose nodes do not answer.
+    /// The next step, if one is due. `silent` lists the members whose nodes are not responding.
     pub(in crate::ha) fn next_step(
         &mut self,
         now: Moment,
@@ -77,13 +86,13 @@ impl SyncProgress {
             return Some(Command::SettleSync { epoch, version });
         }
         let target = self.best_set(now, control, current, report, silent, rules);
-        // A pending change is replaced, too: it may wait for a standby that confirms nothing.
+        // Replace the target even if a change is pending, because that change may be stuck on a
+        // standby that has stopped confirming.
         (target != *current).then_some(Command::ProposeSync { epoch, version, target })
     }
 
-    /// I3: whether the new standbys have every commit that was acknowledged under the old set. That
-    /// is so once enough of them have the WAL up to where it ended when the new set came into
-    /// force.
+    /// I3: whether the new standbys have every commit that was acknowledged under the old set. They
+    /// do once enough of them have flushed all the WAL that existed when the new set took effect.
     fn is_settled(
         &mut self,
         control: &ControlState,
@@ -91,8 +100,8 @@ impl SyncProgress {
         report: &Report,
         rules: Rules,
     ) -> bool {
-        // Both numbers count changes of the whole control state, unlike `sync.version`. The same
-        // set may have been the target before, and a report from that time shows it, too.
+        // The same set may have been the target once before, so a delayed report from that time
+        // proves nothing. (Both numbers are control state versions, unlike `sync.version`.)
         let is_outdated = report.version < control.sync.target_since;
         if is_outdated && rules.ignore_outdated_reports() {
             return false;
@@ -117,9 +126,9 @@ impl SyncProgress {
         confirmed.count() >= new.confirmations as usize
     }
 
-    /// The current standbys that stream or were disconnected only briefly, and every other one that
-    /// has caught up. The set never has fewer members than the required confirmations. If too few
-    /// are connected, commits wait.
+    /// The desired set: the current standbys that are streaming or only briefly disconnected, plus
+    /// any others that have caught up. If these are fewer than the required confirmations, the set
+    /// is padded with other members, and commits wait until enough of them connect.
     fn best_set(
         &self,
         now: Moment,
@@ -148,13 +157,14 @@ impl SyncProgress {
             .copied()
             .filter(is_eligible)
             .collect();
-        // PostgreSQL takes seconds to notice a lost site, so a silent node counts as gone at once.
+        // PostgreSQL takes seconds to notice a lost site, so a member whose node is not responding
+        // is treated as gone immediately.
         let confirmations = control.confirmations_with(connected.difference(silent).count(), rules);
         let mut standbys = connected.clone();
         let leaving = control.pending_removal().map(|(_, node)| node);
         let stays = |node: &NodeId| Some(*node) != leaving;
         standbys.retain(|node| control.is_sync_candidate(*node) && stays(node));
-        // A standby with the tag `no_sync` leaves the set only when the others can confirm commits.
+        // A standby tagged `no_sync` leaves the set only once the others can confirm commits.
         if standbys.iter().filter(is_caught_up).count() < confirmations as usize {
             standbys.extend(current.standbys.intersection(&connected).copied().filter(stays));
         }
@@ -177,8 +187,7 @@ impl SyncProgress {
     }
 }
 
-/// A new member that has caught up with the primary: from now on it may be elected and confirm
-/// commits.
+/// Finds a joining member that has caught up with the primary and can now confirm commits.
 fn member_to_join(control: &ControlState, report: &Report) -> Option<NodeId> {
     let end = report.position?.flush_lsn;
     streaming(control, report)
@@ -191,7 +200,7 @@ fn is_near(end: Lsn, flush_lsn: Lsn) -> bool {
     end.ahead_of(flush_lsn) <= JOIN_WITHIN_BYTES
 }
 
-/// The standbys that stream under the current epoch, and the LSN that each has flushed.
+/// The flush LSN of each standby that is streaming in the current epoch.
 fn streaming(control: &ControlState, report: &Report) -> BTreeMap<NodeId, Lsn> {
     report
         .attached_standbys

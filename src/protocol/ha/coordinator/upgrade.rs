@@ -1,4 +1,5 @@
-//! The Raft leader's steps in a major upgrade (`control::upgrade`), and its time limits.
+//! The Raft leader's part in a major upgrade (`control::upgrade`): advancing the steps and
+//! enforcing the timeouts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,13 +13,14 @@ use crate::postgres::Process;
 use super::Coordinator;
 use crate::ha::report::{Report, report_limit};
 
-/// How long the check and the primary's checkpoint may take. Clients write meanwhile.
+/// How long the pre-upgrade checks and the primary's checkpoint may take. The primary keeps
+/// accepting writes during this time.
 const PREPARATION_LIMIT: Duration = Duration::from_mins(30);
-/// How long a standby may take to change from its cascading standby to the primary.
+/// How long a standby may take to switch from its cascading upstream to the primary.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 impl Coordinator {
-    /// The next step of the upgrade, or its end; `None` while it has to wait.
+    /// Advances, commits or aborts the upgrade; `None` while the current step is still running.
     pub(super) fn next_upgrade_step(&self, now: Moment) -> Option<Command> {
         let upgrade = self.control.upgrade.as_ref()?;
         let abort = |why| Command::AbortUpgrade { id: upgrade.id, why };
@@ -37,12 +39,12 @@ impl Coordinator {
                 let has_passed =
                     |it| report_of(it).is_some_and(|it| it.checked_upgrade == Some(id));
                 let is_ready = control.data_members().all(has_passed) && self.absent(now).is_none();
-                // A check ends here, and the log must not announce a shutdown.
+                // A check-only run stops here, so its log entry must not announce a shutdown.
                 let next =
                     if upgrade.plan.check_only { upgrade.step } else { UpgradeStep::Stopping };
                 is_ready.then(|| to(next))
             }
-            // The primary itself says when it has stopped.
+            // The primary proposes the next step itself once it has shut down.
             UpgradeStep::Stopping => None,
             UpgradeStep::Converting { old_end } => {
                 let system_id = primary.system_id.filter(|it| Some(*it) != control.system_id)?;
@@ -100,7 +102,7 @@ impl Coordinator {
         })
     }
 
-    /// A member that would miss the primary's last WAL, or whose vote is missing.
+    /// Finds a member that is down or would miss the primary's final WAL.
     fn absent(&self, now: Moment) -> Option<NodeId> {
         let control = &self.control;
         let primary = control.elected.primary?;

@@ -1,4 +1,4 @@
-//! Failure detection, leases and switchovers, as the coordinator decides them.
+//! Tests of the coordinator's failure detection and lease handling.
 
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode};
@@ -78,7 +78,7 @@ fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
     assert!(!decide_after(Mode::Async, true, false), "the lease has to end in any case");
 }
 
-/// Its standbys may still be connecting.
+/// The standbys may still be connecting to the new primary.
 #[test]
 fn a_new_primary_without_standbys_may_be_silent_for_longer() {
     let decide_after = |heard_once: bool, silent_ms: u64| {
@@ -162,7 +162,7 @@ fn a_primary_that_cannot_renew_its_lease_is_replaced() {
     assert_eq!(heard(&mut coordinator, 2_900, false), Some(end_epoch));
 }
 
-/// With rare heartbeats, a member may be silent for longer.
+/// A longer heartbeat interval allows a longer silence.
 #[test]
 fn a_member_counts_as_alive_until_several_heartbeats_are_lost() {
     let mut control = with_primary(3, Mode::Async);

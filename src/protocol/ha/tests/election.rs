@@ -1,4 +1,4 @@
-//! Who is elected, and what prevents an election.
+//! Tests of which member is elected, and of what blocks an election.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,7 +78,7 @@ fn the_most_wal_wins_before_any_priority() {
     assert_eq!(given.elected().0, NodeId(2));
 }
 
-/// An SRE reads in the log of the Raft leader why this member was elected and no other one.
+/// The Raft leader's log must tell an operator why this member was chosen over the others.
 #[test]
 fn an_election_gives_its_reasons() {
     let reports = vec![detached(2, 100), detached(3, 356), detached(4, 356), detached(5, 356)];
@@ -153,7 +153,7 @@ fn quorum_sync_needs_reports_for_every_set_of_synchronous_standbys() {
     assert!(matches!(two_of_five.decide(), Err(ElectionBlocker::Evidence(_))));
 }
 
-/// Node 2 was elected after node 1, and the change of synchronous standbys is still pending.
+/// n2 was elected after n1, and the change of synchronous standbys is still pending.
 #[test]
 fn wal_of_a_later_epoch_includes_all_commits_of_earlier_ones() {
     let mut given = after_two_epochs(Mode::QuorumSync);
@@ -161,7 +161,7 @@ fn wal_of_a_later_epoch_includes_all_commits_of_earlier_ones() {
     let begun = after_epoch_2(Report { position: position(2, 1_100), ..detached(2, 1_100) });
     given.reports = vec![begun];
     assert_eq!(given.elected(), (NodeId(2), FencingProof::PrimaryStopped));
-    // A member that has no WAL of epoch 2 needs more reports.
+    // Electing a member without any WAL from epoch 2 requires more reports.
     given.reports = vec![after_epoch_2(detached(3, 1_000))];
     assert!(matches!(given.decide(), Err(ElectionBlocker::Evidence(_))));
 }
@@ -216,7 +216,7 @@ fn the_wal_of_an_elected_member_counts_even_if_it_was_never_promoted() {
     assert_eq!(behind(&given), 2 << 20);
 }
 
-/// Node 1 was primary of epoch 1, and node 2 of epoch 2 from LSN 1000 on. Epoch 2 has ended.
+/// n1 was the primary in epoch 1, and n2 took over at LSN 1000 in epoch 2, which has now ended.
 fn after_two_epochs(mode: Mode) -> Given {
     let mut given = Given::after_a_failure(3, mode, vec![]);
     elect(&mut given.control, 2, &[(2, 1_000), (3, 1_000)]);
@@ -237,14 +237,14 @@ fn behind(given: &Given) -> u64 {
     }
 }
 
-/// I4: WAL that the successor never had does not make up for WAL that the successor wrote.
+/// I4: a former primary's diverged WAL does not make up for the WAL that its successor wrote.
 #[test]
 fn lag_is_measured_on_common_history() {
     let mut given = after_two_epochs(Mode::Async);
     given.reports = vec![after_epoch_2(detached(1, 20 << 20))];
     given.primary_position = Some(position(2, 1_000 + (3 << 20)));
     assert_eq!(behind(&given), 3 << 20);
-    // If it stopped before the timelines part, that counts as well.
+    // WAL that is missing before the divergence point adds to the lag.
     given.reports = vec![after_epoch_2(detached(1, 900))];
     assert_eq!(behind(&given), (3 << 20) + 100);
     given.primary_position = Some(position(2, 1_000 + (1 << 19)));
@@ -252,7 +252,7 @@ fn lag_is_measured_on_common_history() {
     assert_eq!(given.elected().0, NodeId(1), "half a megabyte may be lost");
 }
 
-/// What the first primary had beyond LSN 1000 was given up when its successor was elected.
+/// The first primary's WAL beyond LSN 1000 was abandoned when its successor was elected.
 #[test]
 fn a_loss_that_was_accepted_once_is_not_counted_again() {
     let mut given = after_two_epochs(Mode::Async);
@@ -261,7 +261,7 @@ fn a_loss_that_was_accepted_once_is_not_counted_again() {
     assert_eq!(given.elected().0, NodeId(3));
 }
 
-/// Its WAL before that is common history.
+/// The WAL before the start of that timeline is common history.
 #[test]
 fn an_unrecorded_timeline_counts_up_to_its_start() {
     let mut given = after_two_epochs(Mode::Async);
@@ -288,8 +288,8 @@ fn an_election_waits_a_moment_for_members_that_are_alive() {
     assert_eq!(given.elected().0, NodeId(2));
 }
 
-/// Seen on busy hosts: the standbys needed longer than usual to detach, and the primary that had
-/// just been stopped for the switchover was elected again.
+/// Regression test. On busy hosts, the standbys took longer than usual to detach, and the primary
+/// that had just been stopped for the switchover was re-elected.
 #[test]
 fn a_switchover_waits_for_a_member_that_could_take_over() {
     for to in [None, Some(NodeId(3))] {
@@ -323,7 +323,7 @@ fn a_paused_cluster_elects_only_on_a_request() {
     assert_eq!(given.elected().0, NodeId(2));
 }
 
-/// Otherwise a cluster whose primary failed during maintenance would stay without one.
+/// Otherwise a cluster whose primary failed during maintenance would be left without a primary.
 #[test]
 fn the_last_primary_may_return_while_failover_is_paused() {
     let reports = vec![detached(1, 100), detached(2, 100), detached(3, 100)];
@@ -362,17 +362,17 @@ fn the_first_primary_needs_every_member_to_be_empty() {
     // This database is from an earlier cluster whose control state was lost.
     given.reports[1].origin = Some(origin(3, 5, 0));
     assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapOverData(NodeId(2))));
-    // The first start has failed, and this database is from the first epoch of another cluster.
+    // The first bootstrap attempt has failed, and this database is from epoch 1 of another cluster.
     given.control.elected.epoch = Epoch(1);
     given.reports[1].origin = Some(origin(1, 1, 0));
     given.reports[1].created_by = Some(ClusterId(77));
     assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapOverData(NodeId(2))));
-    // This one was left behind by the cluster's own first start, and may be replaced.
+    // This database was left behind by the cluster's own first attempt, and may be replaced.
     given.reports[1].created_by = Some(given.control.id);
     assert_eq!(given.elected().0, NodeId(2));
 }
 
-/// A new, empty database must not replace the one that the cluster takes over.
+/// A new, empty database must not replace the one that the cluster is adopting.
 #[test]
 fn only_the_member_with_the_adopted_database_becomes_first_primary() {
     let report = |node, system_id: Option<u64>| {
@@ -392,14 +392,14 @@ fn only_the_member_with_the_adopted_database_becomes_first_primary() {
     assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapAwaits([NodeId(3)].into())));
     given.reports.push(report(3, None));
     assert_eq!(given.elected().0, NodeId(2));
-    // Of two copies, the one with more WAL wins, unless it is known to lack commits.
+    // The copy with more WAL wins, unless it is known to be missing commits.
     given.reports[0] = Report { position: detached(1, 9).position, ..report(1, Some(7)) };
     assert_eq!(given.elected().0, NodeId(1));
     given.reports[0].may_be_first = false;
     assert_eq!(given.elected().0, NodeId(2));
     given.reports[0] = report(1, Some(8));
     assert_eq!(given.decide(), Err(ElectionBlocker::BootstrapOverData(NodeId(1))));
-    // Its first epoch has failed, and it is down now: no other member replaces it.
+    // n2 failed in the first epoch and is now down. No other member may replace it.
     given.control.elected.epoch = Epoch(1);
     given.reports = vec![report(1, None), report(3, None)];
     assert_eq!(given.decide(), Err(ElectionBlocker::NothingToAdopt(SystemId(7))));

@@ -88,8 +88,8 @@ pub(super) fn sync_standbys(control: &ControlState, epoch: u64, standbys: &[u64]
     SyncStandbys { epoch: Epoch(epoch), confirmations, standbys }
 }
 
-/// Elects `node` after these members have reported where their WAL of epoch 1 ends. All others
-/// become its synchronous standbys.
+/// Elects `node` based on the given epoch 1 WAL positions. All other members become synchronous
+/// standbys.
 pub(super) fn elect(control: &mut ControlState, node: u64, reports: &[(u64, u64)]) {
     let after = control.elected.epoch;
     let others: Vec<u64> = control.members.keys().map(|it| it.0).filter(|it| *it != node).collect();
@@ -105,13 +105,13 @@ pub(super) fn elect(control: &mut ControlState, node: u64, reports: &[(u64, u64)
     do_it(control, &command);
 }
 
-/// Ends the current epoch, because its primary is silent.
+/// Ends the current epoch as if the primary had stopped responding.
 pub(super) fn end_epoch(control: &mut ControlState) {
     let epoch = control.elected.epoch;
     do_it(control, &Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 });
 }
 
-/// Node 1 is primary of epoch 1; the others are its standbys.
+/// A cluster in epoch 1, with n1 as the primary and the other members as standbys.
 pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
     let mut control = bootstrapped(nodes, mode);
     elect(&mut control, 1, &[]);
@@ -121,7 +121,7 @@ pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
     control
 }
 
-/// The same, after epoch 1 has ended.
+/// Like `with_primary`, but after epoch 1 has ended.
 pub(super) fn epoch_ended(nodes: u64, mode: Mode) -> ControlState {
     let mut control = with_primary(nodes, mode);
     end_epoch(&mut control);
@@ -160,7 +160,7 @@ pub(super) fn primary(control: &ControlState, flush_lsn: u64) -> Observation {
     }
 }
 
-/// The report of a member that is detached after epoch 1.
+/// The report of a member that has detached from epoch 1.
 pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
     Report {
         node: NodeId(node),
@@ -210,17 +210,16 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
     }
 }
 
-/// The coordinator of a member that has led Raft from the beginning.
+/// The coordinator of a member that has been the Raft leader from the start.
 pub(super) fn leading(control: &ControlState) -> Coordinator {
     Coordinator::new(Term(1), at(0), Arc::new(control.clone()), Rules::ALL_KEPT)
 }
 
-/// The coordinator's next command.
 pub(super) fn next_command(coordinator: &mut Coordinator, ms: u64) -> Option<Command> {
     coordinator.decide(at(ms)).map(|decision| decision.command)
 }
 
-/// A core, and the actions that it has asked for.
+/// A core under test, and the actions that it has emitted.
 pub(super) struct Bench {
     pub(super) core: Core,
     pub(super) actions: Vec<Action>,
@@ -240,16 +239,15 @@ impl Bench {
         self
     }
 
-    /// Answers the observation in progress. Wakes the core first, so that there is one.
+    /// Wakes the core so that it requests an observation, and then delivers the result.
     pub(super) fn sees(&mut self, ms: u64, observation: Observation) -> &mut Self {
         self.step(ms, Event::Wake);
         self.answer_observation(ms, observation.clone());
-        // An observation that was requested before the last change does not count: the core asks
-        // again.
+        // The core discards an observation that predates the last change, and requests another.
         self.answer_observation(ms, observation)
     }
 
-    /// Answers the observation in progress, if there is one.
+    /// Completes the observation in progress, if there is one.
     pub(super) fn answer_observation(&mut self, ms: u64, observation: Observation) -> &mut Self {
         if let Some((id, _)) = self.core.agent.postgres.requested {
             let outcome = Outcome::Done(Box::new(observation));
@@ -263,7 +261,7 @@ impl Bench {
         self.current_version(ms, self.core.control().version)
     }
 
-    /// A leader with a quorum says which version of the control state is current.
+    /// A leader with a quorum reports the current version of the control state.
     pub(super) fn current_version(&mut self, ms: u64, version: u64) -> &mut Self {
         let nothing = HeartbeatReply::nothing(Some(NodeId(2)));
         let answer = Some(HeartbeatReply { current_version: Some(version), ..nothing });

@@ -1,4 +1,4 @@
-//! Decision tables: what the core asks for, given what it knows.
+//! Tests of the actions that the core emits in a given state.
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
 #![allow(clippy::type_complexity, reason = "a script is a literal table")]

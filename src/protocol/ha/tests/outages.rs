@@ -9,7 +9,7 @@ use crate::ids::{CommandId, Epoch, Lsn, NodeId, UnixTime};
 use crate::postgres::{Check, CheckFailure};
 use crate::rules::Rules;
 
-/// These members are out of disk space from the tenth second on.
+/// Makes these members run out of disk space after ten seconds.
 fn full(members: &[usize]) -> impl Fn(u64, &mut [Report]) {
     move |ms, reports| {
         for standby in &mut reports[1..] {
@@ -108,7 +108,7 @@ fn a_new_raft_leader_does_not_end_an_outage_while_logins_still_fail() {
     do_it(&mut control, &resumed(&[]));
     do_it(&mut control, &stopped());
     let mut coordinator = leading(&control);
-    // The primary reports first, before the leader knows of the failing logins.
+    // The primary reports first, before the standbys have reported their failing logins.
     for ms in (0..5_000).step_by(200) {
         for mut report in healthy(3) {
             if report.node != NodeId(1) {

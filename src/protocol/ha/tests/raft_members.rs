@@ -23,7 +23,7 @@ fn view(voters: &[u64], learners: &[u64]) -> RaftView {
     }
 }
 
-/// A coordinator that has received regular reports of every member until `ms`.
+/// A coordinator that has received regular reports from every member until `ms`.
 fn hearing(control: &ControlState, admits_from: u64, ms: u64) -> Coordinator {
     let mut coordinator = leading(control);
     for now in (0..=ms).step_by(200) {
@@ -72,15 +72,14 @@ fn a_leader_that_will_lose_its_vote_is_replaced_first() {
     assert_eq!(control.voters(), nodes(&[1, 3, 4]));
     let raft = view(&[1, 3, 4, 5], &[]);
     let coordinator = || hearing(&control, 0, 2_000);
-    // Another leader would remove the vote of node 5. Node 5 itself hands the leadership over
-    // first.
+    // Any other leader would remove n5's vote, but n5 itself must transfer leadership first.
     let by_another = coordinator().next_raft_change(NodeId(3), at(2_000), &raft);
     assert_eq!(by_another, Some(Action::ChangeVoters { voters: nodes(&[1, 3, 4]) }));
     let by_itself = coordinator().next_raft_change(NodeId(5), at(2_000), &raft);
     assert_eq!(by_itself, Some(Action::TransferLeadership { to: NodeId(3) }));
 }
 
-/// It receives no reports any more, so it could not elect a primary.
+/// A removed leader no longer receives reports, so it would be unable to elect a primary.
 #[test]
 fn a_removed_leader_is_replaced_at_once() {
     let mut control = with_primary(3, Mode::Async);
@@ -121,8 +120,8 @@ fn a_removed_leader_moves_as_soon_as_there_is_another_voter() {
     assert_eq!(next(9_200, view(&[1, 2], &[])), Some(Action::TransferLeadership { to: NodeId(1) }));
 }
 
-/// The sets of voters that the leader n2 goes through when n3 is removed. The first `voters` of
-/// the `members` vote at the start.
+/// The sequence of voter sets that the leader n2 proposes when n3 is removed. Initially, the first
+/// `voters` of the `members` are voters.
 fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u64>> {
     let mut control = with_primary(3, Mode::Async);
     let member = control.members[&NodeId(3)].clone();
@@ -145,7 +144,7 @@ fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u6
             coordinator.on_control(control.clone().into(), at(ms));
         }
         for n in 1..=members {
-            // Even a running n3 may lack the entry that has just removed it.
+            // Even if n3 is running, it may not have received the entry that removes it yet.
             raft.behind.insert(NodeId(n), u64::from(silent.contains(&n) || is_removal));
             if !silent.contains(&n) {
                 coordinator.on_report(detached(n, 100), at(ms));

@@ -8,7 +8,8 @@ use crate::ha::Report;
 use crate::ids::{CommandId, Epoch, Lsn, NodeId};
 use crate::postgres::{AttachedStandby, Side};
 
-/// Five members, and requests to remove these. Each request has the number of its member.
+/// A five-member cluster with pending requests to remove `nodes`. Each request's ID is the member's
+/// ID.
 fn removing(nodes: &[u64]) -> ControlState {
     let mut control = with_primary(5, Mode::QuorumSync);
     for node in nodes {
@@ -18,8 +19,8 @@ fn removing(nodes: &[u64]) -> ControlState {
     control
 }
 
-/// Lets the coordinator work for `ms`. The primary's WAL ends at 100, and `streams` are the
-/// connected standbys with their LSNs.
+/// Runs the coordinator for `ms`. The primary's WAL ends at 100, and `streams` lists the connected
+/// standbys with their LSNs.
 fn run(control: &mut ControlState, ms: u64, streams: &[(u64, u64)]) {
     let mut coordinator = leading(control);
     let attached = |&(node, lsn): &(u64, u64)| AttachedStandby {

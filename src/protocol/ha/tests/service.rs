@@ -1,4 +1,5 @@
-//! A primary that runs and cannot serve, the outages of the history, and the forecast.
+//! Tests of replacing a primary that cannot serve clients, of outage recording, and of the
+//! forecast.
 
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ fn refused(check: Check) -> FailedCheck {
     FailedCheck { check, failure: CheckFailure::Refused("too many clients".into()), silent_ms: 0 }
 }
 
-/// Runs a coordinator for 70 s or until the epoch ends. `change` gets the time and healthy reports.
-/// Returns the commands with their times.
+/// Runs a coordinator for 70 s or until the epoch ends, and returns its commands with their times.
+/// At each tick, `change` can modify the otherwise healthy reports.
 pub(super) fn run(
     mut control: ControlState,
     change: impl Fn(u64, &mut [Report]),
@@ -74,7 +75,7 @@ fn replaced_at(control: ControlState, change: impl Fn(u64, &mut [Report])) -> Op
     })
 }
 
-/// When outages begin and end according to these commands.
+/// The start and end times of the outages that these commands record.
 pub(super) fn outage_times(commands: Vec<(u64, Command)>) -> Vec<u64> {
     let times = commands.into_iter().filter_map(|(ms, command)| match command {
         Command::WritesStopped { down_ms, .. } | Command::EndEpoch { down_ms, .. } => {
@@ -86,7 +87,7 @@ pub(super) fn outage_times(commands: Vec<(u64, Command)>) -> Vec<u64> {
     times.collect()
 }
 
-/// From the first second on, these members get no answer from those.
+/// After one second, logins over each `(from, to)` link stop getting a response.
 pub(super) fn cut(links: &[(usize, u64)]) -> impl Fn(u64, &mut [Report]) {
     move |ms, reports| {
         if ms < 1_000 {
@@ -208,7 +209,8 @@ fn the_silence_of_a_primary_is_an_outage_also_while_failover_is_paused() {
     assert_eq!(outage_times(commands), [9_800, 30_000]);
 }
 
-/// Clients commit, except from the first second to the 30th. At the 15th, PostgreSQL itself writes.
+/// Clients commit continuously, except between 1 s and 30 s. At 15 s, PostgreSQL writes a record of
+/// its own.
 fn commit_with_a_gap(ms: u64, reports: &mut [Report]) {
     let end = match ms {
         1_000..15_000 => 1_000,
@@ -357,8 +359,7 @@ fn the_forecast_counts_a_slow_replay_and_a_slow_promotion() {
     assert!(why.contains("takes about 10 s"), "{why}");
 }
 
-/// Whether the standbys of a healthy cluster, whose WAL ends at 100, could follow a primary whose
-/// WAL ends at `primary`.
+/// Whether writes would continue after losing a primary whose WAL ends at `primary`.
 fn writes_continue(control: &ControlState, primary: WalPosition, reports: &[Report]) -> bool {
     let forecaster = Forecaster::new(control, reports, Some(primary));
     let writes_continue =
@@ -379,7 +380,10 @@ fn the_forecast_limits_the_lag_until_a_change_to_quorum_sync_is_settled() {
     let target = sync_standbys(&control, 1, &[2, 3]);
     do_it(&mut control, &Command::ProposeSync { epoch, version, target });
     assert!(writes_continue(&control, near, &healthy(3)));
-    assert!(!writes_continue(&control, far, &healthy(3)), "the primary has acknowledged commits alone");
+    assert!(
+        !writes_continue(&control, far, &healthy(3)),
+        "the primary has acknowledged commits alone"
+    );
     do_it(&mut control, &Command::SettleSync { epoch, version: version + 1 });
     assert!(writes_continue(&control, far, &healthy(3)), "no commit beyond 100 was acknowledged");
 }
@@ -396,7 +400,10 @@ fn the_forecast_knows_what_the_election_would_wait_for() {
     }
     assert!(writes_continue(&control, position(1, 100), &reports));
     reports.iter_mut().for_each(|report| report.has_caught_up = false);
-    assert!(!writes_continue(&control, position(1, 100), &reports), "the far zone may have gone on");
+    assert!(
+        !writes_continue(&control, position(1, 100), &reports),
+        "the far zone may have gone on"
+    );
 }
 
 #[test]
@@ -425,7 +432,7 @@ fn the_forecast_names_what_a_rehearsal_has_found() {
     assert!(why.starts_with("n2: n3 cannot log in to PostgreSQL on n2 (pg2): too many"), "{why}");
     let why = blockers(3, Mode::QuorumSync, |all| all[0].attached_standbys.truncate(1));
     assert!(why.starts_with("n3: it does not stream from n1"), "{why}");
-    // The other three standbys do not help, because this one may be elected.
+    // Three healthy standbys do not help, because n2 may be the one that is elected.
     let why = blockers(5, Mode::QuorumSync, |all| all[1].position = Some(position(1, 1 << 30)));
     assert_eq!(why, "n2: it has 1023 MB of WAL to replay first, which takes about 31 s");
     let hangs = |ms| move |all: &mut Vec<Report>| all[1].failed_checks.push(dead(Check::Disk, ms));

@@ -56,9 +56,9 @@ fn a_lost_standby_leaves_the_set_in_two_steps() {
     let proposed = step(&mut watch, &mut control, 3_100, (true, 100, only_two));
     assert!(matches!(proposed, Some(Command::ProposeSync { .. })));
     assert_eq!(control.sync.configs.len(), 2, "both sets count");
-    // The new set is not in force yet, so the change is not settled.
+    // The new set is not in effect yet, so the change cannot be settled.
     assert_eq!(step(&mut watch, &mut control, 3_200, (false, 200, only_two)), None);
-    // It is in force, but its standby does not have all earlier WAL yet.
+    // The new set is in effect, but n2 does not have all the earlier WAL yet.
     assert_eq!(step(&mut watch, &mut control, 3_300, (true, 300, only_two)), None);
     assert_eq!(step(&mut watch, &mut control, 3_400, (true, 400, &[(2, 299)])), None);
     let settled = step(&mut watch, &mut control, 3_500, (true, 500, &[(2, 300)]));
@@ -169,8 +169,8 @@ fn a_standby_becomes_synchronous_after_it_has_caught_up() {
     assert!(matches!(proposed, Some(Command::ProposeSync { .. })));
 }
 
-/// I3: the set changes from both standbys to the second alone, back to both, and to the second
-/// alone again. A report from the first of these times arrives in the last.
+/// I3: the set changes from {n2, n3} to {n2}, back to {n2, n3}, and then to {n2} again. A delayed
+/// report from the first {n2} period arrives during the second.
 #[test]
 fn an_outdated_report_of_the_same_set_settles_nothing() {
     let mut control = with_primary(3, Mode::QuorumSync);
@@ -187,13 +187,13 @@ fn an_outdated_report_of_the_same_set_settles_nothing() {
         step(&mut watch, &mut control, ms, (true, 100, both));
     }
     assert_eq!(control.sync.configs[..], [sync_standbys(&control, 1, &[2, 3])]);
-    // The third member alone has confirmed WAL up to 900, and is lost.
+    // n3 fails after being the only standby to confirm the WAL up to 900.
     for ms in [3_500, 6_600] {
         step(&mut watch, &mut control, ms, (true, 900, only_two));
     }
     assert!(control.sync.is_joint());
     assert_eq!(watch.next_step(at(6_700), &control, &late, &[].into(), Rules::ALL_KEPT), None);
-    // The LSN in the outdated report is not the one to wait for, either.
+    // Nor must the outdated report's LSN become the position to wait for.
     assert_eq!(step(&mut watch, &mut control, 6_800, (true, 900, only_two)), None);
     let settled = step(&mut watch, &mut control, 6_900, (true, 900, &[(2, 900)]));
     assert!(matches!(settled, Some(Command::SettleSync { .. })));
@@ -217,7 +217,7 @@ fn writes_continue_while_a_dead_member_is_replaced() {
     };
     let admit = ClusterRequest::AddMember { node: NodeId(4), member };
     do_it(&mut control, &Command::Operate { id: CommandId(1), request: admit, by: None });
-    // The new member has no data yet. Until it has, one standby confirms commits alone.
+    // Until the new member has the data, n2 is the only standby that confirms commits.
     assert_eq!(step(&mut watch, &mut control, 3_300, (true, 200, &[(2, 200)])), None);
     let far: &[(u64, u64)] = &[(2, 9 << 20), (4, 100)];
     assert_eq!(step(&mut watch, &mut control, 3_400, (true, 9 << 20, far)), None);

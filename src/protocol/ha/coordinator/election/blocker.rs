@@ -11,18 +11,18 @@ use crate::ids::{Moment, NodeId, SystemId};
 /// Why no primary can be elected now.
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
 pub enum ElectionBlocker {
-    /// Reports are missing.
+    /// The reports so far do not prove that the election is safe.
     #[display("no primary can be elected yet: {_0}")]
     Evidence(MissingEvidence),
-    /// The last primary may accept writes until then.
+    /// The former primary may accept writes until this time.
     #[display(
         "waiting until the lease of the last primary has expired: it may still accept writes"
     )]
     LeaseUntil(Moment),
-    /// These members are alive and have not detached yet.
+    /// These members are alive but have not detached yet.
     #[display("waiting for the WAL position of {}", _0.iter().join(", "))]
     AwaitingReports(BTreeSet<NodeId>),
-    /// Every standby is unfit, and this member, the last primary, may come back.
+    /// Every standby is unfit, and the former primary may still come back.
     #[display(
         "every standby is unfit to be primary, so the election waits for {_0} to return (up to \
          unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
@@ -34,33 +34,35 @@ pub enum ElectionBlocker {
          standby has; to continue without them, run `pg_replica failover`"
     )]
     AwaitingOldPrimary(NodeId),
-    /// L6: only these members can show that no disk has lost commits in a restart.
+    /// L6: without reports from these members, the election cannot rule out that a restarted member
+    /// has lost commits.
     #[display(
         "waiting for {} to boot (up to election_wait_ms) and to finish crash recovery: other members \
          have restarted, and their disks may have lost the last commits",
         _0.iter().join(", ")
     )]
     Gathering(BTreeSet<NodeId>),
-    /// L6: the same, but this member has reported the most WAL, and is tagged `no_failover`.
+    /// L6: like `Gathering`, except that the awaited member has reported. It has the most WAL but
+    /// is tagged `no_failover`.
     #[display(
         "{_0} has more WAL than the restarted members, but is tagged no_failover; run `pg_replica \
          members tag {_0} --no-failover false` now; otherwise another member is elected after \
          election_wait_ms, and the commits that only {_0} has are lost"
     )]
     GatheringFromBarred(NodeId),
-    /// No member that may become primary has reported.
+    /// No electable member has reported.
     #[display(
         "no member that may become primary has reported its WAL position; start one, or remove \
          the no_failover tag from a running one"
     )]
     NoCandidate,
-    /// An operator wants this member as the next primary, and it has not reported.
+    /// The member that an operator requested as the next primary has not reported.
     #[display(
         "{_0}, which was requested as the new primary, has not reported its WAL position; start \
          it, or run `pg_replica failover` with another member"
     )]
     RequestedIsSilent(NodeId),
-    /// I4: the best candidate would lose too much.
+    /// I4: electing the best candidate would lose too much WAL.
     #[display(
         "the best candidate, {best}, is {behind_bytes} bytes behind the last primary, and \
          max_lag_bytes is {max_lag_bytes}; start the last primary again, or run `pg_replica \
@@ -69,12 +71,12 @@ pub enum ElectionBlocker {
     TooFarBehind {
         /// The best candidate.
         best: NodeId,
-        /// How many bytes of WAL it lacks.
+        /// How much WAL the candidate is missing.
         behind_bytes: u64,
-        /// How many it may lack.
+        /// The configured limit.
         max_lag_bytes: u64,
     },
-    /// I4: these voters may know a later WAL position of the last primary.
+    /// I4: these voters may have received a later WAL position from the former primary.
     #[display(
         "no primary can be elected yet: the Raft leader has not heard from {} since the last \
          primary failed, so it cannot tell how much WAL would be lost; check their nodes and \
@@ -82,7 +84,7 @@ pub enum ElectionBlocker {
         _0.iter().join(", ")
     )]
     UnheardVoters(BTreeSet<NodeId>),
-    /// It is not decided yet which version the next primary has.
+    /// A major upgrade has been neither committed nor aborted yet.
     #[display("a major upgrade is in progress; `pg_replica upgrade --cancel` ends it")]
     Upgrade,
     /// An operator has paused automatic failover.
@@ -95,13 +97,13 @@ pub enum ElectionBlocker {
         _0.iter().join(", ")
     )]
     BootstrapAwaits(BTreeSet<NodeId>),
-    /// Bootstrap: this member has a database that is not the cluster's.
+    /// Bootstrap: this member has a database that does not belong to the cluster.
     #[display(
         "{_0} has a database of another origin; create the cluster from it (`pg_replica adopt`), \
          or empty its data directory"
     )]
     BootstrapOverData(NodeId),
-    /// Bootstrap: no member that is alive has the database that the cluster takes over.
+    /// Bootstrap: no live member has the database that the cluster is adopting.
     #[display(
         "the cluster takes over the database with system identifier {}, and no running member has \
          a copy with all commits that `pg_replica adopt` has prepared; start that member, or stop \
@@ -109,14 +111,15 @@ pub enum ElectionBlocker {
         _0.0
     )]
     NothingToAdopt(SystemId),
-    /// These members have yet to take part in a recovery.
+    /// These surviving members have not reported since the quorum was forced.
     #[display(
         "the recovery waits for {} to report; if that is not possible, switch the host off and \
          name it in another `pg_replica force-quorum --lost`",
         _0.iter().join(", ")
     )]
     RecoveryAwaits(BTreeSet<NodeId>),
-    /// Most voters have restarted, and these members may have gone on without them.
+    /// Most voters have restarted, and a quorum may have been forced on these members in the
+    /// meantime.
     #[display(
         "most voters have restarted, and there is no answer from {}: somebody may have run \
          `pg_replica force-quorum` there; restore the link, or run `pg_replica failover` if you know \
@@ -124,7 +127,8 @@ pub enum ElectionBlocker {
         _0.iter().join(", ")
     )]
     MayHaveRecovered(BTreeSet<NodeId>),
-    /// The same, but this member runs and cannot be asked.
+    /// Most voters have restarted, and a TLS failure prevents asking this member whether a quorum
+    /// was forced.
     #[display(
         "most voters have restarted, and {_0} runs, but TLS with it fails: somebody may have run \
          `pg_replica force-quorum` there and replaced the CA; correct the certificates, or run \

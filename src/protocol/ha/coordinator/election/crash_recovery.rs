@@ -1,31 +1,32 @@
-//! Whether a member that has no WAL position yet is getting closer to one.
+//! Tracks the progress of crash recovery on a member that cannot report a WAL position yet.
 //!
-//! A crash recovery can take minutes, and an election that needs the member's report waits for it
-//! (L6). The wait has to end if the recovery is stuck, so only new progress counts. A server that
-//! keeps crashing replays the same WAL again. A server that lacks WAL rereads the same few pages.
+//! Crash recovery can take minutes, and an election that needs the member's report waits for it
+//! (L6). The wait must time out if recovery is stuck, so mere activity is not enough: a server in a
+//! crash loop replays the same WAL over and over, and a server that is missing WAL keeps rereading
+//! the same few pages.
 
 use crate::ha::report::Report;
 use crate::ids::{Moment, WalPosition};
 
-/// So many bytes, read or written, count as progress: one WAL file.
+/// The amount of I/O that qualifies as progress: one WAL segment.
 const STEP_BYTES: u64 = 16 << 20;
 
-/// The furthest that a member's recovery has got.
+/// The high-water marks of a member's recovery.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::ha) struct CrashRecovery {
-    /// Known once the server accepts sessions.
+    /// The replay position, which is available once the server accepts connections.
     replayed: Option<WalPosition>,
-    /// Before that, only the kernel can tell.
+    /// The I/O reported by the kernel, which is the only measure of progress until then.
     bytes: u64,
-    /// When one of the two last grew.
+    /// When either mark last advanced.
     pub(in crate::ha) progressed_at: Option<Moment>,
 }
 
 impl CrashRecovery {
-    /// The state after this report.
+    /// Returns the state updated with `report`.
     pub(in crate::ha) fn after(self, report: &Report, now: Moment) -> Self {
-        // Not as soon as it has a position: the others' logins to it have failed until just now, so
-        // the election would leave it out.
+        // Do not reset as soon as the member has a position. Logins to it have been failing until
+        // just now, so the election would stop waiting and leave it out.
         if report.runs_as_primary() || report.receiver.is_some() {
             return Self::default();
         }

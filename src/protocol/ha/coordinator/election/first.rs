@@ -1,5 +1,6 @@
-//! The first election of a cluster: who creates the database, or whose copy of an existing database
-//! is taken over. No client can connect before the first promotion, so nobody has to be fenced.
+//! A cluster's first election, which determines the member that creates the database, or whose copy
+//! of an existing database is adopted. Clients cannot connect before the first promotion, so there
+//! is nothing to fence.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -11,9 +12,9 @@ use super::{Decision, Election, ElectionBlocker};
 use crate::ha::report::Report;
 
 impl Election<'_> {
-    /// The first primary is elected only after every data member was seen to be empty, so `initdb`
-    /// never competes with existing data. After a failed first start another member may create a
-    /// new database; the unused one is retained.
+    /// Elects the first primary. Every data member must first have reported an empty data
+    /// directory, so that a new database never displaces existing data. If the first attempt fails,
+    /// another member may run `initdb` again, and the unused directory is retained.
     pub(super) fn bootstrap(&self) -> Result<Decision, ElectionBlocker> {
         let epoch = self.control.elected.epoch;
         let checks_data = self.rules.bootstrap_only_without_data();
@@ -24,7 +25,7 @@ impl Election<'_> {
         if epoch == Epoch::default() && !missing.is_empty() && checks_data {
             return Err(ElectionBlocker::BootstrapAwaits(missing));
         }
-        // A failed first start of this cluster may have left a database behind.
+        // Ignore a database left behind by an earlier attempt to bootstrap this cluster.
         let other = self.alive.reports().find(|report| {
             let is_own = self.control.has_created(report.created_by);
             report.has_data() && !is_own && report.system_id != self.control.system_id
@@ -56,8 +57,8 @@ impl Election<'_> {
         Ok(self.elect_first(best.node, Positions::new(), why))
     }
 
-    /// The cluster takes over an existing database: the copy with the most WAL becomes primary, and
-    /// the others follow it like any standby.
+    /// Adopts an existing database. The copy with the most WAL becomes the primary, and the others
+    /// follow it as ordinary standbys.
     fn adopt(&self, system_id: SystemId) -> Result<Decision, ElectionBlocker> {
         let copies = self.alive.reports().filter(|report| report.system_id == Some(system_id));
         let copies = copies.filter(|report| report.may_be_first);
@@ -67,7 +68,8 @@ impl Election<'_> {
         if !unknown.is_empty() {
             return Err(ElectionBlocker::BootstrapAwaits(unknown));
         }
-        // After a failed first start, the best copy may be out of reach.
+        // After a failed attempt, the best copy may be unreachable. Do not settle for one with less
+        // WAL.
         let is_complete = |end| end >= self.control.recorded_position;
         let best =
             positions.iter().filter(|(_, end)| is_complete(**end)).max_by_key(|(node, end)| {

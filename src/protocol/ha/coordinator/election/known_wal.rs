@@ -1,4 +1,4 @@
-//! Records in the control state how much WAL the members have, for the next election.
+//! Records the members' WAL positions in the control state, for use by the next election.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use crate::postgres::TimelineOrigin;
 
 use super::Coordinator;
 
-/// How often the WAL that the members have is recorded. Each time, every member syncs its disk.
+/// How often the positions are recorded. Each update costs an fsync on every member.
 const NOTE_WAL_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Coordinator {
-    /// I4: in async mode the control state knows how far the primary has written, so that the next
-    /// Raft leader can tell how much a failover would lose.
+    /// I4: in async mode, records the primary's position so that a future Raft leader can tell how
+    /// much a failover would lose.
     pub(in crate::ha) fn note_primary_position(&self) -> Option<Command> {
         let control = &self.control;
         let position = self.current.primary_position?;
@@ -22,11 +22,12 @@ impl Coordinator {
         is_due.then_some(Command::NotePrimaryPosition { epoch: control.elected.epoch, position })
     }
 
-    /// L6: the control state knows what each member has on its disk, so that a disk which has gone
-    /// back is noticed. An idle cluster records nothing.
+    /// L6: records how much WAL each member has on disk, so that lost writes or a restored snapshot
+    /// can be detected. Nothing is recorded while the cluster is idle.
     ///
-    /// It takes the standbys' replay LSNs, because a flush LSN can be in the middle of a record,
-    /// and after a crash the WAL ends before that record. The primary has what any standby has.
+    /// The standbys' replay LSNs are used because a flush LSN can fall in the middle of a record.
+    /// After a crash, the WAL would end before that record, which would look like data loss. The
+    /// primary has at least as much WAL as any standby.
     pub(in crate::ha) fn note_known_wal(
         &mut self,
         now: Moment,

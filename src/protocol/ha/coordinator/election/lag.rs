@@ -1,4 +1,5 @@
-//! I4: until standbys confirm every commit, the new primary may lack at most `max_lag_bytes`.
+//! I4: unless all commits were synchronous, the new primary may be at most `max_lag_bytes` behind
+//! the former one.
 
 use crate::control::ControlState;
 use crate::ids::{Epoch, NodeId, WalPosition};
@@ -9,14 +10,15 @@ use super::{Election, ElectionBlocker};
 use crate::ha::report::Report;
 
 impl Election<'_> {
-    /// Refuses a candidate that would lose too much, unless an operator accepts the loss.
+    /// Rejects a candidate that is too far behind, unless an operator has accepted the data loss.
     pub(super) fn check_lag(&self, best: NodeId) -> Result<(), ElectionBlocker> {
         let control = self.control;
         let rules = self.rules;
         if control.sync.relies_on_standbys() || self.is_forced() || !rules.enforce_max_lag() {
             return Ok(());
         }
-        // These voters may have renewed the lease without this leader, and know a later position.
+        // These voters may have renewed the lease without this leader, and received a later
+        // position in the process.
         if let Some(voters) = &self.unheard_majority
             && rules.hear_voters_before_election()
         {
@@ -33,8 +35,7 @@ impl Election<'_> {
     }
 }
 
-/// How many bytes of the primary's WAL up to `last_known` this member lacks, if that is too much
-/// for an election.
+/// How many bytes this member is behind `last_known`, if that is too many for it to be elected.
 pub(in crate::ha) fn excess_lag(
     control: &ControlState,
     last_known: Option<WalPosition>,
@@ -51,11 +52,13 @@ pub(in crate::ha) fn excess_lag(
         .then_some(behind)
 }
 
-/// How many bytes of the cluster's history, up to `last_known`, a member lacks whose WAL ends at
-/// `own`, on its `newest` timeline.
+/// How much of the cluster's WAL up to `last_known` is missing from a member whose WAL ends at
+/// `own` on its `newest` timeline.
 ///
-/// LSNs are comparable on common history only. So each of the two positions counts up to the point
-/// where its timeline left that history: WAL beyond it counts neither as loss nor as lead.
+/// LSNs are comparable only along a common history, so each position is capped at the point where
+/// its timeline left the cluster's history. Suppose that timeline 3 branched off timeline 2 at
+/// 0/5000 and has reached 0/8000. A former primary that continued on timeline 2 up to 0/9000
+/// appears to be ahead, but is actually missing everything from 0/5000 to 0/8000.
 fn bytes_behind(
     control: &ControlState,
     last_known: WalPosition,
@@ -71,9 +74,9 @@ fn bytes_behind(
     let own_end = if own.epoch == last_known.epoch || is_in_history(own.epoch) {
         on_history(own)
     } else {
-        // Its timeline is not part of the history, and its ancestors are not known. So the
-        // earliest start among all timelines that it may descend from is the end of the common
-        // history.
+        // The member is on an abandoned timeline whose ancestry is unknown. Conservatively assume
+        // that it diverged at the earliest start of any abandoned timeline that it could descend
+        // from.
         let others = control.timelines.values().map(|record| record.origin);
         let others = others.filter(|o| o.epoch <= own.epoch && !is_in_history(o.epoch));
         let first = others.chain(newest).map(|origin| origin.start_lsn).min();

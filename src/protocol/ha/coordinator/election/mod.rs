@@ -1,22 +1,22 @@
-//! The election of the next primary, after the last epoch has ended. [`Election::decide`] has its
-//! steps. The very first election is in `first`.
+//! Elects the next primary after an epoch has ended. [`Election::decide`] lists the steps. A
+//! cluster's first election is handled by `first`.
 //!
-//! # When is a member not elected?
+//! # How the candidates are narrowed down
 //!
-//! 1. Nobody is elected during an upgrade, or while the election waits for others (`waits`).
-//! 2. A member takes no part if it is silent, or has not detached yet. Only then is its WAL
-//!    position final (`Alive::detached`).
-//! 3. It is left out if it would probably fail as primary, and the others can do without its WAL
-//!    (`Election::is_left_out`).
-//! 4. It is not a candidate without a database, or with the tag `no_failover` or `no_vote`. The
-//!    last primary is a candidate despite such a tag. A forced failover has only one candidate.
-//! 5. Only the candidate with the highest `Rank` is considered: the most WAL first (`rank`).
-//! 6. `Election::choose` refuses that candidate, and elects nobody, if
-//!    * the last primary may still acknowledge commits, or the reports do not show that the
-//!      candidate has all confirmed ones (`control::evidence`);
+//! 1. No election takes place during an upgrade, or while reports are still awaited (`waits`).
+//! 2. Only live members that have detached take part, because only their WAL positions are final
+//!    (`Alive::detached`).
+//! 3. A member that would probably fail as primary is left out, provided that the others do not
+//!    need its WAL (`Election::is_left_out`).
+//! 4. A candidate must have a database and, unless it was the last primary, must not be tagged
+//!    `no_failover` or `no_vote`. A forced failover to a named member considers only that member.
+//! 5. The candidate with the highest `Rank` is chosen. WAL position is compared first (`rank`).
+//! 6. `Election::choose` rejects that candidate, without falling back to the runner-up, if
+//!    * the former primary may still acknowledge commits, or the reports do not prove that the
+//!      candidate has every confirmed commit (`control::evidence`);
 //!    * failover is paused;
-//!    * it would lose more than `max_lag_bytes` (`lag`);
-//!    * the proof relies on a member that has restarted, while others may still come (`waits`).
+//!    * more than `max_lag_bytes` of WAL would be lost (`lag`); or
+//!    * the proof relies on a restarted member while other members may still report (`waits`).
 //!
 //! Every wait and refusal is an [`ElectionBlocker`], which `status` shows.
 
@@ -44,46 +44,46 @@ pub use blocker::ElectionBlocker;
 pub(super) use crash_recovery::CrashRecovery;
 pub(super) use lag::excess_lag;
 
-/// What an election is decided from.
+/// The inputs to an election.
 #[derive(Debug)]
 pub(in crate::ha) struct Election<'a> {
     pub(in crate::ha) now: Moment,
-    /// The control state. It has no elected primary.
+    /// The control state, in which the last epoch has ended.
     pub(in crate::ha) control: &'a ControlState,
-    /// The members that are alive.
     pub(in crate::ha) alive: &'a Alive<'a>,
-    /// Those of them that have detached, and where their WAL ends.
+    /// The WAL positions of the live members that have detached.
     pub(in crate::ha) positions: Positions,
-    /// Since when there is no elected primary.
+    /// When the last epoch ended.
     pub(in crate::ha) electing_since: Moment,
-    /// Since when no primary has been promoted.
+    /// When the cluster last had a promoted primary.
     pub(in crate::ha) unpromoted_since: Moment,
-    /// When each member that is in crash recovery last made progress with it.
+    /// When each member that is in crash recovery last made progress.
     pub(in crate::ha) recovering: &'a BTreeMap<NodeId, Moment>,
-    /// L4: when the leases of the last epoch that Raft leaders have renewed are over.
+    /// L4: the time by which every lease that a Raft leader granted in the last epoch has expired.
     pub(in crate::ha) leases_end: Moment,
     /// The newest WAL position that the last primary has reported to this leader.
     pub(in crate::ha) primary_position: Option<WalPosition>,
     /// The voters that have not reported since the last epoch ended, if they are a majority.
     pub(in crate::ha) unheard_majority: Option<BTreeSet<NodeId>>,
-    /// Who lost an epoch lately by a failure of its own.
+    /// Primaries that recently lost their epoch through their own fault.
     pub(in crate::ha) failed: &'a BTreeMap<NodeId, LostEpoch>,
-    /// The users' replication slots on the last primary.
+    /// The user-created replication slots on the former primary.
     pub(in crate::ha) user_slots: &'a BTreeSet<String>,
     pub(in crate::ha) rules: Rules,
 }
 
-/// A primary whose epoch ended because it failed itself.
+/// Records that a primary lost its epoch through its own fault.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::ha) struct LostEpoch {
-    /// When that was noticed.
+    /// When the coordinator saw the epoch end.
     pub(in crate::ha) at: Moment,
-    /// Whether it would probably fail again: it was not promoted, or ran and could not serve.
+    /// Whether the member is likely to fail again, because it either was never promoted or could
+    /// not serve clients.
     pub(in crate::ha) would_fail_again: bool,
 }
 
 impl Election<'_> {
-    /// The election of the next primary, or what prevents it.
+    /// Elects the next primary, or returns what is blocking the election.
     pub(in crate::ha) fn decide(&self) -> Result<Decision, ElectionBlocker> {
         if !self.control.has_had_primary() {
             return self.bootstrap();
@@ -99,7 +99,8 @@ impl Election<'_> {
         let mut others = self.positions.clone();
         others.retain(|node, _| !self.is_left_out(*node));
         if others.len() < self.positions.len() {
-            // If the others only have to wait for the end of the lease, the election waits.
+            // Try without the members that are likely to fail. If only the lease stands in the way,
+            // wait for it rather than fall back to those members.
             let elected = self.choose(others);
             if matches!(elected, Ok(_) | Err(ElectionBlocker::LeaseUntil(_))) {
                 return elected;
@@ -108,7 +109,7 @@ impl Election<'_> {
         self.choose(self.positions.clone())
     }
 
-    /// The best of these members, unless it has to be refused.
+    /// Picks the best of these members and checks that electing it is safe.
     fn choose(&self, positions: Positions) -> Result<Decision, ElectionBlocker> {
         let primary = self.best(&positions)?;
         let proof = self.fencing_proof(primary, &positions)?;
@@ -119,9 +120,11 @@ impl Election<'_> {
         Ok(Decision { command: self.elect(primary, positions, proof, not_gathered), reason })
     }
 
-    /// Whether this member could not be promoted a moment ago, or cannot serve clients.
+    /// Whether to avoid this member because its promotion recently failed or it cannot serve
+    /// clients.
     fn is_left_out(&self, node: NodeId) -> bool {
-        // A recovery accepts data loss, so nothing would protect the WAL of a member left out.
+        // A forced quorum skips the evidence check, so nothing would protect the WAL of a member
+        // that is left out.
         let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_forced_quorum();
         let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
         // Logins to the old primary of a switchover fail only because it was shut down.
@@ -131,14 +134,17 @@ impl Election<'_> {
         would_fail && !ranks_all && self.requested() != Some(node)
     }
 
-    /// L4, L5: why the last primary cannot acknowledge commits any more. One proof is enough.
+    /// L4, L5: finds a proof that the former primary can no longer acknowledge commits.
+    ///
+    /// `StandbysDetached` is preferred even if this leader's leases have expired, because voters
+    /// that have promised a later lease would hold back an election based on `LeaseExpired`.
     fn fencing_proof(
         &self,
         primary: NodeId,
         positions: &Positions,
     ) -> Result<FencingProof, ElectionBlocker> {
         let missing = |proof| missing_evidence(self.control, primary, positions, proof, self.rules);
-        // A detached member runs no primary.
+        // A member reports that it has detached only once it is no longer running as a primary.
         let has_stopped = |last| positions.get(&last).is_some_and(Option::is_some);
         let lease_runs = self.now < self.leases_end;
         let proof = if self.control.elected.last_primary.is_some_and(has_stopped) {
@@ -162,8 +168,8 @@ impl Election<'_> {
         }
     }
 
-    /// While failover is paused, an election ends only by an operator's request or with the return
-    /// of the last primary.
+    /// While failover is paused, only the former primary can be re-elected, unless an operator
+    /// asked for the change.
     fn check_pause(&self, primary: NodeId) -> Result<(), ElectionBlocker> {
         let is_allowed = self.control.switchover.is_some()
             || self.control.elected.end_reason == Some(EndReason::Operator)
@@ -197,8 +203,9 @@ impl Election<'_> {
         }
     }
 
-    /// The synchronous standbys of a new epoch: the members that are alive. Those with the tag
-    /// `no_sync` are added if too few can stream at once, and dead ones if too few are alive.
+    /// The initial synchronous standbys of a new epoch, which are normally the other live
+    /// candidates. Members tagged `no_sync` are added if too few can stream immediately, and dead
+    /// members if too few are alive.
     fn first_sync_standbys(&self, primary: NodeId, epoch: Epoch) -> SyncStandbys {
         let control = self.control;
         if control.confirmations() == 0 {
@@ -212,7 +219,7 @@ impl Election<'_> {
         let confirmations = control.confirmations_with(alive().count(), self.rules);
         let mut standbys: BTreeSet<NodeId> =
             alive().filter(|node| control.is_sync_candidate(*node)).collect();
-        // The last primary has to start again, and may need a rewind.
+        // The former primary is not ready, because it has to restart and may need a rewind.
         let is_ready = |node: &NodeId| {
             control.elected.last_primary != Some(*node)
                 && self.positions.get(node).is_some_and(Option::is_some)
@@ -234,7 +241,7 @@ impl Election<'_> {
         SyncStandbys { epoch, confirmations, standbys }
     }
 
-    /// Whether an operator has accepted that this election loses commits.
+    /// Whether an operator has accepted that this election may lose commits.
     fn is_forced(&self) -> bool {
         self.control.accepts_data_loss(self.control.elected.epoch)
     }
@@ -248,7 +255,7 @@ impl Election<'_> {
 }
 
 impl Coordinator {
-    /// The election of the next primary. If something prevents it, that is kept as the blocker.
+    /// Runs the election. If it is blocked, saves the reason for `status`.
     pub(super) fn elect(&mut self, now: Moment) -> Option<Decision> {
         let control = &self.control;
         let rules = self.rules;
@@ -256,7 +263,7 @@ impl Coordinator {
             return None;
         }
         let (electing_since, version) = self.electing_since.unzip();
-        // A primary whose silence has ended its epoch counts only after it was heard again.
+        // A primary that was deposed for not responding is considered dead until it reports again.
         let is_given_up = |node: NodeId| {
             control.elected.end_reason == Some(EndReason::Silent)
                 && control.elected.last_primary == Some(node)
@@ -284,15 +291,20 @@ impl Coordinator {
         };
         let elected = election.decide();
         if matches!(elected, Err(ElectionBlocker::RecoveryAwaits(_))) {
-            // L4: such a member may still renew leases together with the lost ones.
+            // L4: until a survivor has reported, it may still be renewing leases together with the
+            // lost members.
             self.leases.note_renewal(now + longest);
         }
         self.blocker = elected.as_ref().err().cloned();
         elected.ok()
     }
 
-    /// I4: a voter promises no lease after the end of the epoch. The epoch ended in `version` of
-    /// the control state. So a voter that has applied it reports the primary's final WAL position.
+    /// I4: the voters that have not reported since the epoch ended at `version`, if they form a
+    /// majority.
+    ///
+    /// Such a majority could have renewed the lease without this leader, so the primary may be
+    /// further ahead than the leader has seen. A voter stops making promises once it has applied
+    /// `version`, so its reports from then on include the last position that the primary sent it.
     fn unheard_majority(&self, version: Option<u64>) -> Option<BTreeSet<NodeId>> {
         let version_of = |node: &NodeId| self.last_reports.get(node).map(|it| it.report.version);
         let unheard = self.voters.iter().filter(|node| version_of(node) < version);
@@ -302,8 +314,8 @@ impl Coordinator {
 }
 
 impl LostEpoch {
-    /// `None` unless the last primary failed although the rest of the cluster was well. Among equal
-    /// candidates another one is elected then.
+    /// Returns `Some` if the former primary failed while the rest of the cluster was healthy. The
+    /// election then prefers any other candidate with the same WAL.
     pub(super) fn of(control: &ControlState, at: Moment) -> Option<Self> {
         let would_fail_again = match control.elected.end_reason.as_ref()? {
             EndReason::CannotServe { .. } => true,

@@ -1,4 +1,4 @@
-//! Which candidate is the best one (I3, I4), and why, for the log.
+//! Ranks the candidates (I3, I4), and explains the choice for the log.
 
 use std::cmp::Reverse;
 
@@ -7,43 +7,44 @@ use crate::ids::{NodeId, WalPosition};
 
 use super::{Election, ElectionBlocker};
 
-/// So many bytes of WAL delay a promotion noticeably.
+/// A replay backlog of this size noticeably delays a promotion.
 const MUCH_WAL: u64 = 64 << 20;
 
-/// The order in which candidates are preferred: the first field that differs decides.
+/// A candidate's rank. The fields are compared in order, so everything after `position` only breaks
+/// ties between candidates with the same WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    /// I3, I4: the most WAL, by the epoch of its newest timeline first.
+    /// I3, I4: the candidate with the most WAL wins.
     position: WalPosition,
-    /// While failover is paused, only the last primary may return.
+    /// While failover is paused, only the former primary can be elected.
     may_return_in_pause: bool,
     is_requested: bool,
     /// `false` for the primary that a switchover replaces.
     is_not_leaving: bool,
     is_candidate: bool,
     has_not_failed: bool,
-    /// None of its disks is full. A primary with a full disk often crashes in its shutdown
-    /// checkpoint, and must not then win the election as the member that has restarted.
+    /// None of the candidate's disks is full. A primary with a full disk often crashes during its
+    /// shutdown checkpoint, and must not then win through `has_restarted`.
     has_room: bool,
-    /// It was the primary until its PostgreSQL stopped. If it stays, nobody has to be rewound. The
-    /// logins to it fail only because it has just been down.
+    /// The candidate was the primary until PostgreSQL exited, so re-electing it avoids a rewind.
+    /// This outranks the checks below, which may be failing only because the server was just down.
     has_restarted: bool,
-    /// Nothing is known that would keep it from serving as primary.
+    /// There is no known problem that would prevent the candidate from serving as primary.
     is_fit: bool,
     passes_checks: bool,
-    /// It has copies of all replication slots of users.
+    /// The candidate has copies of all user-created replication slots.
     has_slots: bool,
-    /// Its promotion does not have to wait for the replay of much WAL.
+    /// The candidate does not have a large replay backlog.
     has_replayed: bool,
-    /// It is in the zone of the last primary, where the applications probably are.
+    /// The candidate is in the former primary's zone, where the applications probably run.
     is_near: bool,
     priority: u32,
     node: Reverse<NodeId>,
 }
 
 impl Election<'_> {
-    /// The candidate with the highest rank. An operator who accepts data loss and names a member
-    /// gets that one or none.
+    /// The highest-ranked candidate. If an operator has named a member and accepted data loss, no
+    /// other member is considered.
     pub(super) fn best(&self, positions: &Positions) -> Result<NodeId, ElectionBlocker> {
         let only = if self.is_forced() { self.requested() } else { None };
         let ranks = positions
@@ -55,8 +56,8 @@ impl Election<'_> {
         best.map(|rank| rank.node.0).ok_or(nobody)
     }
 
-    /// A member that is tagged `no_failover` is not elected. The last primary is an exception: it
-    /// may be the only member that has every acknowledged commit.
+    /// Members tagged `no_failover` are not electable. The former primary is an exception, because
+    /// it may be the only member that has every acknowledged commit.
     fn may_be_elected(&self, node: NodeId) -> bool {
         self.control.is_candidate(node)
             || (self.control.elected.last_primary == Some(node) && self.control.keeps_data(node))
@@ -95,7 +96,7 @@ impl Election<'_> {
         self.control.members.get(&node).map_or(0, |member| member.priority)
     }
 
-    /// Why this member is elected and no other one, for the log.
+    /// Explains for the log why this member was chosen over each of the others.
     pub(super) fn explain(
         &self,
         primary: NodeId,

@@ -1,4 +1,4 @@
-//! The members for which an election waits, and for how long.
+//! Which members an election waits for, and for how long.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,26 +9,29 @@ use crate::ids::NodeId;
 use super::switchover::SUCCESSOR_GRACE;
 use super::{Election, ElectionBlocker};
 
-/// How long an election waits for members that are alive and have not detached yet. One of them may
-/// be the best candidate.
+/// How long an election waits for live members that have not detached yet, since one of them may be
+/// the best candidate.
 const REPORT_GRACE: Duration = Duration::from_millis(600);
 
-/// Why a member may have commits that the best candidate lacks.
+/// Why a member may have commits that the best candidate is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Awaited {
-    /// It has not reported where its WAL ends.
+    /// The member has not reported its WAL position.
     NotReported,
-    /// It has more WAL, and is tagged `no_failover`.
+    /// The member has more WAL but is tagged `no_failover`.
     Barred,
-    /// It has more WAL, and was left out because it would fail. It is tried again meanwhile.
+    /// The member has more WAL but was left out as likely to fail. It gets another chance during
+    /// the wait.
     LeftOut,
-    /// It had WAL and is empty now. Its volume may not be mounted yet.
+    /// The member used to have WAL, but its data directory is now empty. Its volume may not be
+    /// mounted yet.
     Emptied,
 }
 
 impl Election<'_> {
-    /// Any remaining member may have the most WAL. And until a member has heard of the recovery, it
-    /// may form a majority with lost members that have come back.
+    /// After a forced quorum, waits for every surviving member. Any of them may have the most WAL,
+    /// and a member that has not switched to the new Raft group yet could form a majority with lost
+    /// members that come back.
     pub(super) fn await_all_after_forced_quorum(&self) -> Result<(), ElectionBlocker> {
         if !self.control.is_recovering() || !self.rules.await_all_after_forced_quorum() {
             return Ok(());
@@ -45,8 +48,14 @@ impl Election<'_> {
         if missing.is_empty() { Ok(()) } else { Err(ElectionBlocker::RecoveryAwaits(missing)) }
     }
 
-    /// I1: after a power failure, a site may run again before it reaches the other sites. If it was
-    /// declared lost meanwhile, only the members that went on know that.
+    /// I1: after most voters have restarted, waits for the members on which a quorum may have been
+    /// forced.
+    ///
+    /// Suppose that the voters n1, n2 and n3 lose power, and an operator runs `force-quorum` on n4
+    /// at the disaster recovery site. Power then returns before the link between the sites does.
+    /// The three voters still form a majority and have no record of being declared lost, so they
+    /// would elect a second primary. They must wait until n4 responds or an operator requests a
+    /// failover.
     pub(super) fn exclude_recovery(&self) -> Result<(), ElectionBlocker> {
         let control = self.control;
         let voters = control.voters();
@@ -55,7 +64,8 @@ impl Election<'_> {
         let reports = || with_data.iter().filter_map(|node| self.alive.get(*node));
         let restarted = reports().filter(|report| !report.has_caught_up).count();
         let is_restart = restarted * 2 > with_data.len() || restarted == reports().count();
-        // A switchover may have been requested before the power failed.
+        // An operator's request overrides the wait, unless it is a switchover that may predate the
+        // power failure.
         let is_requested = match self.leaving() {
             Some(former) => self.alive.get(former).is_some_and(|report| report.has_caught_up),
             None => control.switchover.is_some(),
@@ -71,7 +81,7 @@ impl Election<'_> {
             return Err(ElectionBlocker::Untrusted(*node));
         }
         if !control.settings.wait_for_all {
-            // A zone without voters exists for a recovery, so it is awaited in any case.
+            // A zone without voters exists for disaster recovery, so always wait for it.
             let mut far = control.zones();
             far.retain(|_, all| {
                 all.iter().all(|it| !voters.contains(it) && !self.alive.contains(*it))
@@ -81,7 +91,8 @@ impl Election<'_> {
         if silent.is_empty() { Ok(()) } else { Err(ElectionBlocker::MayHaveRecovered(silent)) }
     }
 
-    /// A primary that restarts is back within seconds, whereas an unfit standby may never serve.
+    /// If every standby is unfit, gives the former primary time to come back. A restart takes
+    /// seconds, whereas an unfit standby may never be able to serve clients.
     pub(super) fn await_last_primary(&self) -> Result<(), ElectionBlocker> {
         let control = self.control;
         let is_away =
@@ -102,7 +113,8 @@ impl Election<'_> {
         if let Some(last) = self.restarting().filter(restarts)
             && self.now.since(self.electing_since) <= self.control.restart_limit()
         {
-            // It probably has the most WAL: in async mode, commits that no standby has.
+            // The restarting primary probably has the most WAL. In async mode, it may have commits
+            // that no standby received.
             return Err(ElectionBlocker::AwaitingReports([last].into()));
         }
         let has_successor = self.has_successor();
@@ -110,8 +122,8 @@ impl Election<'_> {
         let late: BTreeSet<NodeId> = self
             .control
             .candidates()
-            // While there is no successor, silent members count as late, too: a new Raft leader may
-            // not have heard from them yet.
+            // Until there is a successor, wait for unresponsive members as well, because a new Raft
+            // leader may not have received their reports yet.
             .filter(|node| self.alive.contains(*node) || !has_successor)
             .filter(|node| !self.positions.contains_key(node))
             .collect();
@@ -121,9 +133,15 @@ impl Election<'_> {
         Err(ElectionBlocker::AwaitingReports(late))
     }
 
-    /// L6: a disk that has lost only its last seconds looks like any other. So the election does
-    /// not rely on a member that has restarted and not caught up since, while other members may
-    /// still come. Returns those that did not come within `election_wait_ms`.
+    /// L6: avoids relying on a member that has restarted and not caught up since, as long as other
+    /// members may still report. Returns the members for which the wait timed out.
+    ///
+    /// Suppose that the primary n1 uses `ANY 1 (n2, n3)`, and only n2 has confirmed the latest
+    /// commit when all three hosts lose power. n2's disk cache drops that commit, which was too
+    /// recent to be in `known_wal`. n2 and n3 boot first, and their reports satisfy L5, yet neither
+    /// has the commit. The election therefore waits up to `election_wait_ms` for n1. Once n1 has
+    /// reported, there are two independent proofs, n1's report and the standbys' reports, and a
+    /// single faulty disk can invalidate only one of them.
     pub(super) fn gather(&self, primary: NodeId) -> Result<BTreeSet<NodeId>, ElectionBlocker> {
         let is_sound = |node: NodeId| {
             self.alive.get(node).is_some_and(|report| report.has_caught_up)
@@ -147,7 +165,7 @@ impl Election<'_> {
     fn why_awaited(&self, node: NodeId, primary: NodeId) -> Option<Awaited> {
         let control = self.control;
         if control.has_no_vote(node) && !control.is_in_sync_sets(node) {
-            // It has confirmed no commit.
+            // No commit depends on this member's confirmation.
             return None;
         }
         let Some(end) = self.positions.get(&node) else { return Some(Awaited::NotReported) };
@@ -159,10 +177,10 @@ impl Election<'_> {
     }
 
     pub(super) fn has_waited_enough_for(&self, node: NodeId) -> bool {
-        // Raft may have waited for the same member, and the two waits must not add up.
+        // Raft may already have waited for this member at startup. Do not wait a second time.
         let raft_has_waited = !self.alive.contains(node)
             && self.alive.reports().any(|report| report.awaited_voters.contains(&node));
-        // A member whose crash recovery advances is on its way, however long that takes.
+        // The timeout restarts whenever the member's crash recovery makes progress.
         let progressed =
             if self.rules.await_recovery() { self.recovering.get(&node) } else { None };
         let since = progressed.copied().unwrap_or_default().max(self.unpromoted_since);
