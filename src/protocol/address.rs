@@ -68,7 +68,7 @@ impl FromStr for Address {
         let (host, port) = text.rsplit_once(':').ok_or("has no port")?;
         let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
         let port = digits.then(|| port.parse().ok()).flatten().filter(|port| *port != 0);
-        let port = port.ok_or("has no port from 1 to 65535 after the last colon")?;
+        let port = port.ok_or("must end with a port from 1 to 65535")?;
         let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
             Some(host) => {
                 let ipv6 = host.parse::<IpAddr>().ok().filter(IpAddr::is_ipv6);

@@ -163,7 +163,7 @@ fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
     cluster.spawn(1, cluster.node("run", 1, &[&format!("tls.secret_file={secret}")]));
     within(LIMIT, "db1 runs", || cluster.status(1).is_some());
     cluster.start(&[2, 3]);
-    await_status(&cluster, 2, "db1 runs, but TLS with it fails");
+    await_status(&cluster, 2, "TLS connections to db1 are failing");
     await_status(&cluster, 1, "may be running a second primary");
     assert_eq!(cluster.status(2).expect("it answers").primary, None);
 }
@@ -173,7 +173,7 @@ fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
 fn with_wait_for_all_lost_members_elect_only_on_a_request() {
     let Some(mut cluster) = recovered("wait_for_all=true") else { return };
     cluster.start(&[2, 3]);
-    await_status(&cluster, 2, "there is no answer from db1");
+    await_status(&cluster, 2, "there is no response from db1");
     within(LIMIT, "the request ends the wait", || {
         drop(cluster.ask(2, "failover --to db2 --yes"));
         cluster.status(2).is_some_and(|status| status.primary.is_some())

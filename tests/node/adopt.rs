@@ -182,7 +182,7 @@ fn a_standby_that_lacks_commits_becomes_primary_only_if_the_loss_is_accepted() {
     let system_id = adopt(&cluster);
     start_node(&mut cluster, &system_id);
     within(LIMIT, "it says why it waits", || {
-        printed(&mut cluster.client(&[standby], "status")).contains("a copy with all commits")
+        printed(&mut cluster.client(&[standby], "status")).contains("has a complete copy")
     });
     assert!(cluster.stop(&[standby]));
     try_adopt(&cluster, &["--yes", "--accept-data-loss"]).expect("the loss is accepted");

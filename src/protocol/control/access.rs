@@ -87,7 +87,7 @@ pub enum Credential {
     #[display("token {_0}")]
     Token(String),
     /// The token configured locally on the node that received the request.
-    #[display("the token of api.token_file")]
+    #[display("the token in api.token_file")]
     TokenOfHost,
     /// A database role with permission to execute the SQL function that it called.
     #[display("database role {_0:?}")]
@@ -220,35 +220,44 @@ impl ControlState {
     pub(super) fn grant(&mut self, name: &str, grant: &Grant) -> Result<RequestOutcome, Refusal> {
         let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_');
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
-            return refuse("a name has only small letters, digits, dots, `-` and `_`");
+            return refuse(
+                "the name may contain only lowercase letters, digits, dots, hyphens and \
+                 underscores",
+            );
         }
         if parse_member_name(name).is_some() {
-            return refuse(format!("{name} is the name of a member, which has its rights as such"));
+            return refuse(format!(
+                "cannot grant a role to {name:?}, because members get their roles automatically"
+            ));
         }
         if name == ANONYMOUS && *grant != (Grant { role: AccessRole::Viewer, token_hash: None }) {
-            return refuse(format!("{ANONYMOUS} can have only the role viewer, and no token"));
+            return refuse(format!(
+                "{ANONYMOUS:?} can only be granted the viewer role, and cannot have a token"
+            ));
         }
         if let Some(hash) = &grant.token_hash {
             if hash.len() != 64 || !hash.bytes().all(|it| matches!(it, b'a'..=b'f' | b'0'..=b'9')) {
-                return refuse("the hash of a token is its SHA-256, in 64 hexadecimal digits");
+                return refuse("the token hash must be a SHA-256 digest of 64 hexadecimal digits");
             }
             if let Some(other) = self.token_named_by(hash).filter(|other| *other != name) {
-                return refuse(format!("this token has the name {other} already"));
+                return refuse(format!("this token is already registered as {other:?}"));
             }
         }
         if self.grants.len() >= GRANTS_MAX && !self.grants.contains_key(name) {
-            return refuse(format!("the cluster keeps at most {GRANTS_MAX} grants; revoke some"));
+            return refuse(format!(
+                "a cluster can have at most {GRANTS_MAX} grants; revoke one first"
+            ));
         }
         self.grants.insert(name.to_owned(), grant.clone());
-        Ok(RequestOutcome::Done(format!("{name} has the role {}", grant.role)))
+        Ok(RequestOutcome::Done(format!("granted the {} role to {name:?}", grant.role)))
     }
 
     pub(super) fn revoke(&mut self, name: &str) -> Result<RequestOutcome, Refusal> {
         match self.grants.remove(name) {
             Some(grant) => {
-                Ok(RequestOutcome::Done(format!("{name} has lost the role {}", grant.role)))
+                Ok(RequestOutcome::Done(format!("revoked the {} role from {name:?}", grant.role)))
             }
-            None => refuse("this name has no role; `pg_replica access list` shows the names"),
+            None => refuse("no role has been granted to this name; see `pg_replica access list`"),
         }
     }
 

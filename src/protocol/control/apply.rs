@@ -37,7 +37,7 @@ pub enum Applied {
     #[display("refused: {_0}")]
     Refused(Refusal),
     /// The request is a duplicate of an earlier one, which had this outcome.
-    #[display("received before, {_0}")]
+    #[display("duplicate request, {_0}")]
     Repeated(RequestOutcome),
 }
 
@@ -168,7 +168,7 @@ impl ControlState {
         waits_for_first_standby: bool,
     ) -> Result<(), Refusal> {
         if !self.cluster.is_empty() {
-            return refuse(format!("cluster {} has been bootstrapped already", self.cluster));
+            return refuse(format!("cluster {} has already been bootstrapped", self.cluster));
         }
         check_bootstrap(members, settings)?;
         cluster.clone_into(&mut self.cluster);
@@ -243,10 +243,10 @@ impl ControlState {
             return refuse(not_current(after, self.elected.epoch));
         }
         if let Some(present) = self.elected.primary {
-            return refuse(format!("{present} is the elected primary already"));
+            return refuse(format!("{present} is already the elected primary"));
         }
         if self.upgrade.is_some() {
-            return refuse("nobody is elected during an upgrade");
+            return refuse("cannot elect a primary during an upgrade");
         }
         if sync_version != self.sync.version {
             return Err(Refusal::SyncHasChanged);
@@ -263,7 +263,7 @@ impl ControlState {
         } else if *proof == FencingProof::StandbysDetached {
             // Detached standbys fence the former primary only if enough of them have reported, and
             // a forced election skips that check.
-            return refuse("a failover with data loss accepted has to wait for the lease");
+            return refuse("a failover that accepts data loss must wait for the lease to expire");
         }
         if forced || self.may_lose_commits(election) {
             self.last_lossy_epoch = epoch;
@@ -351,14 +351,14 @@ impl ControlState {
     ) -> Result<(), Refusal> {
         if sync.epoch != epoch {
             return refuse(format!(
-                "the synchronous standbys are those of epoch {}, not {}",
+                "the synchronous standbys belong to epoch {}, not {}",
                 sync.epoch.0, epoch.0
             ));
         }
         let allowed = self.least_confirmations(rules)..=self.confirmations();
         if !allowed.contains(&sync.confirmations) {
             return refuse(format!(
-                "commits have to wait for {} standbys, not {}",
+                "commits must wait for {} standbys, not {}",
                 self.confirmations(),
                 sync.confirmations
             ));
@@ -367,7 +367,9 @@ impl ControlState {
             return refuse(format!("{primary} is the primary and cannot be its own standby"));
         }
         if let Some(node) = sync.standbys.iter().find(|node| !self.is_candidate(**node)) {
-            return refuse(format!("{node} may not become primary, so no commit can rely on it"));
+            return refuse(format!(
+                "{node} cannot be a synchronous standby, because it is not eligible for promotion"
+            ));
         }
         if sync.standbys.len() < sync.confirmations as usize {
             return refuse("there are fewer synchronous standbys than required confirmations");
@@ -390,7 +392,8 @@ impl ControlState {
         };
         if self.system_id.is_some_and(|known| known != system_id) {
             return refuse(format!(
-                "its database has the system identifier {}, which is not that of this cluster",
+                "the promoted database has system identifier {}, which does not match the \
+                 cluster's",
                 system_id.0
             ));
         }
@@ -404,12 +407,13 @@ impl ControlState {
         // has not reached yet.
         if let Some(later) = history.iter().find(|earlier| earlier.epoch > epoch) {
             return refuse(format!(
-                "its history has timeline {} of epoch {}, which is later than epoch {}",
+                "the timeline history contains timeline {} of epoch {}, which is later than epoch \
+                 {}",
                 later.timeline.0, later.epoch.0, epoch.0
             ));
         }
         if self.timelines.contains_key(&epoch) {
-            return refuse(format!("the promotion in epoch {} is recorded already", epoch.0));
+            return refuse(format!("the promotion in epoch {} is already recorded", epoch.0));
         }
         let is_adopted = self.system_id.is_some() && !self.has_had_primary();
         // Other members may be missing part of an adopted database, so they have to catch up first.
@@ -457,7 +461,7 @@ impl ControlState {
             checked?;
         }
         if self.sync.target() == Some(target) {
-            return refuse("these are the synchronous standbys already");
+            return refuse("the synchronous standbys are unchanged");
         }
         if !rules.keep_old_sync_set_until_settled() {
             self.sync.configs.clear();
@@ -517,7 +521,7 @@ impl ControlState {
         position: WalPosition,
     ) -> Result<(), Refusal> {
         if epoch != self.elected.epoch || self.recorded_position >= Some(position) {
-            return refuse("a newer WAL position is recorded already");
+            return refuse("a newer WAL position is already recorded");
         }
         self.recorded_position = Some(position);
         Ok(())

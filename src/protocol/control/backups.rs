@@ -108,7 +108,7 @@ pub fn lost_backup_protection(
     } else if !next.contains_key("repository") {
         Some("this change removes backup.repository, which disables backups and WAL archiving")
     } else if present.contains_key("cipher_pass") && !next.contains_key("cipher_pass") {
-        Some("this change removes backup.cipher_pass, which disables the encryption of backups")
+        Some("this change removes backup.cipher_pass, which disables backup encryption")
     } else {
         None
     }

@@ -73,7 +73,7 @@ pub enum FencingProof {
     StandbysDetached,
     /// L4: every lease granted by a Raft leader has expired. Voters that have promised a longer
     /// lease delay the election until that lease has expired as well.
-    #[display("the lease of the former primary has expired")]
+    #[display("the former primary's lease has expired")]
     LeaseExpired,
     /// The former primary's node has reported that PostgreSQL is no longer running as a primary.
     #[display("the former primary has stopped")]
@@ -158,7 +158,7 @@ pub enum ClusterRequest {
     },
     /// Start the scheduled switchover. The Raft leader submits this request when the switchover is
     /// due.
-    #[display("begin the switchover that request {} scheduled", scheduled.0)]
+    #[display("start the switchover scheduled by request {}", scheduled.0)]
     BeginScheduledSwitchover {
         /// The request that scheduled the switchover.
         scheduled: CommandId,
@@ -172,7 +172,7 @@ pub enum ClusterRequest {
         change: MemberChange,
     },
     /// Grant a role to a certificate, a token or anonymous callers, replacing any previous role.
-    #[display("grant the role {} to {}", grant.role, name.escape_debug())]
+    #[display("grant the {} role to {name:?}", grant.role)]
     Grant {
         /// The certificate name, the token name, or `anonymous`.
         name: String,
@@ -180,7 +180,7 @@ pub enum ClusterRequest {
         grant: Grant,
     },
     /// Revoke a grant.
-    #[display("revoke the role of {}", name.escape_debug())]
+    #[display("revoke access from {name:?}")]
     Revoke {
         /// The name that the role was granted to.
         name: String,
@@ -191,7 +191,7 @@ pub enum ClusterRequest {
     #[display("cancel the upgrade")]
     CancelUpgrade,
     /// Raise the format level to that of the release that all members are running.
-    #[display("finish the update")]
+    #[display("finalize the release")]
     FinalizeRelease,
     /// Add a [`MemberRequest`] to the history. Such requests are sent directly to the member,
     /// because they must work without Raft.
@@ -205,7 +205,7 @@ pub enum ClusterRequest {
         outcome: RequestOutcome,
     },
     /// Record that the primary has created the cluster's stanza in the backup repository.
-    #[display("begin backups in stanza {stanza}")]
+    #[display("start backups in stanza {stanza}")]
     RecordStanza {
         /// The stanza's name.
         stanza: String,
@@ -338,7 +338,7 @@ pub enum Command {
     },
     /// Starts a change of synchronous standbys. Until the change is settled, an election must
     /// satisfy both the old and the new set.
-    #[display("commits of epoch {} are to wait for {}", epoch.0, awaited_standbys(target))]
+    #[display("commits in epoch {} will wait for {}", epoch.0, awaited_standbys(target))]
     ProposeSync {
         /// The epoch of the primary.
         epoch: Epoch,
@@ -402,7 +402,7 @@ pub enum Command {
         position: WalPosition,
     },
     /// Records how much WAL the members have on disk, so that lost writes can be detected (L6).
-    #[display("members have WAL: {}", wal_ends(known))]
+    #[display("WAL on disk: {}", wal_ends(known))]
     NoteKnownWal {
         /// The epoch of the primary that wrote the WAL.
         epoch: Epoch,
@@ -450,7 +450,7 @@ pub enum Command {
         by: Option<Author>,
     },
     /// Abandons a switchover or failover that has timed out.
-    #[display("request {} ended: {outcome}", id.0)]
+    #[display("request {} {outcome}", id.0)]
     EndSwitchover {
         /// The ID of the request.
         id: CommandId,
@@ -476,7 +476,7 @@ pub enum Command {
         standbys: BTreeSet<NodeId>,
     },
     /// Rolls back to the old version.
-    #[display("the upgrade is given up: {why}")]
+    #[display("upgrade aborted: {why}")]
     AbortUpgrade {
         /// The ID of the request.
         id: CommandId,
@@ -484,7 +484,7 @@ pub enum Command {
         why: Diagnostic,
     },
     /// Resolves the pending removal of a synchronous standby.
-    #[display("commits {} the member in order {}", need(*is_needed), id.0)]
+    #[display("commits {} the member named in request {}", need(*is_needed), id.0)]
     EndRemoval {
         /// The ID of the request.
         id: CommandId,
@@ -492,7 +492,7 @@ pub enum Command {
         is_needed: bool,
     },
     /// Resolves a pending `release finalize` request.
-    #[display("the update is {}", if release.is_ok() { "finished" } else { "not finished" })]
+    #[display("release {}", if release.is_ok() { "finalized" } else { "not finalized" })]
     EndFinalization {
         /// The ID of the request.
         id: CommandId,
@@ -540,15 +540,15 @@ pub(super) fn election_basis(
     not_gathered: &BTreeSet<NodeId>,
 ) -> String {
     if reports.is_empty() {
-        return "the cluster has had no primary yet".into();
+        return "this is the cluster's first primary".into();
     }
     let basis = format!("{proof}; WAL positions reported by {}", list(reports.keys()));
     if not_gathered.is_empty() {
         return basis;
     }
     format!(
-        "{basis}; election_wait_ms passed without {}, so if a disk lost its last writes in the restart, \
-         the last commits may be missing",
+        "{basis}; timed out waiting for {} (election_wait_ms), so recent commits may be missing if \
+         a disk lost writes during the restart",
         list(not_gathered)
     )
 }

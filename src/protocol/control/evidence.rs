@@ -52,12 +52,12 @@ impl fmt::Display for MissingEvidence {
                 write!(
                     f,
                     "the election needs WAL positions from {needed} of {} (synchronous standbys \
-                     of epoch {}) and has {have}",
+                     of epoch {}), but has {have}",
                     list(&config.standbys),
                     config.epoch.0
                 )?;
                 for node in went_back {
-                    write!(f, "; {node} does not count: its data directory is older than it was")?;
+                    write!(f, "; {node} is ignored because it has lost WAL that it once had")?;
                 }
                 let tagged = barred.first().map(|node| (*node, "failover"));
                 if let Some((node, tag)) = tagged.or(without_vote.map(|node| (node, "vote"))) {
@@ -68,13 +68,11 @@ impl fmt::Display for MissingEvidence {
                     );
                 }
                 f.write_str(
-                    "; start the missing members, or give up the commits that only they have with \
-                     `pg_replica failover --accept-data-loss`",
+                    "; start the missing members, or run `pg_replica failover --accept-data-loss` \
+                     to abandon any commits that only they have",
                 )
             }
-            Self::LeaseOrStop => {
-                f.write_str("the lease of the former primary may not have expired yet")
-            }
+            Self::LeaseOrStop => f.write_str("the former primary's lease may not have expired yet"),
         }
     }
 }

@@ -95,12 +95,12 @@ impl ControlState {
             member.tags.delay_seconds = 0;
         }
         next.join_order.sort_by_key(|node| self.members[node].kind == MemberKind::Witness);
-        let mut what = format!("{by} requested: recover without {}", list(lost));
+        let mut what = format!("{by} requested: force a quorum without {}", list(lost));
         if next.settings.mode == Mode::QuorumSync && next.joined_candidates().count() < 2 {
             next.settings.mode = Mode::Async;
             next.quorum_sync_after_copy = true;
             next.settings.version += 1;
-            what += "; the mode is async until a standby has a copy";
+            what += "; running in async mode until a standby has caught up";
         }
         let lost = lost.iter().map(ToString::to_string).collect();
         next.note(ClusterEvent::QuorumForced { lost, by: by.to_owned() }, what);
@@ -117,7 +117,9 @@ impl ControlState {
             self.record_outcome(switchover.id, RequestOutcome::Unknown(why));
         }
         if let Some(upgrade) = self.upgrade.take() {
-            let why = "a majority was declared lost, and the others keep the old version".into();
+            let why =
+                "a majority was declared lost, so the surviving members stay on the old version"
+                    .into();
             self.record_outcome(upgrade.id, RequestOutcome::Unknown(why));
         }
         // This fails harmlessly if the epoch has already ended.

@@ -145,11 +145,12 @@ impl ControlState {
     ) -> Result<RequestOutcome, Refusal> {
         if self.removed_members.contains(&node) {
             return refuse(format!(
-                "{node} was a member before and was removed; choose a number that was never used"
+                "{node} was removed from the cluster and its ID cannot be reused; choose a new \
+                 member ID"
             ));
         }
         if self.members.contains_key(&node) {
-            return refuse(format!("{node} is a member already"));
+            return refuse(format!("{node} is already a member"));
         }
         if member.kind == MemberKind::Data {
             check_postgres_address(node, member)?;
@@ -173,7 +174,7 @@ impl ControlState {
     pub(super) fn join(&mut self, epoch: Epoch, node: NodeId) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if !self.joining.remove(&node) {
-            return refuse(format!("{node} is not a new member that still has to catch up"));
+            return refuse(format!("{node} is not a new member waiting to catch up"));
         }
         let what = format!("{node} has caught up with the primary");
         self.note(ClusterEvent::MemberCaughtUp { member: node.to_string() }, what);
@@ -197,7 +198,7 @@ impl ControlState {
             self.settings.mode = Mode::QuorumSync;
             self.settings.version += 1;
             let version = self.settings.version;
-            let what = "mode changed to quorum-sync: a standby has a copy of the database";
+            let what = "mode changed to quorum-sync now that a standby has caught up";
             self.note(ClusterEvent::SettingsChanged { version }, what.into());
         }
     }
@@ -216,7 +217,7 @@ impl ControlState {
         let may_be_needed = !self.primary_is_promoted() && self.system_id.is_some() && has_data;
         if may_be_needed && rules.refuse_to_remove_last_primary() {
             return refuse(format!(
-                "the cluster has no primary, and the next one may need the WAL of {node}; try \
+                "the cluster has no primary, and the next primary may need WAL from {node}; try \
                  again after the failover, or run `pg_replica failover --accept-data-loss`"
             ));
         }
@@ -227,8 +228,8 @@ impl ControlState {
         let left = self.may_vote().iter().filter(|other| **other != node).count();
         if left < 3 && left.is_multiple_of(2) && !member.tags.no_vote {
             return refuse(format!(
-                "without {node} the cluster would have {left} voters and tolerate no failure; add \
-                 a replacement first"
+                "without {node} the cluster would have {left} voters and could not tolerate a \
+                 failure; add a replacement first"
             ));
         }
         let others = self.joined_candidates().filter(|other| *other != node).count();
@@ -263,14 +264,14 @@ impl ControlState {
         postgres: &str,
     ) -> Result<(), Refusal> {
         let Some(present) = self.members.get(&node).filter(|member| member.address == from) else {
-            return refuse(format!("the recorded address of {node} is not {from} any more"));
+            return refuse(format!("the recorded address of {node} is no longer {from}"));
         };
         let mut what = format!("{node} has moved from {from} to {}", reachable_address(address)?);
         let mut next = Member { address: address.to_owned(), ..present.clone() };
         if next.kind == MemberKind::Data {
             postgres.clone_into(&mut next.postgres);
             check_postgres_address(node, &next)?;
-            what = format!("{what}, with its PostgreSQL at {postgres}");
+            what = format!("{what}, with PostgreSQL at {postgres}");
         }
         self.members.insert(node, next);
         self.note(ClusterEvent::MemberChanged { member: node.to_string() }, what);
@@ -285,11 +286,11 @@ impl ControlState {
     ) -> Result<RequestOutcome, Refusal> {
         let present = self.members.get(&node).ok_or(Refusal::NotAMember(node))?;
         if present.kind == MemberKind::Witness && change.postgres.is_some() {
-            return refuse(format!("{node} is a witness and has no PostgreSQL"));
+            return refuse(format!("{node} is a witness and does not run PostgreSQL"));
         }
         if *change == MemberChange::default() {
             return refuse(format!(
-                "the request changes nothing; name an address or a tag of {node}"
+                "the request changes nothing; specify a new address or tag for {node}"
             ));
         }
         let mut next = present.clone();
@@ -322,8 +323,8 @@ impl ControlState {
         let tags = [("no_failover", change.no_failover), ("no_vote", change.no_vote)];
         if let Some((tag, _)) = tags.iter().find(|(_, it)| *it == Some(true) && others < needed) {
             return refuse(format!(
-                "{node} cannot get the tag {tag}: too few other members may become primary \
-                 ({others}; {mode} needs {needed})"
+                "cannot tag {node} as {tag}, because too few other members are eligible for \
+                 promotion (found {others}, {mode} mode needs {needed})"
             ));
         }
         self.members = members;
@@ -347,8 +348,8 @@ impl ControlState {
         self.require_no_switchover_to(node)?;
         if self.may_vote().len() == 3 {
             return refuse(format!(
-                "without the vote of {node} the cluster would have 2 voters and tolerate no \
-                 failure; give another member a vote first"
+                "without {node} as a voter, the cluster would have 2 voters and could not tolerate \
+                 a failure; make another member a voter first"
             ));
         }
         Ok(())
@@ -363,7 +364,7 @@ impl ControlState {
         let last = may_vote.last()?;
         Some(format!(
             "; {count} voters would tolerate no more failures than {}, so {last} does not vote \
-             until their number is odd",
+             until the total is odd again",
             count - 1
         ))
     }
@@ -378,13 +379,13 @@ pub fn check_bootstrap(
     // Four or six members are fine because, as in a running cluster, the last one does not vote.
     if members.values().filter(|member| !member.tags.no_vote).count() == 2 {
         return refuse(
-            "the cluster has 2 voters, which tolerate no failure; add a witness, or leave one \
+            "a cluster with 2 voters cannot tolerate a failure; add a witness, or leave one \
              member out",
         );
     }
     let candidates = members.values().filter(|member| member.is_candidate());
     match (candidates.count(), settings.mode) {
-        (0, _) => return refuse("no member may become primary"),
+        (0, _) => return refuse("no member is eligible to become primary"),
         (1, Mode::QuorumSync) if members.len() > 1 => return Err(Refusal::TooFewForQuorumSync),
         (_, Mode::Async | Mode::QuorumSync) => {}
     }
@@ -398,8 +399,8 @@ fn check_postgres_address(node: NodeId, member: &Member) -> Result<(), Refusal> 
     let is_remote = member.address.parse().is_ok_and(|node: Address| !node.is_loopback());
     if postgres.is_loopback() && is_remote {
         return refuse(format!(
-            "the other members cannot reach the PostgreSQL of {node} at {postgres}; use an address \
-             of its host"
+            "the other members cannot reach PostgreSQL on {node} at the loopback address \
+             {postgres}; use the host's network address"
         ));
     }
     Ok(())
@@ -408,7 +409,10 @@ fn check_postgres_address(node: NodeId, member: &Member) -> Result<(), Refusal> 
 fn reachable_address(text: &str) -> Result<Address, Refusal> {
     let address: Address = text.parse().map_err(|why| format!("the address {text:?} {why}"))?;
     if address.is_unspecified() {
-        return refuse(format!("nobody can connect to {address}; use an address of the host"));
+        return refuse(format!(
+            "other members cannot connect to the wildcard address {address}; use the host's \
+             network address"
+        ));
     }
     Ok(address)
 }
@@ -417,17 +421,19 @@ fn check_tags(node: NodeId, member: &Member) -> Result<(), Refusal> {
     let MemberTags { no_vote, delay_seconds, .. } = member.tags;
     if no_vote && member.kind == MemberKind::Witness {
         return refuse(format!(
-            "{node} is a witness, which does nothing but vote; remove it instead"
+            "cannot tag {node} as no_vote, because a witness exists only to vote; remove it instead"
         ));
     }
     if delay_seconds > 0 && !no_vote {
         return refuse(format!(
-            "{node} can have a delay only with the tag no_vote, or a failover might wait for it; \
-             change both in one command"
+            "{node} must be tagged no_vote while it has a replay delay, so that a failover never \
+             waits for it; change the tag and the delay in one command"
         ));
     }
     if delay_seconds > DELAY_SECONDS_MAX {
-        return refuse(format!("a delay can be at most {DELAY_SECONDS_MAX} seconds (24 days)"));
+        return refuse(format!(
+            "the replay delay must be at most {DELAY_SECONDS_MAX} seconds (24 days)"
+        ));
     }
     Ok(())
 }
@@ -442,11 +448,13 @@ fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
         if member.store_id == StoreId::default() {
             // I8: without a store ID, there would be no way to detect that a member has lost its
             // disk, and with it the record of its votes.
-            return refuse(format!("{node} has no store ID; start its node first"));
+            return refuse(format!(
+                "{node} has no store ID; start pg_replica on that member first"
+            ));
         }
         if let Some(other) = addresses.insert(&member.address, node) {
             return refuse(format!(
-                "{other} and {node} have the same node address, {}; give each member its own",
+                "{other} and {node} have the same peer address, {}; give each member its own",
                 member.address
             ));
         }

@@ -46,7 +46,7 @@ impl ControlState {
     ) -> Result<(), Refusal> {
         let member = self.require_current_epoch(epoch)?.to_string();
         if self.writes != Writes::Possible {
-            return Err("it is recorded already that clients cannot write".into());
+            return Err("the outage is already recorded".into());
         }
         let what = format!("clients cannot write on {member}: {why}");
         let is_stopping = self.upgrade.as_ref().is_some_and(|it| it.step == UpgradeStep::Stopping);
@@ -135,7 +135,7 @@ impl ControlState {
         let member = self.require_current_epoch(epoch)?.to_string();
         let overrun = self.overrun(at.0.saturating_sub(up_ms), absent);
         match std::mem::replace(&mut self.writes, Writes::Possible) {
-            Writes::Possible => return Err("it is recorded already that clients can write".into()),
+            Writes::Possible => return Err("no outage is in progress".into()),
             Writes::NotYet => {}
             Writes::Stopped { entry: outage, .. } => {
                 let what = format!("clients can write on {member}");

@@ -90,10 +90,10 @@ const COUNTS: [&str; 3] = ["max_connections", "max_replication_slots", "max_wal_
 
 /// Duration parameters, each with its allowed range in milliseconds and its error message.
 const DURATIONS: [(&str, RangeInclusive<u64>, &str); 4] = [
-    ("recovery_min_apply_delay", 0..=0, "must be 0, or every failover would wait for it"),
-    ("wal_receiver_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s, or streams would break"),
-    ("wal_sender_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s, or streams would break"),
-    ("wal_retrieve_retry_interval", 1..=5_000, "must be at most 5s, or failovers would be slow"),
+    ("recovery_min_apply_delay", 0..=0, "must be 0, because it would delay every failover"),
+    ("wal_receiver_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s to avoid disconnects"),
+    ("wal_sender_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s to avoid disconnects"),
+    ("wal_retrieve_retry_interval", 1..=5_000, "must be at most 5s to keep failovers fast"),
 ];
 
 /// Why a PostgreSQL parameter is rejected. The messages never quote a value that could be secret.

@@ -18,10 +18,10 @@ pub enum Refusal {
     #[display("{_0} is the primary; switch over to another member first")]
     IsPrimary(NodeId),
     /// There would be no standby left to confirm commits in `quorum-sync` mode.
-    #[display("quorum-sync needs two members that have the data and may become primary")]
+    #[display("quorum-sync needs two members that have the data and are eligible for promotion")]
     TooFewForQuorumSync,
     /// The request would remove the last possible primary.
-    #[display("no member that has the data and may become primary would be left")]
+    #[display("no remaining member would be able to become primary")]
     NoCandidateLeft,
     /// There is no switchover to cancel.
     #[display("no switchover is scheduled")]

@@ -85,7 +85,8 @@ impl ControlState {
     pub fn check_before_proposal(&self, command: &Command, rules: Rules) -> Result<(), Refusal> {
         if command.level() > self.needs.level && rules.use_level_only_after_finish() {
             return refuse(format!(
-                "{} lacks this feature; update all members, and run `pg_replica release finalize`",
+                "{} does not support this feature; update all members, then run `pg_replica \
+                 release finalize`",
                 self.needs
             ));
         }
@@ -115,9 +116,9 @@ impl ControlState {
         let outcome = match release {
             Ok(release) if release.level > self.needs.level => {
                 self.needs = release.clone();
-                RequestOutcome::Done(format!("the cluster needs {release} from now on"))
+                RequestOutcome::Done(format!("the cluster now requires {release}"))
             }
-            Ok(release) => RequestOutcome::Done(format!("all members run {release}")),
+            Ok(release) => RequestOutcome::Done(format!("all members are running {release}")),
             Err(why) => RequestOutcome::refused(why.clone()),
         };
         self.record_outcome(id, outcome);

@@ -50,8 +50,8 @@ impl ControlState {
         };
         let outcome = if is_needed {
             RequestOutcome::refused(format!(
-                "nothing was changed: {node} is still needed to confirm commits; repair or replace \
-                 the standbys that are down or far behind (see `pg_replica status`)"
+                "nothing was changed, because {node} is still needed to confirm commits; repair or \
+                 replace the standbys that are down or far behind (see `pg_replica status`)"
             ))
         } else {
             let request = known.request.clone();
@@ -65,7 +65,8 @@ impl ControlState {
     /// choose one of them.
     pub(super) fn refuse_pending_removals(&mut self) {
         while let Some((&RequestRecord { id, .. }, _)) = self.pending_removal() {
-            let why = "nothing was changed: a new primary is being elected; try again afterwards";
+            let why =
+                "nothing was changed, because a new primary is being elected; try again afterwards";
             self.record_outcome(id, RequestOutcome::refused(why));
         }
     }

@@ -45,8 +45,8 @@ impl ControlState {
         }
         if id.wall_ms().saturating_sub(self.latest_time(at).0) > ID_AHEAD_MAX_MS {
             return Applied::Refused(Refusal::from(format!(
-                "the request ID {} contains a time more than a year after {at}; correct the clock \
-                 of the client, or leave the ID out",
+                "the request ID {} contains a time more than a year after {at}; correct the \
+                 client's clock, or omit the ID",
                 id.0
             )));
         }
@@ -121,9 +121,8 @@ impl ControlState {
         let is_too_old = self.newest_expired_request_at(at) >= Some(id);
         (is_too_old || self.forgotten_requests.contains(&id)).then(|| {
             Applied::Repeated(RequestOutcome::Unknown(format!(
-                "request {} is older than all requests that the cluster remembers, and may have \
-                 been carried out; check `pg_replica status` and, if it is still needed, repeat it \
-                 with a new ID",
+                "request {} is too old to look up and may already have been executed; check \
+                 `pg_replica status`, and retry with a new ID if necessary",
                 id.0
             )))
         })
@@ -136,7 +135,7 @@ impl ControlState {
 
     fn set_paused(&mut self, paused: bool) -> Result<RequestOutcome, Refusal> {
         if self.settings.paused == paused {
-            let state = if paused { "paused already" } else { "not paused" };
+            let state = if paused { "already paused" } else { "not paused" };
             return refuse(format!("automatic failover is {state}"));
         }
         self.settings.paused = paused;
@@ -149,8 +148,8 @@ impl ControlState {
     pub(super) fn configure(&mut self, change: &SettingsChange) -> Result<RequestOutcome, Refusal> {
         if change.expected_version.is_some_and(|v| v != self.settings.version) {
             return refuse(format!(
-                "the settings were changed in the meantime and have version {} now; read them \
-                 again",
+                "the settings were changed concurrently and are now at version {}; read them again \
+                 and retry",
                 self.settings.version
             ));
         }
@@ -168,7 +167,7 @@ impl ControlState {
         let version = self.settings.version;
         let what = format!("settings changed to version {version}: {change}");
         self.note(ClusterEvent::SettingsChanged { version }, what);
-        Ok(RequestOutcome::Done(format!("the settings have version {version} now")))
+        Ok(RequestOutcome::Done(format!("the settings are now at version {version}")))
     }
 
     fn note_request(&mut self, record: &RequestRecord) {
@@ -181,7 +180,7 @@ impl ControlState {
             outcome: word.into(),
             message,
         };
-        let by = by.as_deref().unwrap_or("somebody");
+        let by = by.as_deref().unwrap_or("an unknown caller");
         let what = match outcome {
             RequestOutcome::Pending | RequestOutcome::Done(_) => {
                 format!("{by} requested: {request}")
@@ -197,7 +196,15 @@ impl ControlState {
         let Some(known) = self.requests.iter_mut().find(|known| known.id == id) else { return };
         let (word, message) = outcome.parts();
         let event = ClusterEvent::RequestEnded { id: id.0, outcome: word.into(), message };
-        let what = format!("the request \"{}\" has ended: {outcome}", known.request);
+        let what = match &outcome {
+            RequestOutcome::Done(result) if !result.is_empty() => {
+                format!("request ({}) finished: {result}", known.request)
+            }
+            RequestOutcome::Done(_)
+            | RequestOutcome::Pending
+            | RequestOutcome::Refused(_)
+            | RequestOutcome::Unknown(_) => format!("request ({}) {outcome}", known.request),
+        };
         known.outcome = outcome;
         self.note(event, what);
     }

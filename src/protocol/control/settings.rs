@@ -188,32 +188,33 @@ impl Timing {
         t.check_bounds()?;
         if t.heartbeat_ms * 3 > t.lease_ms {
             let why = format!(
-                "lease_ms is {} and heartbeat_ms is {}: a lease must be at least three heartbeats \
-                 long",
+                "lease_ms is {} and heartbeat_ms is {}, but a lease must be at least three \
+                 heartbeats long",
                 t.lease_ms, t.heartbeat_ms
             );
             return Err(TimingError { fields: vec!["lease_ms", "heartbeat_ms"], why });
         }
         if t.guard_margin_ms >= t.fence_margin_ms {
             let why = format!(
-                "guard_margin_ms is {} and fence_margin_ms is {}: guard_margin_ms must be smaller, \
-                 so that the node can stop PostgreSQL before the guard kills it",
+                "guard_margin_ms is {} and fence_margin_ms is {}, but guard_margin_ms must be \
+                 smaller so that pg_replica can stop PostgreSQL before the guard kills it",
                 t.guard_margin_ms, t.fence_margin_ms
             );
             return Err(TimingError { fields: vec!["guard_margin_ms", "fence_margin_ms"], why });
         }
         if t.fence_margin_ms + t.heartbeat_ms * 2 > t.lease_ms {
             let why = format!(
-                "lease_ms is {} and fence_margin_ms is {}: the lease must be at least \
-                 fence_margin_ms and two heartbeats long, or one lost heartbeat stops the primary",
+                "lease_ms is {} and fence_margin_ms is {}, but the lease must be at least \
+                 fence_margin_ms plus two heartbeats, or a single lost heartbeat would stop the \
+                 primary",
                 t.lease_ms, t.fence_margin_ms
             );
             return Err(TimingError { fields: vec!["lease_ms", "fence_margin_ms"], why });
         }
         if t.suspect_ms < t.heartbeat_ms * 2 {
             let why = format!(
-                "suspect_ms is {} and heartbeat_ms is {}: suspect_ms must be at least two \
-                 heartbeats, or one lost heartbeat looks like a failure",
+                "suspect_ms is {} and heartbeat_ms is {}, but suspect_ms must be at least two \
+                 heartbeats, or a single lost heartbeat would look like a failure",
                 t.suspect_ms, t.heartbeat_ms
             );
             return Err(TimingError { fields: vec!["suspect_ms", "heartbeat_ms"], why });
@@ -222,9 +223,9 @@ impl Timing {
         let least_ms = t.heartbeat_ms.saturating_add(ping_ms);
         if t.suspect_ms <= least_ms {
             let why = format!(
-                "suspect_ms is {} and heartbeat_ms is {}: suspect_ms must be more than {least_ms}, \
-                 because standbys check the primary every {ping_ms} ms and report the result one \
-                 heartbeat later",
+                "suspect_ms is {} and heartbeat_ms is {}, but suspect_ms must be more than \
+                 {least_ms}, because standbys check the primary every {ping_ms} ms and report the \
+                 result one heartbeat later",
                 t.suspect_ms, t.heartbeat_ms
             );
             return Err(TimingError { fields: vec!["suspect_ms", "heartbeat_ms"], why });
@@ -235,13 +236,13 @@ impl Timing {
     fn check_bounds(&self) -> Result<(), TimingError> {
         for (name, value) in self.durations() {
             if value == 0 || value > DURATION_MAX_MS {
-                let why = format!("{name} is {value}: it must be from 1 to {DURATION_MAX_MS}");
+                let why = format!("{name} is {value}, but must be from 1 to {DURATION_MAX_MS}");
                 return Err(TimingError { fields: vec![name], why });
             }
         }
         if self.heartbeat_ms > HEARTBEAT_MAX_MS {
             let why = format!(
-                "heartbeat_ms is {}: it must be at most {HEARTBEAT_MAX_MS}; to wait longer \
+                "heartbeat_ms is {}, but must be at most {HEARTBEAT_MAX_MS}; to wait longer \
                  before a failover, raise suspect_ms and lease_ms",
                 self.heartbeat_ms
             );
@@ -249,23 +250,23 @@ impl Timing {
         }
         if self.unresponsive_ms < UNRESPONSIVE_MIN_MS {
             let why = format!(
-                "unresponsive_ms is {}: it must be at least {UNRESPONSIVE_MIN_MS}, or one slow \
-                 login or sync causes a failover",
+                "unresponsive_ms is {}, but must be at least {UNRESPONSIVE_MIN_MS}, or a single \
+                 slow login or fsync could cause a failover",
                 self.unresponsive_ms
             );
             return Err(TimingError { fields: vec!["unresponsive_ms"], why });
         }
         if self.promote_ms < PROMOTE_MIN_MS {
             let why = format!(
-                "promote_ms is {}: it must be at least {PROMOTE_MIN_MS}, or every elected member \
-                 would be given up before its promotion",
+                "promote_ms is {}, but must be at least {PROMOTE_MIN_MS}, or every promotion would \
+                 time out",
                 self.promote_ms
             );
             return Err(TimingError { fields: vec!["promote_ms"], why });
         }
         if self.clock_rate_ppm > CLOCK_RATE_MAX_PPM {
             let why = format!(
-                "clock_rate_ppm is {}: it must be at most {CLOCK_RATE_MAX_PPM}",
+                "clock_rate_ppm is {}, but must be at most {CLOCK_RATE_MAX_PPM}",
                 self.clock_rate_ppm
             );
             return Err(TimingError { fields: vec!["clock_rate_ppm"], why });
@@ -347,7 +348,7 @@ impl Settings {
         next.max_lag_bytes = change.max_lag_bytes.unwrap_or(next.max_lag_bytes);
         change_parameters(&mut next.parameters, &change.parameters)?;
         next.hba = change.hba.clone().unwrap_or(next.hba);
-        next.hba.iter().try_for_each(|line| check_value("each rule of hba", line))?;
+        next.hba.iter().try_for_each(|line| check_value("each hba rule", line))?;
         next.backup.retain(|name, _| !change.backup.contains_key(name));
         next.backup.extend(change.backup.clone().into_iter().filter_map(|it| Some((it.0, it.1?))));
         let own_archive = Self::ARCHIVING.iter().find(|it| next.parameters.contains_key(**it));
@@ -414,7 +415,7 @@ impl fmt::Display for SettingsChange {
         } = self;
         let mut changes = Vec::new();
         changes.extend(mode.map(|mode| format!("mode {mode}")));
-        changes.extend(timing.as_ref().map(|t| format!("durations (lease_ms {})", t.lease_ms)));
+        changes.extend(timing.as_ref().map(|t| format!("timing (lease_ms {})", t.lease_ms)));
         changes.extend(max_lag_bytes.map(|bytes| format!("max_lag_bytes {bytes}")));
         changes.extend(wait_for_all.map(|waits| format!("wait_for_all {waits}")));
         changes.extend(hba.as_ref().map(|_| "hba set".to_owned()));
@@ -472,7 +473,7 @@ mod tests {
         for (index, (name, _)) in Timing::default().durations().enumerate() {
             for value in [0, DURATION_MAX_MS + 1, u64::MAX / 2, u64::MAX] {
                 let why = error(|timing| *timing.durations_mut()[index].1 = value);
-                assert!(why.starts_with(&format!("{name} is {value}: it must be")), "{why}");
+                assert!(why.starts_with(&format!("{name} is {value}, but must be")), "{why}");
             }
         }
         assert!(error(|t| t.clock_rate_ppm = u64::MAX).contains("clock_rate_ppm"));

@@ -123,15 +123,17 @@ impl ControlState {
         to: Option<NodeId>,
     ) -> Result<RequestOutcome, Refusal> {
         if !self.has_had_primary() {
-            return refuse("the cluster has had no primary yet; wait for the first one");
+            return refuse("the cluster is still bootstrapping; wait until it has a primary");
         }
         if let Some(other) = &self.switchover {
             return refuse(format!(
-                "another request is in progress: {other}; wait until it has ended"
+                "another request is in progress: {other}; wait for it to finish"
             ));
         }
         if kind == SwitchoverKind::Planned && self.has_no_primary() {
-            return refuse("the cluster has no primary to switch over from; use a failover");
+            return refuse(
+                "the cluster has no primary to switch over from; use `pg_replica failover` instead",
+            );
         }
         if let Some(to) = to {
             self.check_candidate(to)?;
@@ -151,7 +153,7 @@ impl ControlState {
             self.check_candidate(to)?;
         }
         self.scheduled_switchover = Some(scheduled);
-        Ok(RequestOutcome::Done(format!("the switchover begins {scheduled}")))
+        Ok(RequestOutcome::Done(format!("scheduled a switchover {scheduled}")))
     }
 
     pub(super) fn cancel_switchover(
@@ -173,7 +175,7 @@ impl ControlState {
         scheduled: CommandId,
     ) -> Result<RequestOutcome, Refusal> {
         let Some(due) = self.scheduled_switchover.take_if(|known| known.id == scheduled) else {
-            return refuse("this switchover was cancelled, or has begun already");
+            return refuse("this switchover was cancelled or has already started");
         };
         match (due.from, self.elected.primary) {
             (Some(from), Some(primary)) if from != primary => {
@@ -187,16 +189,16 @@ impl ControlState {
         match self.members.get(&node) {
             None => Err(Refusal::NotAMember(node)),
             Some(_) if self.elected.primary == Some(node) => {
-                refuse(format!("{node} is the primary already"))
+                refuse(format!("{node} is already the primary"))
             }
             Some(member) if member.kind == MemberKind::Witness => {
                 refuse(format!("{node} is a witness and has no data, so it cannot become primary"))
             }
             Some(member) if member.tags.no_vote => refuse(format!(
-                "{node} has the tag no_vote; remove the tag before you make it primary"
+                "{node} is tagged no_vote; remove the tag before promoting this member"
             )),
             Some(member) if member.no_failover => refuse(format!(
-                "{node} has the tag no_failover; remove the tag before you make it primary"
+                "{node} is tagged no_failover; remove the tag before promoting this member"
             )),
             Some(_) => Ok(()),
         }
@@ -251,7 +253,7 @@ impl ControlState {
             None if switchover.former == Some(primary) => RequestOutcome::refused(format!(
                 "{primary} became primary again, because no other member could take over"
             )),
-            Some(_) | None => RequestOutcome::Done(format!("{primary} is primary")),
+            Some(_) | None => RequestOutcome::Done(format!("{primary} is now the primary")),
         };
         self.record_outcome(switchover.id, outcome);
     }
@@ -269,8 +271,8 @@ impl ControlState {
         };
         let outcome = match outcome {
             RequestOutcome::Refused(why) if switchover.begun => RequestOutcome::Unknown(format!(
-                "the former primary has stepped down, and no other member is primary yet: {why}; \
-                 the election continues, see `pg_replica status`"
+                "the former primary has stepped down, but the election is still in progress \
+                 ({why}); check `pg_replica status`"
             )),
             RequestOutcome::Refused(_)
             | RequestOutcome::Pending
@@ -285,7 +287,9 @@ impl ControlState {
         if let Some(switchover) = &self.switchover
             && switchover.to == Some(node)
         {
-            return refuse(format!("{node} is to become primary: {switchover} is in progress"));
+            return refuse(format!(
+                "{node} is about to become primary, because a {switchover} is in progress"
+            ));
         }
         Ok(())
     }

@@ -55,19 +55,19 @@ pub struct UpgradePlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum UpgradeStep {
     /// The members run the pre-upgrade checks while the primary keeps accepting writes.
-    #[display("step 1 of 4: every member checks the new version")]
+    #[display("step 1 of 4: checking the new version on every member")]
     Checking,
     /// The primary shuts down cleanly, as in a switchover.
-    #[display("step 2 of 4: the primary writes a checkpoint and shuts down")]
+    #[display("step 2 of 4: checkpointing and shutting down the primary")]
     Stopping,
     /// The epoch has ended, and the former primary is running `pg_upgrade`.
-    #[display("step 3 of 4: pg_upgrade runs")]
+    #[display("step 3 of 4: running pg_upgrade")]
     Converting {
         /// Where the old version's WAL ends.
         old_end: WalPosition,
     },
     /// The former primary is running the new version as a standby.
-    #[display("step 4 of 4: the standbys fetch the new catalogs")]
+    #[display("step 4 of 4: copying the new catalogs to the standbys")]
     Relinking {
         /// The upgraded database's system identifier.
         system_id: SystemId,
@@ -124,7 +124,7 @@ pub enum FormerArchive {
     /// The change removes the command, which exposes whatever is set in each host's own
     /// configuration files.
     #[display(
-        "this change removes the archive_command that the upgrade has set, so the members would \
+        "this change removes the archive_command set by the upgrade, so the members would \
          use the one in their own configuration, which may write to the old version's archive"
     )]
     PossiblyRestored,
@@ -181,22 +181,29 @@ impl ControlState {
             return refuse(format!("the target must be PostgreSQL {OLDEST_TARGET} or newer"));
         }
         if !(1..=PAUSE_MAX_S).contains(&plan.max_pause_seconds) {
-            return refuse(format!("the longest pause must be from 1 to {PAUSE_MAX_S} seconds"));
+            return refuse(format!("the maximum pause must be from 1 to {PAUSE_MAX_S} seconds"));
         }
         if !self.primary_is_promoted() || self.requests.iter().any(|it| !it.has_ended()) {
-            return refuse("the primary or the members are changing; try again afterwards");
+            return refuse(
+                "an election or another request is in progress; try again when it has finished",
+            );
         }
         if let Some(node) = self.joining.first() {
-            return refuse(format!("{node} is still joining; try again when it streams"));
+            return refuse(format!("{node} is still joining; try again when it has caught up"));
         }
         let is_standby = |node: &NodeId| Some(*node) != self.elected.primary;
         if let Some(keep) = plan.keep {
             if !is_standby(&keep) || !self.keeps_data(keep) || self.is_delayed(keep) {
-                return refuse(format!("--keep needs a standby without a delay, not {keep}"));
+                return refuse(format!(
+                    "cannot use {keep} for --keep, which requires a standby without a replay delay"
+                ));
             }
             let others = self.candidates().filter(|it| is_standby(it) && *it != keep).count();
             if others < self.standbys_for_upgrade() {
-                return refuse(format!("the new version needs {keep}; add a standby for --keep"));
+                return refuse(format!(
+                    "cannot keep {keep} on the old version, because too few standbys would be \
+                     upgraded; add another standby to use --keep"
+                ));
             }
         }
         plan.settings_change().map(|change| self.settings.after(&change)).transpose()?;
@@ -235,7 +242,7 @@ impl ControlState {
                 self.elected.shut_down_at = Some(old_end);
                 self.recorded_position = Some(old_end);
             }
-            _ => return refuse("the upgrade is at another step"),
+            _ => return refuse("the upgrade is not at the expected step"),
         }
         self.upgrade = Some(Upgrade { step, ..upgrade });
         Ok(())
@@ -251,7 +258,7 @@ impl ControlState {
         let (UpgradeStep::Relinking { system_id, new_end }, Some(former)) =
             (step, self.version_to_replace())
         else {
-            return refuse("the upgrade is at another step");
+            return refuse("the upgrade is not at the expected step");
         };
         // Old and new WAL must not share an archive.
         if let Some(change) = plan.settings_change() {
@@ -275,7 +282,7 @@ impl ControlState {
         self.sync.configs = vec![SyncStandbys { epoch, confirmations, standbys }];
         self.sync.version += 1;
         self.end_upgrade(RequestOutcome::Done(format!(
-            "the cluster has PostgreSQL {} now",
+            "the cluster was upgraded to PostgreSQL {}",
             plan.to
         )));
         Ok(())
@@ -294,13 +301,18 @@ impl ControlState {
 
     /// Rolls back to the old version, if an upgrade is in progress.
     pub(super) fn abort_upgrade(&mut self, why: &Diagnostic) {
-        self.end_upgrade(RequestOutcome::refused(diagnostic!("the old version stays: {}", why)));
+        self.end_upgrade(RequestOutcome::refused(diagnostic!(
+            "the cluster remains on the old version: {}",
+            why
+        )));
     }
 
     pub(super) fn cancel_upgrade(&mut self) -> Result<RequestOutcome, Refusal> {
         self.upgrade.as_ref().ok_or("no upgrade is in progress")?;
-        self.abort_upgrade(&"an operator has cancelled the upgrade".into());
-        Ok(RequestOutcome::Done("the upgrade is cancelled, and the old version stays".into()))
+        self.abort_upgrade(&"an operator cancelled the upgrade".into());
+        Ok(RequestOutcome::Done(
+            "the upgrade was cancelled, and the cluster remains on the old version".into(),
+        ))
     }
 
     fn end_upgrade(&mut self, outcome: RequestOutcome) {

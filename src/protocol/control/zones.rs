@@ -69,7 +69,7 @@ impl ControlState {
     pub(super) fn note_zone(&mut self, node: NodeId, zone: Option<&str>) -> Result<(), Refusal> {
         zone.map_or(Ok(()), check_zone)?;
         let member = self.members.get_mut(&node).filter(|it| it.zone.as_deref() != zone);
-        member.ok_or("this zone is recorded already")?.zone = zone.map(str::to_owned);
+        member.ok_or("this zone is already recorded")?.zone = zone.map(str::to_owned);
         let event = ClusterEvent::MemberChanged { member: node.to_string() };
         self.note(event, zone_sentence(node, zone));
         Ok(())
@@ -83,7 +83,9 @@ impl ControlState {
     ) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if let Some(via) = cascades.values().find(|via| cascades.contains_key(via)) {
-            return refuse(format!("{via} cannot both cascade and follow a standby"));
+            return refuse(format!(
+                "{via} cannot be a cascading standby while it streams from another standby"
+            ));
         }
         self.cascades.clone_from(cascades);
         Ok(())
@@ -91,7 +93,10 @@ impl ControlState {
 }
 
 pub(super) fn zone_sentence(node: NodeId, zone: Option<&str>) -> String {
-    zone.map_or_else(|| format!("{node} is in no zone"), |it| format!("{node} is in zone {it}"))
+    zone.map_or_else(
+        || format!("{node} is not in any zone"),
+        |it| format!("{node} is in zone {it:?}"),
+    )
 }
 
 pub(super) fn cascades_sentence(cascades: &BTreeMap<NodeId, NodeId>) -> String {

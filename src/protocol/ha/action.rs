@@ -258,7 +258,7 @@ impl fmt::Display for Operation {
             Self::Promote(_) => f.write_str("promoting PostgreSQL"),
             Self::Follow(upstream) => write!(f, "connecting PostgreSQL to {}", upstream.node),
             Self::Detach => f.write_str("stopping the WAL receiver"),
-            Self::ReleaseReplay => f.write_str("removing what holds up the replay"),
+            Self::ReleaseReplay => f.write_str("unblocking WAL replay"),
             Self::SetSyncStandbys(sync) => {
                 write!(f, "changing the synchronous standbys to {sync}")
             }
@@ -266,7 +266,7 @@ impl fmt::Display for Operation {
             Self::AcceptClients => f.write_str("opening PostgreSQL to clients"),
             Self::SetParameters(_) => f.write_str("setting PostgreSQL parameters"),
             Self::Upgrade(work) => work.fmt(f),
-            Self::Purge => f.write_str("deleting what was retained"),
+            Self::Purge => f.write_str("deleting retained data"),
             Self::Stop(StopMode::Fast) => f.write_str("shutting down PostgreSQL"),
             Self::Stop(StopMode::Immediate) => f.write_str("stopping PostgreSQL immediately"),
         }

@@ -265,8 +265,8 @@ impl fmt::Display for Event {
                 Some(leader) => write!(f, "raft: {leader} leads term {}", raft.term.0),
                 None => write!(f, "raft: no leader in term {}", raft.term.0),
             },
-            Self::Standing(Standing::Member) => f.write_str("counts as the member"),
-            Self::Standing(_) => f.write_str("does not count as the member"),
+            Self::Standing(Standing::Member) => f.write_str("member identity confirmed"),
+            Self::Standing(_) => f.write_str("member identity not confirmed"),
             Self::LeadershipReady { term } => write!(f, "raft: ready to lead term {}", term.0),
             Self::Observed { outcome: Outcome::Done(seen), .. } => {
                 write!(f, "observed {} ({})", seen.side, seen.process)?;
@@ -292,14 +292,14 @@ impl fmt::Display for Event {
                 write!(f, "guard has the lease of epoch {} until {}", lease.epoch.0, lease.until)
             }
             Self::GuardArmed { lease, ok: false, .. } => {
-                write!(f, "guard did not take the lease of epoch {}", lease.epoch.0)
+                write!(f, "guard did not accept the lease of epoch {}", lease.epoch.0)
             }
             Self::Heartbeat { report, ask, .. } => match ask {
-                Ask::Nothing => write!(f, "report of {report}"),
+                Ask::Nothing => write!(f, "report from {report}"),
                 Ask::Renewal(epoch) => {
-                    write!(f, "report of {report}, asks to renew its lease of epoch {}", epoch.0)
+                    write!(f, "report from {report}, asks to renew its lease of epoch {}", epoch.0)
                 }
-                Ask::IsCurrent => write!(f, "report of {report}, asks for the current version"),
+                Ask::IsCurrent => write!(f, "report from {report}, asks for the current version"),
             },
             Self::HeartbeatAnswered { to, answer: Some(answer), .. } => write!(f, "{to} {answer}"),
             Self::HeartbeatAnswered { to, answer: None, .. } => write!(f, "{to} did not answer"),

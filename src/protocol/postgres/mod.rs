@@ -131,7 +131,7 @@ impl Process {
             Self::Down { .. } => Some("PostgreSQL is down"),
             Self::Starting => Some("PostgreSQL is starting or recovering"),
             Self::Stopping => Some("PostgreSQL is shutting down"),
-            Self::Hung => Some("PostgreSQL does not respond"),
+            Self::Hung => Some("PostgreSQL is not responding"),
         }
     }
 }
@@ -313,7 +313,7 @@ pub struct RewindReport {
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Check {
     /// Write and sync a small file on the volumes that hold the data, the WAL and the node's state.
-    #[display("write to the disk of PostgreSQL")]
+    #[display("write to PostgreSQL's disk")]
     Disk,
     /// Open a new session on the local server.
     #[display("log in to its own PostgreSQL")]
@@ -404,10 +404,10 @@ pub enum ReplayHold {
     #[display("replay is paused")]
     Paused,
     /// `recovery_min_apply_delay` is set.
-    #[display("recovery_min_apply_delay delays the replay")]
+    #[display("replay is delayed by recovery_min_apply_delay")]
     Delayed,
     /// A running query conflicts with recovery.
-    #[display("replay waits for a query")]
+    #[display("replay is blocked by a query")]
     Query,
 }
 

@@ -211,7 +211,7 @@ fn disabling_backups_or_their_encryption_needs_a_confirmation_and_shows_in_statu
     let repository = cluster.directory.path("shared");
     let text = format!("mode = 'quorum-sync'\nbackup.repository = '{repository}'\n");
     let apply = format!("config apply {}", cluster.directory.write("settings.toml", &text));
-    assert_contains(&cluster.try_admin(&apply).unwrap_err(), "disables the encryption");
+    assert_contains(&cluster.try_admin(&apply).unwrap_err(), "disables backup encryption");
     let disable = "config set backup.repository=";
     assert_contains(&cluster.try_admin(disable).unwrap_err(), "disables backups");
     assert!(await_window(&cluster).is_encrypted);

@@ -120,5 +120,5 @@ fn a_switchover_to_the_primary_is_not_scheduled() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
     let schedule =
         ClusterRequest::ScheduleSwitchover { at: UnixTime(9), from: None, to: Some(NodeId(1)) };
-    assert_refused(&mut control, &request(1, schedule), "n1 is the primary already");
+    assert_refused(&mut control, &request(1, schedule), "n1 is already the primary");
 }

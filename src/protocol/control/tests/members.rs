@@ -76,13 +76,13 @@ fn a_member_with_data_cannot_be_removed_while_there_is_no_primary() {
     promote(&mut control);
     assert_done(&mut control, &add(1, 6));
     end_epoch(&mut control, EndReason::Silent);
-    assert_refused(&mut control, &remove(2, 1), "the next one may need the WAL of n1");
-    assert_refused(&mut control, &remove(3, 3), "the next one may need the WAL of n3");
+    assert_refused(&mut control, &remove(2, 1), "the next primary may need WAL from n1");
+    assert_refused(&mut control, &remove(3, 3), "the next primary may need WAL from n3");
     // n4 is a witness, and n6 has not caught up yet.
     assert_done(&mut control, &remove(4, 4));
     assert_done(&mut control, &remove(5, 6));
     elect(&mut control, 2);
-    assert_refused(&mut control, &remove(6, 1), "the next one may need the WAL of n1");
+    assert_refused(&mut control, &remove(6, 1), "the next primary may need WAL from n1");
     promote(&mut control);
     assert_done(&mut control, &remove(7, 1));
 }
@@ -135,7 +135,7 @@ fn a_member_needs_a_store_id_and_addresses_of_its_own() {
     let same_server = Member { postgres: "pg2:5432".into(), ..member(4) };
     assert_refused(&mut control, &add(2, 4, same_server.clone()), "the same PostgreSQL address");
     let same_node = Member { address: "n2".into(), ..member(4) };
-    assert_refused(&mut control, &add(3, 4, same_node), "the same node address");
+    assert_refused(&mut control, &add(3, 4, same_node), "the same peer address");
     let witness_there = Member { kind: MemberKind::Witness, ..same_server };
     assert_done(&mut control, &add(4, 4, witness_there));
 
@@ -165,7 +165,7 @@ fn a_members_addresses_and_tags_are_changed_together_or_not_at_all() {
     let member = control.members[&NodeId(2)].clone();
     assert_eq!((&*member.address, &*member.postgres), ("10.0.0.2:7400", "10.0.0.2:5432"));
     assert!(member.tags.no_sync && !member.tags.no_load_balance && !member.no_failover);
-    assert_refused(&mut control, &change(2, 3, moved), "have the same node address");
+    assert_refused(&mut control, &change(2, 3, moved), "have the same peer address");
     let tagged = |address: &str, no_failover| MemberChange {
         address: Some(address.into()),
         no_failover: Some(no_failover),
@@ -191,7 +191,7 @@ fn a_name_belongs_to_one_member_and_stays_known_after_its_removal() {
         request(id, ClusterRequest::ChangeMember { node: NodeId(node), change })
     };
     assert_done(&mut control, &name(1, 3, "db3"));
-    assert_refused(&mut control, &name(2, 2, "db3"), "called db3 already");
+    assert_refused(&mut control, &name(2, 2, "db3"), "named db3 already exists");
     assert_refused(&mut control, &name(3, 2, "n3"), "looks like a member ID");
     assert_refused(&mut control, &name(4, 2, "a\"b"), "not a valid member name");
     assert_done(&mut control, &add(5, 4));
@@ -216,7 +216,7 @@ fn members_that_have_swapped_their_addresses_are_recorded_one_after_the_other() 
     };
     assert_done(&mut control, &moved(1, 2));
     assert_done(&mut control, &moved(2, 1));
-    assert_refused(&mut control, &moved(1, 9), "not h1:7400 any more");
+    assert_refused(&mut control, &moved(1, 9), "no longer h1:7400");
     let servers: Vec<&str> = control.members.values().map(|member| &*member.postgres).collect();
     assert_eq!(servers, ["h2:5432", "h1:5432", "h3:5432"]);
 }

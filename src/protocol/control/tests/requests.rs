@@ -183,7 +183,7 @@ fn a_scheduled_switchover_begins_once() {
     assert_done(&mut control, &schedule(1, Some(1), 2));
     assert_eq!(control.switchover, None);
     assert_done(&mut control, &begin(2, 1));
-    assert_refused(&mut control, &begin(3, 1), "has begun already");
+    assert_refused(&mut control, &begin(3, 1), "has already started");
     end_epoch(&mut control, EndReason::Operator);
     elect(&mut control, 2);
     promote(&mut control);

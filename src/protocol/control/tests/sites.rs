@@ -41,9 +41,9 @@ fn the_voters_stay_odd_in_number_and_at_least_three() {
 #[test]
 fn only_a_member_without_a_vote_has_a_delay() {
     let mut control = cluster_with_primary(&[1, 2, 3, 4, 5], Mode::Async);
-    assert_refused(&mut control, &tag(1, 5, None, Some(60)), "only with the tag no_vote");
+    assert_refused(&mut control, &tag(1, 5, None, Some(60)), "must be tagged no_vote");
     assert_done(&mut control, &tag(2, 5, Some(true), Some(60)));
-    assert_refused(&mut control, &tag(3, 5, Some(false), None), "only with the tag no_vote");
+    assert_refused(&mut control, &tag(3, 5, Some(false), None), "must be tagged no_vote");
     let delay = |node| control.parameters_of(NodeId(node)).get("recovery_min_apply_delay").cloned();
     assert_eq!([delay(4), delay(5)], [None, Some("60s".into())]);
 }

@@ -157,7 +157,7 @@ pub(super) fn cannot_report(report: &Report) -> Option<&'static str> {
     if !report.has_data() {
         return Some("its data directory is empty; it needs a base backup");
     }
-    let unknown = "it does not know yet where its WAL ends";
+    let unknown = "its WAL position is not known yet";
     report.process.why_not_up().or(report.position.is_none().then_some(unknown))
 }
 
@@ -188,13 +188,15 @@ fn backlog_bytes(report: &Report) -> u64 {
 
 pub(super) fn too_much_to_replay(report: &Report) -> Option<Finding> {
     if report.is_replay_stalled {
-        return Some(HealthCode::ReplayStalled.on(report.node, "its replay makes no progress"));
+        return Some(
+            HealthCode::ReplayStalled.on(report.node, "WAL replay is not making progress"),
+        );
     }
     let time = replay_time(report);
     (time > DELAY_MAX).then(|| {
         let hold = report.replay_hold.map(|hold| format!(" ({hold})")).unwrap_or_default();
         let detail = format!(
-            "it has {} MB of WAL to replay first, which takes about {} s{hold}",
+            "it has {} MB of WAL to replay first, which would take about {} s{hold}",
             backlog_bytes(report) >> 20,
             time.as_secs()
         );

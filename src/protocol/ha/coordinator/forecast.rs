@@ -85,7 +85,7 @@ impl<'a> Forecaster<'a> {
             let report = self.alive.get(node);
             let own = match report {
                 Some(report) => self.blockers_of(report),
-                None => vec![HealthCode::MemberDown.on(node, "it does not answer")],
+                None => vec![HealthCode::MemberDown.on(node, "it is not responding")],
             };
             match report {
                 Some(report) if own.is_empty() => ready.push(report),
@@ -102,7 +102,7 @@ impl<'a> Forecaster<'a> {
             return Forecast::Blockers(blockers);
         }
         if let Some(why) = self.too_few_of(raft_voters) {
-            let why = format!("{why}; the change of the members is not complete");
+            let why = format!("{why}; a membership change is still in progress");
             return Forecast::Blockers(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
         }
         let timing = &self.control.settings.timing;
@@ -135,7 +135,10 @@ impl<'a> Forecaster<'a> {
         let needed = self.control.confirmations_with(left, Rules::ALL_KEPT) as usize;
         let (time, lag, node) = others.into_iter().take(needed).max()?;
         let lag_mb = lag.div_ceil(1 << 20);
-        Some((time, format!("{node} has to receive {lag_mb} MB of WAL before it confirms commits")))
+        Some((
+            time,
+            format!("{node} has to receive {lag_mb} MB of WAL before it can confirm commits"),
+        ))
     }
 
     /// Prefers the primary's view, which samples all standbys at the same instant. The standbys'
@@ -225,10 +228,10 @@ impl<'a> Forecaster<'a> {
             // Suggest a new member only if there are too few in total. A standby that is merely not
             // ready has its own finding, and usually recovers on its own.
             let lacks_members = self.standbys().count() <= confirmations;
-            let advice = if lacks_members { "; add a member that holds data" } else { "" };
+            let advice = if lacks_members { "; add another data member" } else { "" };
             return Some(format!(
                 "quorum-sync mode needs {} standbys, one to promote and {confirmations} to confirm \
-                 its commits, and has {ready}{advice}",
+                 its commits, but has only {ready}{advice}",
                 confirmations + 1
             ));
         }
@@ -243,8 +246,8 @@ impl<'a> Forecaster<'a> {
         Some(match (blocker, restarted) {
             (ElectionBlocker::Evidence(missing), _) => missing.to_string(),
             (ElectionBlocker::Gathering(_), Some(Report { node, .. })) => format!(
-                "{node} has restarted and not caught up yet, so the election would wait election_wait_ms \
-                 for the primary's host"
+                "{node} has restarted and not caught up yet, so the election would wait \
+                 election_wait_ms for the primary's host"
             ),
             (other, _) => other.to_string(),
         })
@@ -360,7 +363,7 @@ impl<'a> Forecaster<'a> {
         let has_primary =
             self.is_primary(node) || rest.alive.reports().any(Report::runs_as_primary);
         if !has_primary || control.writes != Writes::Possible || control.switchover.is_some() {
-            return Some("the primary is changing, or does not accept writes".into());
+            return Some("the primary is changing or is not accepting writes".into());
         }
         let is_ready = |standby: NodeId| {
             // The Raft leader removes a standby from the synchronous set when it stops confirming
@@ -381,7 +384,7 @@ impl<'a> Forecaster<'a> {
         let ready = self.standbys().filter(|it| is_ready(*it)).count();
         (ready < needed).then(|| {
             let why = absent(&mut self.standbys(), &is_ready);
-            format!("writes need {needed} of the other standbys, and {ready} are ready{why}")
+            format!("too few other standbys are ready ({ready} of the {needed} required){why}")
         })
     }
 
@@ -416,7 +419,7 @@ impl<'a> Forecaster<'a> {
         let is_writing = primary.receive_speed.is_some_and(|speed| speed > 0);
         let is_shut_out = !is_writing && !self.alive.no_login_for(primary.node).is_zero();
         is_shut_out.then(|| {
-            self.why_unresponsive(primary.node).unwrap_or("logins fail".into()).to_string()
+            self.why_unresponsive(primary.node).unwrap_or("logins are failing".into()).to_string()
         })
     }
 
@@ -431,8 +434,8 @@ impl<'a> Forecaster<'a> {
         let (newest, own) = (self.control.last_timeline()?.origin, report.origin?);
         (own != newest).then(|| {
             format!(
-                "its data is on timeline {} of epoch {}, and the primary's on timeline {} of epoch \
-                 {}; it has to follow, rewind or take a base backup",
+                "its data is on timeline {} of epoch {}, but the primary is on timeline {} of \
+                 epoch {}; it must first catch up, rewind or take a base backup",
                 own.timeline.0, own.epoch.0, newest.timeline.0, newest.epoch.0
             )
         })
@@ -444,7 +447,7 @@ impl<'a> Forecaster<'a> {
         let primary = self.alive.get(self.control.elected.primary?)?;
         let is_attached = primary.attached_standbys.iter().any(|it| it.node == report.node);
         (primary.process == Process::Up && !is_attached && report.receiver.is_none())
-            .then(|| format!("it does not stream from {}", primary.node))
+            .then(|| format!("it is not streaming from {}", primary.node))
     }
 
     fn too_far_behind(&self, report: &Report) -> Option<String> {

@@ -101,25 +101,25 @@ pub(super) struct Outage {
 pub(super) enum OutageCause {
     #[display("{}", _0.why_not_up().unwrap_or_default())]
     NotUp(Process),
-    #[display("PostgreSQL is not promoted yet")]
+    #[display("PostgreSQL has not been promoted yet")]
     NotPromoted,
     #[display("the primary has no lease")]
     NoLease,
     #[display("too few synchronous standbys are connected")]
     TooFewStandbys,
-    #[display("PostgreSQL does not accept clients yet")]
+    #[display("PostgreSQL is not accepting connections yet")]
     NoClients,
-    #[display("commits wait for synchronous standbys that do not confirm them")]
+    #[display("the synchronous standbys are not confirming commits")]
     WaitsForStandbys,
-    #[display("commits wait for the disk with the WAL")]
+    #[display("commits are waiting for the WAL disk")]
     WaitsForDisk,
     #[display("the primary is out of disk space")]
     DiskFull,
-    #[display("PostgreSQL takes no new sessions, and commits have stopped")]
+    #[display("PostgreSQL is not accepting new connections, and commits have stopped")]
     NoLogin,
-    #[display("its node does not answer, and automatic failover is paused")]
+    #[display("pg_replica on the primary is not responding, and automatic failover is paused")]
     SilentInPause,
-    #[display("commits stopped while the previous Raft leader could not record anything")]
+    #[display("commits stopped for a reason that the previous Raft leader could not record")]
     Inherited,
 }
 

@@ -38,13 +38,18 @@ impl Coordinator {
     fn common_release(&self, now: Moment) -> Result<Release, Diagnostic> {
         let mut first = None;
         for node in self.control.members.keys() {
-            let silent =
-                || diagnostic!("{} does not report; start its node, or remove the member", node);
+            let silent = || {
+                diagnostic!(
+                    "{} is not responding; start pg_replica there, or remove the member",
+                    node
+                )
+            };
             let release = &self.recent_report(*node, now).ok_or_else(silent)?.release;
             let (other, its_release) = *first.get_or_insert((node, release));
             if release != its_release {
                 return Err(Diagnostic::public(format!(
-                    "{other} runs {its_release}, but {node} runs {release}; update all members"
+                    "{other} is running {its_release}, but {node} is running {release}; update all \
+                     members"
                 )));
             }
         }

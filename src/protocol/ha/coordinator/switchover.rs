@@ -55,10 +55,10 @@ impl Coordinator {
             return blocker.to_string();
         }
         let Some(to) = to else {
-            return "no standby was close enough behind the primary in time".into();
+            return "no standby caught up with the primary in time".into();
         };
         let Some(report) = self.recent_report(to, now) else {
-            return format!("{to} does not answer");
+            return format!("{to} is not responding");
         };
         if let Some(blocker) = report.blocker() {
             return format!("{to} cannot take over: {}", blocker.detail);

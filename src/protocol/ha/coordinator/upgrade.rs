@@ -77,12 +77,13 @@ impl Coordinator {
                 upgrade.step == UpgradeStep::Checking && lasts > CONNECT_LIMIT;
             if should_be_connected && let Some(node) = self.absent(now) {
                 return Some(diagnostic!(
-                    "{} is down or does not stream; repair or remove it first",
+                    "{} is down or is not streaming; repair or remove it first",
                     node
                 ));
             }
-            return (lasts > PREPARATION_LIMIT)
-                .then(|| diagnostic!("it hangs at {}", Diagnostic::public(upgrade.step)));
+            return (lasts > PREPARATION_LIMIT).then(|| {
+                diagnostic!("the upgrade timed out at {}", Diagnostic::public(upgrade.step))
+            });
         };
         let former = self.control.elected.last_primary?;
         if now.since(self.last_heard(former)) > report_limit(&self.control.settings.timing) * 2 {
@@ -94,7 +95,7 @@ impl Coordinator {
             let next = self.recent_reports(now).find_map(blocker);
             let next = next.unwrap_or("try a longer --max-pause".into());
             diagnostic!(
-                "the pause of {} s was over at {}; {}",
+                "the maximum pause of {} s was exceeded at {}; {}",
                 limit,
                 Diagnostic::public(upgrade.step),
                 next

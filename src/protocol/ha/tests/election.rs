@@ -199,7 +199,7 @@ fn too_much_loss_is_refused_with_numbers() {
     given.primary_position = Some(position(1, 100 + (2 << 20)));
     let refusal = given.decide().expect_err("too far behind").to_string();
     assert!(
-        refusal.contains("2097152 bytes behind the last primary, and max_lag_bytes is 1048576"),
+        refusal.contains("2097152 bytes behind the former primary, and max_lag_bytes is 1048576"),
         "{refusal}"
     );
     let request = ClusterRequest::Failover { to: Some(NodeId(2)), accept_data_loss: true };

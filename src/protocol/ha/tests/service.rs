@@ -330,7 +330,7 @@ fn the_forecast_counts_the_standby_that_has_to_confirm() {
     assert_eq!(blockers(3, Mode::Async, down), "");
     assert_eq!(blockers(5, Mode::QuorumSync, down), "");
     let why = blockers(3, Mode::Async, |reports| drop(reports.pop()));
-    assert!(why.starts_with("n3: it does not answer; only 1 of 3 voters"), "{why}");
+    assert!(why.starts_with("n3: it is not responding; only 1 of 3 voters"), "{why}");
 }
 
 #[test]
@@ -356,7 +356,7 @@ fn the_forecast_counts_a_slow_replay_and_a_slow_promotion() {
         all[2].position = Some(position(1, 21 << 20));
         all[2].replay_speed = Some(2 << 20);
     });
-    assert!(why.contains("takes about 10 s"), "{why}");
+    assert!(why.contains("would take about 10 s"), "{why}");
 }
 
 /// Whether writes would continue after losing a primary whose WAL ends at `primary`.
@@ -431,10 +431,10 @@ fn the_forecast_names_what_a_rehearsal_has_found() {
     let why = blockers(3, Mode::QuorumSync, |all| all[2].failed_checks.push(refused(login(2))));
     assert!(why.starts_with("n2: n3 cannot log in to PostgreSQL on n2 (pg2): too many"), "{why}");
     let why = blockers(3, Mode::QuorumSync, |all| all[0].attached_standbys.truncate(1));
-    assert!(why.starts_with("n3: it does not stream from n1"), "{why}");
+    assert!(why.starts_with("n3: it is not streaming from n1"), "{why}");
     // Three healthy standbys do not help, because n2 may be the one that is elected.
     let why = blockers(5, Mode::QuorumSync, |all| all[1].position = Some(position(1, 1 << 30)));
-    assert_eq!(why, "n2: it has 1023 MB of WAL to replay first, which takes about 31 s");
+    assert_eq!(why, "n2: it has 1023 MB of WAL to replay first, which would take about 31 s");
     let hangs = |ms| move |all: &mut Vec<Report>| all[1].failed_checks.push(dead(Check::Disk, ms));
     assert!(blockers(5, Mode::QuorumSync, hangs(4_000)).starts_with("n2: it cannot write"));
     assert_eq!(blockers(5, Mode::QuorumSync, hangs(15_000)), "", "the election leaves it out");

@@ -16,7 +16,8 @@ pub enum ElectionBlocker {
     Evidence(MissingEvidence),
     /// The former primary may accept writes until this time.
     #[display(
-        "waiting until the lease of the last primary has expired: it may still accept writes"
+        "waiting for the former primary's lease to expire, because that member may still be \
+         accepting writes"
     )]
     LeaseUntil(Moment),
     /// These members are alive but have not detached yet.
@@ -24,8 +25,8 @@ pub enum ElectionBlocker {
     AwaitingReports(BTreeSet<NodeId>),
     /// Every standby is unfit, and the former primary may still come back.
     #[display(
-        "every standby is unfit to be primary, so the election waits for {_0} to return (up to \
-         unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
+        "every standby is unfit to be primary, so the election is waiting for {_0} to return (up \
+         to unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
     )]
     AwaitingLastPrimary(NodeId),
     /// This member was the primary during a switchover in async mode, and has not reported yet.
@@ -37,8 +38,8 @@ pub enum ElectionBlocker {
     /// L6: without reports from these members, the election cannot rule out that a restarted member
     /// has lost commits.
     #[display(
-        "waiting for {} to boot (up to election_wait_ms) and to finish crash recovery: other members \
-         have restarted, and their disks may have lost the last commits",
+        "waiting for {} to boot (up to election_wait_ms) and finish crash recovery, because other \
+         members have restarted and their disks may have lost recent commits",
         _0.iter().join(", ")
     )]
     Gathering(BTreeSet<NodeId>),
@@ -46,14 +47,14 @@ pub enum ElectionBlocker {
     /// is tagged `no_failover`.
     #[display(
         "{_0} has more WAL than the restarted members, but is tagged no_failover; run `pg_replica \
-         members tag {_0} --no-failover false` now; otherwise another member is elected after \
-         election_wait_ms, and the commits that only {_0} has are lost"
+         members tag {_0} --no-failover false` now, or another member will be elected after \
+         election_wait_ms and any commits that only {_0} has will be lost"
     )]
     GatheringFromBarred(NodeId),
     /// No electable member has reported.
     #[display(
-        "no member that may become primary has reported its WAL position; start one, or remove \
-         the no_failover tag from a running one"
+        "no member that is eligible for promotion has reported its WAL position; start one, or \
+         remove the no_failover tag from a running one"
     )]
     NoCandidate,
     /// The member that an operator requested as the next primary has not reported.
@@ -64,9 +65,9 @@ pub enum ElectionBlocker {
     RequestedIsSilent(NodeId),
     /// I4: electing the best candidate would lose too much WAL.
     #[display(
-        "the best candidate, {best}, is {behind_bytes} bytes behind the last primary, and \
-         max_lag_bytes is {max_lag_bytes}; start the last primary again, or run `pg_replica \
-         failover --accept-data-loss`"
+        "the best candidate, {best}, is {behind_bytes} bytes behind the former primary, and \
+         max_lag_bytes is {max_lag_bytes}; restart the former primary, or run `pg_replica failover \
+         --accept-data-loss`"
     )]
     TooFarBehind {
         /// The best candidate.
@@ -78,61 +79,61 @@ pub enum ElectionBlocker {
     },
     /// I4: these voters may have received a later WAL position from the former primary.
     #[display(
-        "no primary can be elected yet: the Raft leader has not heard from {} since the last \
-         primary failed, so it cannot tell how much WAL would be lost; check their nodes and \
-         network, or run `pg_replica failover --accept-data-loss`",
+        "no primary can be elected yet: the Raft leader has had no report from {} since the \
+         primary failed, so it cannot tell how much WAL would be lost; check pg_replica and the \
+         network on those members, or run `pg_replica failover --accept-data-loss`",
         _0.iter().join(", ")
     )]
     UnheardVoters(BTreeSet<NodeId>),
     /// A major upgrade has been neither committed nor aborted yet.
-    #[display("a major upgrade is in progress; `pg_replica upgrade --cancel` ends it")]
+    #[display("a major upgrade is in progress; to abort it, run `pg_replica upgrade --cancel`")]
     Upgrade,
     /// An operator has paused automatic failover.
     #[display("automatic failover is paused; run `pg_replica resume` or `pg_replica failover`")]
     Paused,
     /// Bootstrap: these data members have not reported yet.
     #[display(
-        "the first start of the cluster has to look at every data directory; start {}, or read \
-         there in the node's log why PostgreSQL cannot be observed",
+        "the cluster cannot bootstrap until every data directory has been inspected; start \
+         pg_replica on {}, or check its log if it is already running",
         _0.iter().join(", ")
     )]
     BootstrapAwaits(BTreeSet<NodeId>),
     /// Bootstrap: this member has a database that does not belong to the cluster.
     #[display(
-        "{_0} has a database of another origin; create the cluster from it (`pg_replica adopt`), \
-         or empty its data directory"
+        "{_0} has a database that does not belong to this cluster; adopt that database \
+         (`pg_replica adopt`), or empty the data directory"
     )]
     BootstrapOverData(NodeId),
     /// Bootstrap: no live member has the database that the cluster is adopting.
     #[display(
-        "the cluster takes over the database with system identifier {}, and no running member has \
-         a copy with all commits that `pg_replica adopt` has prepared; start that member, or stop \
-         the node on the best copy and run that command there",
+        "the cluster is adopting the database with system identifier {}, but no running member has \
+         a complete copy prepared by `pg_replica adopt`; start the member that has one, or stop \
+         pg_replica on the member with the best copy and run `pg_replica adopt` there",
         _0.0
     )]
     NothingToAdopt(SystemId),
     /// These surviving members have not reported since the quorum was forced.
     #[display(
-        "the recovery waits for {} to report; if that is not possible, switch the host off and \
-         name it in another `pg_replica force-quorum --lost`",
+        "waiting for {} to report after the forced quorum; if a member cannot be started, power \
+         off its host and run `pg_replica force-quorum --lost` again for that member",
         _0.iter().join(", ")
     )]
     RecoveryAwaits(BTreeSet<NodeId>),
     /// Most voters have restarted, and a quorum may have been forced on these members in the
     /// meantime.
     #[display(
-        "most voters have restarted, and there is no answer from {}: somebody may have run \
-         `pg_replica force-quorum` there; restore the link, or run `pg_replica failover` if you know \
-         that nobody has",
+        "most voters have restarted, and there is no response from {}, where `pg_replica \
+         force-quorum` may have been run; restore the network link, or run `pg_replica failover` \
+         if you are sure that no quorum was forced",
         _0.iter().join(", ")
     )]
     MayHaveRecovered(BTreeSet<NodeId>),
     /// Most voters have restarted, and a TLS failure prevents asking this member whether a quorum
     /// was forced.
     #[display(
-        "most voters have restarted, and {_0} runs, but TLS with it fails: somebody may have run \
-         `pg_replica force-quorum` there and replaced the CA; correct the certificates, or run \
-         `pg_replica failover` if you know that nobody has"
+        "most voters have restarted, and TLS connections to {_0} are failing, so someone may have \
+         run `pg_replica force-quorum` there and replaced the CA; fix the certificates, or run \
+         `pg_replica failover` if you are sure that no quorum was forced"
     )]
     Untrusted(NodeId),
 }

@@ -50,9 +50,9 @@ impl Election<'_> {
         let candidates = self.alive.reports().filter(|it| self.control.is_candidate(it.node));
         let best = candidates.max_by_key(rank).ok_or(ElectionBlocker::NoCandidate)?;
         let why = if best.has_data() {
-            "it has the database of the first start, which failed"
+            "it has the database from an earlier bootstrap attempt"
         } else {
-            "it creates the database"
+            "it will create the database"
         };
         Ok(self.elect_first(best.node, Positions::new(), why))
     }
@@ -77,7 +77,11 @@ impl Election<'_> {
                 (**end, is_fit, self.priority(**node), Reverse(**node))
             });
         let (primary, _) = best.ok_or(ElectionBlocker::NothingToAdopt(system_id))?;
-        Ok(self.elect_first(*primary, positions.clone(), "it has the database to take over"))
+        Ok(self.elect_first(
+            *primary,
+            positions.clone(),
+            "it has the database that is being adopted",
+        ))
     }
 
     fn elect_first(&self, primary: NodeId, positions: Positions, why: &str) -> Decision {

@@ -114,7 +114,7 @@ impl Election<'_> {
                     _ if *node == primary => {}
                     None => reasons.push(format!("{node} has no database")),
                     Some(_) if !self.may_be_elected(*node) => {
-                        reasons.push(format!("{node} may not become primary"));
+                        reasons.push(format!("{node} is not eligible for promotion"));
                     }
                     Some(other) => reasons.push(own.why_better_than(&self.rank(*node, *other))),
                 }
@@ -126,7 +126,9 @@ impl Election<'_> {
                 FencingProof::LeaseExpired => "its lease has expired",
                 FencingProof::PrimaryStopped => "its PostgreSQL has stopped",
             };
-            reasons.push(format!("the last primary, {last}, cannot acknowledge commits: {why}"));
+            reasons.push(format!(
+                "the former primary, {last}, cannot acknowledge commits because {why}"
+            ));
         }
         format!("electing {primary} as primary of epoch {}: {}", epoch.0, reasons.join("; "))
     }
@@ -137,7 +139,7 @@ impl Rank {
     fn why_better_than(&self, other: &Self) -> String {
         let name = other.node.0;
         if self.position.epoch > other.position.epoch {
-            return format!("{name} has WAL up to epoch {} only", other.position.epoch.0);
+            return format!("{name} only has WAL up to epoch {}", other.position.epoch.0);
         }
         if self.position > other.position {
             let bytes = self.position.flush_lsn.ahead_of(other.position.flush_lsn);
@@ -150,19 +152,19 @@ impl Rank {
         let differences = [
             (self.may_return_in_pause != other.may_return_in_pause, in_pause),
             (self.is_requested != other.is_requested, "was not requested"),
-            (self.is_not_leaving != other.is_not_leaving, "hands over"),
+            (self.is_not_leaving != other.is_not_leaving, "is stepping down"),
             (self.is_candidate != other.is_candidate, "is tagged no_failover"),
             (self.has_not_failed != other.has_not_failed, "failed within the last minute"),
             (self.has_room != other.has_room, "is out of disk space"),
             (self.has_restarted != other.has_restarted, "was not the primary"),
             (self.is_fit != other.is_fit, "cannot serve as primary"),
             (self.passes_checks != other.passes_checks, "cannot serve clients"),
-            (self.has_slots != other.has_slots, "lacks a replication slot"),
-            (self.has_replayed != other.has_replayed, "has more of it to replay"),
-            (self.is_near != other.is_near, "is not in the zone of the last primary"),
+            (self.has_slots != other.has_slots, "is missing a replication slot"),
+            (self.has_replayed != other.has_replayed, "has a large replay backlog"),
+            (self.is_near != other.is_near, "is not in the former primary's zone"),
             (self.priority != other.priority, "has a lower priority"),
         ];
-        let tie = format!("{} has the lower number", self.node.0);
+        let tie = format!("{} has the lower member ID", self.node.0);
         let why = differences.iter().find(|(differs, _)| *differs).map_or(&*tie, |(_, why)| why);
         format!("{name} has the same WAL, but {why}")
     }
