@@ -431,7 +431,8 @@ impl<'a> Forecaster<'a> {
     }
 
     fn other_timeline(&self, report: &Report) -> Option<String> {
-        let (newest, own) = (self.control.last_timeline()?.origin, report.origin?);
+        let newest = self.control.last_timeline()?.origin;
+        let own = report.origin?;
         (own != newest).then(|| {
             format!(
                 "its data is on timeline {} of epoch {}, but the primary is on timeline {} of \

@@ -1,4 +1,4 @@
-//! What the agent does with its member's PostgreSQL.
+//! Tests of how the agent manages its member's PostgreSQL.
 
 use std::sync::Arc;
 
@@ -45,21 +45,21 @@ pub(super) fn finish_as(bench: &mut Bench, ms: u64, outcome: Outcome<OperationRe
     bench.step(ms, Event::OperationDone { id, outcome });
 }
 
-/// Detaches a standby whose configuration may still name an upstream.
+/// Detaches a standby that may still have an upstream configured.
 fn detach(bench: &mut Bench, ms: u64) {
     bench.sees(ms, standby(101));
     assert_eq!(bench.operations(), [Operation::Detach], "an upstream may be configured");
     finish(bench, ms + 1);
 }
 
-/// Node 2 is elected primary of epoch 2 and was not promoted yet.
+/// n2 has been elected in epoch 2, but has not been promoted yet.
 pub(super) fn second_elected() -> ControlState {
     let mut control = epoch_ended(3, Mode::Async);
     elect_second(&mut control);
     control
 }
 
-/// Node 1, primary of epoch 1, with a lease that was requested at `sent_ms`.
+/// n1 as the primary of epoch 1, with a lease that was requested at `sent_ms`.
 pub(super) fn leased_primary(sent_ms: u64) -> Bench {
     leased_primary_in(Mode::Async, sent_ms)
 }
@@ -181,7 +181,7 @@ fn a_standby_detaches_before_it_reports_its_wal_position() {
     let mut bench = Bench::new(2, with_primary(3, Mode::Async));
     hears_leader(&mut bench, 1, 3);
     bench.sees(10, streaming_from(1, 1, 100));
-    finish(&mut bench, 12); // The follow that a restarted manager repeats.
+    finish(&mut bench, 12); // A restarted node repeats `Follow`.
     bench.sees(15, streaming_from(1, 1, 100));
     bench.actions.clear();
     bench.step(100, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
@@ -198,7 +198,7 @@ fn a_standby_detaches_before_it_reports_its_wal_position() {
 fn a_restored_standby_is_no_evidence_of_what_was_committed() {
     let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
     bench.sees(10, Observation { restored: true, ..standby(140) });
-    finish(&mut bench, 12); // The detach.
+    finish(&mut bench, 12); // Completes `Detach`.
     bench.sees(20, Observation { restored: true, ..standby(140) });
     assert!(bench.reports().iter().all(|report| report.position.is_none()));
     assert!(bench.reports().iter().all(|report| report.detached.is_none()));
@@ -271,7 +271,7 @@ fn diverged_wal_is_announced_before_it_is_retained() {
     assert_eq!(told, None);
 }
 
-/// For example after a rewind: the WAL that the source wrote meanwhile has to be streamed.
+/// After a rewind, for example, the WAL that the source wrote in the meantime must be streamed.
 #[test]
 fn a_directory_that_lacks_wal_starts_only_with_a_primary_as_upstream() {
     let lacking = Observation {
@@ -287,7 +287,7 @@ fn a_directory_that_lacks_wal_starts_only_with_a_primary_as_upstream() {
         panic!("it starts behind the primary");
     };
     assert_eq!((from.node, from.epoch), (NodeId(1), Epoch(1)));
-    // The epoch ends: no WAL will come from that primary any more.
+    // Once the epoch has ended, no more WAL will arrive from that primary.
     bench.step(20, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
     let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
@@ -299,7 +299,7 @@ fn a_directory_that_lacks_wal_starts_only_with_a_primary_as_upstream() {
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 
-/// The successor's timeline has the same number, so `pg_rewind` would find nothing to do.
+/// The successor's timeline has the same ID, so `pg_rewind` would find nothing to do.
 #[test]
 fn the_same_timeline_number_from_another_epoch_needs_a_base_backup() {
     let mut control = second_elected();
@@ -431,8 +431,8 @@ fn synchronous_standbys_are_reported_only_if_no_others_can_come_into_force() {
     renew_lease(&mut bench, 5, 10, 1);
     arm_as_asked(&mut bench, 11);
     bench.actions.clear();
-    // The set is in force as far as one can observe. But an earlier process of this node may have
-    // set another one a moment ago.
+    // The set appears to be in effect, but the node may have configured a different one just before
+    // it restarted.
     bench.sees(20, alone.clone());
     let reported = |bench: &Bench| bench.reports().last().expect("a report").sync.clone();
     bench.step(220, Event::Wake);
@@ -449,7 +449,7 @@ fn synchronous_standbys_are_reported_only_if_no_others_can_come_into_force() {
     assert_eq!(bench.operations(), []);
 }
 
-/// An earlier process of this node began the promotion.
+/// The node started the promotion before it was restarted.
 #[test]
 fn a_pending_promotion_is_stopped_after_its_epoch_has_ended() {
     let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
@@ -476,7 +476,7 @@ fn an_observation_from_before_a_stop_does_not_bring_the_server_back() {
     assert!(bench.report().process.is_down());
 }
 
-/// It was requested earlier than the next one, and so is older than it seems.
+/// The late result belongs to an earlier request, so it is older than it appears.
 #[test]
 fn a_late_observation_is_dropped() {
     let mut bench = leased_primary(1_000);
@@ -507,7 +507,7 @@ fn only_an_observation_after_the_last_operation_disarms_the_guard() {
     assert!(disarms(&bench));
 }
 
-/// The guard would kill the rewind that follows.
+/// Otherwise the guard would kill the subsequent rewind.
 #[test]
 fn a_former_primary_disarms_its_guard_before_its_lease_ends() {
     let mut bench = leased_primary(1_000);
@@ -530,7 +530,7 @@ fn a_primary_that_restarts_keeps_its_guard_armed() {
     assert!(bench.core.lease().is_some());
 }
 
-/// The guard answers in the order in which it was asked.
+/// The guard handles requests in order, so the disarm has superseded the earlier deadline.
 #[test]
 fn an_old_answer_of_a_disarmed_guard_gives_no_lease() {
     let mut bench = leased_primary(1_000);
@@ -544,7 +544,7 @@ fn an_old_answer_of_a_disarmed_guard_gives_no_lease() {
     assert_eq!(bench.core.lease(), None);
 }
 
-/// An operator may change the margins between the renewal and the guard's answer.
+/// An operator may change the margins between the renewal and the guard's response.
 #[test]
 fn new_margins_do_not_move_the_end_of_a_lease() {
     let mut bench = leased_primary(1_000);
@@ -579,7 +579,7 @@ fn a_promoted_standby_is_fenced_even_if_no_observation_shows_it() {
     }
 }
 
-/// The outcome of its promotion is unknown, and an observation that shows a standby proves nothing.
+/// The outcome of the promotion is unknown, so observing a standby proves nothing.
 #[test]
 fn a_standby_that_may_still_be_promoted_does_not_report_itself_detached() {
     let mut control = second_elected();
@@ -603,7 +603,7 @@ fn a_standby_that_may_still_be_promoted_does_not_report_itself_detached() {
     assert!(bench.reports().iter().any(|report| report.detached == Some(Epoch(2))));
 }
 
-/// Node 2 is elected first primary of a cluster that takes over its database.
+/// n2 has been elected as the first primary of a cluster that is adopting its database.
 fn adopting() -> ControlState {
     let mut control = bootstrapped(3, Mode::Async);
     control.system_id = Some(SYSTEM);
@@ -611,7 +611,7 @@ fn adopting() -> ControlState {
     control
 }
 
-/// The same, with a lease.
+/// The core of n2 in the `adopting` state, holding a lease.
 fn leased_first_primary() -> Bench {
     let mut bench = Bench::new(2, adopting());
     hears_leader(&mut bench, 5, 1);
@@ -644,7 +644,7 @@ fn an_empty_directory_does_not_replace_an_adopted_database() {
     assert!(matches!(bench.commands()[..], [Command::StepDown { .. }]));
 }
 
-/// It has neither the roles nor the settings that the cluster needs.
+/// The standby's copy has neither the roles nor the settings that the cluster needs.
 #[test]
 fn a_standby_of_an_adopted_database_gets_a_base_backup() {
     let mut control = adopting();

@@ -41,11 +41,11 @@ fn switching_over(mode: Mode) -> ControlState {
 }
 
 fn down(clean: bool, seen: Observation) -> Observation {
-    let flush_lsn = seen.flush_lsn.filter(|_| clean);
+    let flush_lsn = if clean { seen.flush_lsn } else { None };
     Observation { process: Process::Down { clean }, flush_lsn, ..seen }
 }
 
-/// After a clean shutdown, which has written a record.
+/// The observation after a clean shutdown, which appends a checkpoint record.
 fn shut_down(seen: Observation) -> Observation {
     Observation { flush_lsn: seen.flush_lsn.map(|end| Lsn(end.0 + 120)), ..down(true, seen) }
 }
@@ -88,7 +88,7 @@ fn a_failed_stop_is_tried_again_after_a_short_wait() {
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 
-/// The stop had failed as well.
+/// The primary is still running because the attempt to stop it failed.
 #[test]
 fn a_hung_primary_that_answers_again_before_its_lease_ends_goes_on() {
     let mut bench = leased_primary(1_000);
@@ -127,7 +127,7 @@ fn an_operation_that_never_returns_is_interrupted() {
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 
-/// Renews the lease of node 1 while its PostgreSQL is observed like this.
+/// Keeps renewing n1's lease while every observation returns `seen`.
 fn stay_down(bench: &mut Bench, from_ms: u64, to_ms: u64, seen: &Observation) {
     for ms in (from_ms..=to_ms).step_by(400) {
         bench.sees(ms, seen.clone());
@@ -171,7 +171,8 @@ fn a_primary_steps_down_if_its_restart_takes_too_long() {
     ));
 }
 
-/// It cannot restart before it was stopped, and the limit would be nearly over by then.
+/// A hung server cannot restart until it has been killed, by which time the limit would almost have
+/// expired.
 #[test]
 fn the_restart_limit_of_a_hung_server_begins_with_its_end() {
     let mut bench = leased_primary_in(Mode::QuorumSync, 1_000);
@@ -191,7 +192,7 @@ fn the_restart_limit_of_a_hung_server_begins_with_its_end() {
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 
-/// Nothing helps, so the lease must expire and let another member take over.
+/// The only way out is to let the lease expire, so that another member can take over.
 #[test]
 fn a_primary_that_neither_restarts_nor_stops_renews_no_lease() {
     let mut bench = leased_primary(1_000);
@@ -203,13 +204,13 @@ fn a_primary_that_neither_restarts_nor_stops_renews_no_lease() {
     bench.actions.clear();
     bench.step(6_900, Event::Wake);
     assert!(!renews(&bench));
-    // An expired lease does not restart the clock.
+    // The expiry of the lease does not reset the timeout.
     bench.step(9_000, Event::Wake);
     assert!(!renews(&bench));
 }
 
-/// For example, a stalled disk blocks an operation. A renewed lease would keep others from taking
-/// over for as long as that lasts.
+/// A stalled disk can block an operation indefinitely. Renewing the lease would prevent a failover
+/// for just as long.
 #[test]
 fn a_primary_whose_step_down_is_blocked_renews_no_lease() {
     let mut bench = leased_primary(1_000);
@@ -222,7 +223,7 @@ fn a_primary_whose_step_down_is_blocked_renews_no_lease() {
     bench.actions.clear();
     bench.step(8_900, Event::Wake);
     assert!(!renews(&bench));
-    // After the operation has ended, it steps down. That needs no lease.
+    // Once the operation completes, the primary steps down, which does not require a lease.
     finish(&mut bench, 20_000);
     bench.actions.clear();
     bench.sees(20_300, down(false, seen));
@@ -230,8 +231,8 @@ fn a_primary_whose_step_down_is_blocked_renews_no_lease() {
     assert!(matches!(bench.commands()[..], [Command::StepDown { epoch: Epoch(1), .. }]));
 }
 
-/// Observes node 2 down. If the node tries to start PostgreSQL, the start fails. Returns whether it
-/// did.
+/// Reports n2's PostgreSQL as down, and fails any attempt to start it. Returns whether the node
+/// made an attempt.
 fn start_fails(bench: &mut Bench, ms: u64) -> bool {
     bench.sees(ms, down(true, standby(100)));
     let tried = bench.operations() == [Operation::Start(StartMode::Standby { upstream: None })];
@@ -254,7 +255,7 @@ fn an_elected_primary_keeps_trying_to_start_postgresql() {
         tried += u32::from(fails && ms > 10_000);
     }
     assert!(tried > 0, "it kept trying while it had a lease");
-    // It also asks for renewals by itself.
+    // The node also keeps requesting renewals.
     bench.actions.clear();
     bench.step(20_300, Event::Wake);
     assert!(renews(&bench));
@@ -357,7 +358,7 @@ fn a_stream_that_starts_after_all_needs_no_base_backup() {
     assert_eq!(bench.operations(), []);
 }
 
-/// Node 1 has WAL up to LSN 160, and the cluster's history left its timeline at 100.
+/// n1 has WAL up to LSN 160, but the cluster's history branched off its timeline at 100.
 fn diverged() -> (Bench, Observation) {
     let mut control = second_elected();
     let history = vec![origin(1, 1, 0), origin(2, 2, 100)];
@@ -387,7 +388,7 @@ fn diverged_wal_is_announced_before_a_base_backup() {
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
 }
 
-/// Otherwise the log would grow, and the operator's hook would run, every three seconds.
+/// Otherwise the message would be logged, and the operator's hook run, every three seconds.
 #[test]
 fn a_rewind_that_keeps_failing_is_announced_once_and_keeps_its_role() {
     let (mut bench, seen) = diverged();
@@ -407,7 +408,7 @@ fn a_rewind_that_keeps_failing_is_announced_once_and_keeps_its_role() {
     assert_eq!(count(|it| matches!(it, Action::Log(line) if line.contains("failed"))), 1);
 }
 
-/// Crash recovery would only be followed by another slow stop.
+/// Restarting for crash recovery would only lead to another slow shutdown.
 #[test]
 fn a_slow_stop_before_a_rewind_is_interrupted_once() {
     let (mut bench, seen) = diverged();
@@ -420,7 +421,8 @@ fn a_slow_stop_before_a_rewind_is_interrupted_once() {
     assert!(matches!(bench.operations()[..], [Operation::Rewind(_)]));
 }
 
-/// I7: a member without contact to the others may name a primary that has another history by now.
+/// I7: a partitioned member's control state may be stale, and the primary's history may have
+/// changed since.
 #[test]
 fn no_directory_is_replaced_on_an_outdated_control_state() {
     let (mut bench, seen) = diverged();
@@ -473,7 +475,7 @@ fn a_running_server_of_another_cluster_is_not_touched() {
 
 #[test]
 fn only_a_database_that_this_cluster_has_created_is_replaced() {
-    // The first start failed, so the cluster's recorded promotions begin in epoch 3.
+    // The first bootstrap attempts failed, so the first recorded promotion is in epoch 3.
     let mut control = with_primary(3, Mode::Async);
     control.timelines = [(Epoch(3), control.timelines[&Epoch(1)].clone())].into();
     control.timeline_history = vec![origin(1, 3, 0)];
@@ -490,7 +492,7 @@ fn only_a_database_that_this_cluster_has_created_is_replaced() {
     assert_eq!(operations(None), [], "no node has created it");
 }
 
-/// Its timeline is not recorded, but its first one is the cluster's.
+/// The server's latest timeline is not recorded, but its first timeline belongs to the cluster.
 #[test]
 fn a_primary_of_an_unrecorded_epoch_is_fenced() {
     let mut bench = Bench::new(2, with_primary(3, Mode::Async));
@@ -504,7 +506,7 @@ fn a_primary_of_an_unrecorded_epoch_is_fenced() {
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 
-/// While it creates the database there is no PostgreSQL that could be down.
+/// The time spent in `initdb` must not be counted as PostgreSQL downtime.
 #[test]
 fn the_first_primary_may_take_long_to_create_its_database() {
     let mut control = bootstrapped(3, Mode::QuorumSync);
@@ -543,7 +545,7 @@ fn without_a_raft_leader_a_running_stream_is_a_sign_of_the_primary() {
     assert!(!bench.core.has_sign_of_primary());
 }
 
-/// Otherwise it would lose its data directory once it is a standby again.
+/// Otherwise the member would lose its data directory as soon as it became a standby again.
 #[test]
 fn a_new_primary_forgets_a_request_to_reinitialise() {
     let first = with_primary(3, Mode::Async);

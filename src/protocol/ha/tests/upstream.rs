@@ -1,5 +1,4 @@
-//! The upstream that a standby's configuration may still name, and what must wait until it is
-//! removed.
+//! Tests of what must wait until a standby's configured upstream has been cleared.
 
 use std::sync::Arc;
 
@@ -30,7 +29,7 @@ fn a_restarted_node_detaches_its_standby_although_nothing_streams() {
     assert!(bench.reports().iter().any(|report| report.detached == Some(Epoch(1))));
 }
 
-/// I3: the process may be a clone of the host, or the member itself after a restart of its node.
+/// I3: at startup, the process could be either the restarted member or a clone of its host.
 #[test]
 fn a_standby_gets_its_upstream_once_the_process_counts_as_the_member() {
     let mut bench = Bench::new(2, with_primary(3, Mode::QuorumSync));
@@ -42,7 +41,7 @@ fn a_standby_gets_its_upstream_once_the_process_counts_as_the_member() {
     assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
 }
 
-/// I3: a copy that was made with the host's memory has an upstream already.
+/// I3: a clone that includes the host's memory already has an upstream.
 #[test]
 fn a_copy_of_a_running_standby_is_detached_and_says_why() {
     let mut bench = Bench::new(2, with_primary(3, Mode::QuorumSync));
@@ -88,7 +87,7 @@ fn a_stopped_standby_needs_no_detaching() {
     assert_eq!(bench.operations(), []);
 }
 
-/// I3: to get a new upstream, PostgreSQL may have to restart, and is configured after that.
+/// I3: changing the upstream may involve a restart, and the new upstream is configured afterwards.
 #[test]
 fn a_standby_that_restarts_while_it_gets_an_upstream_is_detached_later() {
     let mut bench = Bench::new(2, with_primary(3, Mode::QuorumSync));
@@ -129,7 +128,7 @@ fn an_upstream_that_may_be_configured_is_removed_before_a_promotion() {
     assert_eq!(bench.operations(), [Operation::Promote(target)]);
 }
 
-/// Some standbys accept sessions only after they have heard from their upstream.
+/// Some standbys do not accept connections until they have received WAL from their upstream.
 #[test]
 fn a_starting_standby_that_waits_for_a_former_primary_is_stopped() {
     let starting = || Observation { process: Process::Starting, flush_lsn: None, ..standby(100) };
@@ -151,7 +150,7 @@ fn a_starting_standby_that_waits_for_a_former_primary_is_stopped() {
         bench.sees(600, starting());
         assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
     }
-    // An earlier process of this node has started it, with or without an upstream.
+    // The node started PostgreSQL, with or without an upstream, and was then restarted itself.
     for awaits_upstream in [true, false] {
         let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
         hears_leader(&mut bench, 1, 3);
@@ -188,7 +187,8 @@ fn a_standby_follows_its_primary_to_a_new_address() {
     finish(&mut bench, 20);
     bench.sees(220, streaming_from(1, 1, 100));
     assert_eq!(bench.operations(), []);
-    let (address, postgres) = ("new:7400".to_owned(), "new:5432".to_owned());
+    let address = "new:7400".to_owned();
+    let postgres = "new:5432".to_owned();
     let moved = Command::MemberMoved { node: NodeId(1), from: "n1".into(), address, postgres };
     do_it(&mut control, &moved);
     bench.step(230, Event::Control(Arc::new(control)));

@@ -1,4 +1,4 @@
-//! What follows when a wait does not end.
+//! Tests of what happens when an operation or a wait never finishes.
 
 use super::agent::{finish, finish_as};
 use super::fixtures::*;
@@ -12,7 +12,7 @@ use crate::postgres::{
 
 const KILL: Operation = Operation::Stop(StopMode::Immediate);
 
-/// n2, which was told to follow n1.
+/// The core of n2, which is streaming from n1.
 fn following() -> Bench {
     let mut bench = Bench::new(2, with_primary(3, Mode::Async));
     bench.sees(10, standby(100));
@@ -22,7 +22,7 @@ fn following() -> Bench {
     bench
 }
 
-/// Every observation fails during this time.
+/// Fails every observation in this time range.
 fn fail_observations(bench: &mut Bench, ms: std::ops::Range<u64>) {
     for ms in ms.step_by(200) {
         bench.step(ms, Event::Wake);
@@ -171,8 +171,8 @@ fn a_standby_that_does_not_stream_is_connected_again_and_then_restarted() {
     ));
 }
 
-/// Returns the second in which a standby that never streams begins a base backup. Its disk is full
-/// until `room_ms`.
+/// Returns the number of seconds until a standby that never streams starts a base backup. Its disk
+/// is full until `room_ms`.
 fn second_of_base_backup(room_ms: u64) -> u64 {
     let mut bench = following();
     let mut process = Process::Up;
