@@ -3,9 +3,10 @@
 //!
 //! **Check.** Whenever a server becomes primary, and at the end of the run, its history must
 //! contain every commit that was, or should have been, synchronous. The same applies to rows that
-//! clients have read from a primary. Every acknowledged commit must have waited for as many
-//! standbys as the mode and membership require. A clone of a member's host must never stream under
-//! that member's name, because elections would overlook the WAL that the clone had confirmed.
+//! clients have read from a primary while commits had to be synchronous. Every acknowledged commit
+//! must have waited for as many standbys as the mode and membership require. A clone of a member's
+//! host must never stream under that member's name, because elections would overlook the WAL that
+//! the clone had confirmed.
 //!
 //! **The required number of standbys** is computed independently here, from the configured mode and
 //! the voting data members that are eligible to become primary. The synchronous standbys in the
