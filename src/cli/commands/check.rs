@@ -20,7 +20,7 @@ pub(super) struct CheckArgs {
 impl CheckArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let loaded = self.config.load()?;
-        print(&loaded.config.names().put_into(&summary(&loaded)));
+        print(&summary(&loaded));
         Ok(())
     }
 }
@@ -33,7 +33,10 @@ fn summary(loaded: &LoadedConfig) -> String {
         let _ = writeln!(text, "  {name:<15}  {value}");
     };
     line("cluster", cluster(config));
-    line("this member", format!("{}, {}", config.member, kind(config.me().kind)));
+    line(
+        "this member",
+        format!("{}, {}", config.names().of(config.member), kind(config.me().kind)),
+    );
     line("state directory", config.state_dir.display().to_string());
     let peers = &config.me().peers;
     line("Raft", format!("at {peers}, listens on {}", config.peers_listen()));
@@ -62,7 +65,7 @@ fn summary(loaded: &LoadedConfig) -> String {
         line("overridden", format!("{key}, by {source}"));
     }
     for warning in config.warnings() {
-        let _ = writeln!(text, "warning: {warning}");
+        let _ = writeln!(text, "warning: {}", config.names().put_into(&warning));
     }
     text
 }
@@ -71,9 +74,10 @@ fn cluster(config: &Config) -> String {
     if config.join {
         return format!("{}; this member will join the existing cluster", config.cluster);
     }
+    let names = config.names();
     let members = config.members.iter().map(|(node, member)| match member.kind {
-        MemberKind::Data => format!("n{} at {}", node.0, member.peers),
-        MemberKind::Witness => format!("n{} at {} (witness)", node.0, member.peers),
+        MemberKind::Data => format!("{} at {}", names.of(*node), member.peers),
+        MemberKind::Witness => format!("{} at {} (witness)", names.of(*node), member.peers),
     });
     let adopts = config.adopt.map(|id| format!("; adopts database {}", id.0)).unwrap_or_default();
     format!("{}, initial members {}{adopts}", config.cluster, members.format(", "))

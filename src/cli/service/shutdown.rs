@@ -214,7 +214,8 @@ pub(super) async fn reload_on_hangup(postgres: OsPostgres) {
 async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<NodeId>) -> RequestEnd {
     let node = board.snapshot().node;
     tracing::info!(member = %node, "primary {node} is switching over before shutting down");
-    let by = Some(Credential::Node(format!("{node}, which is shutting down")).into());
+    let name = board.snapshot().control.names().of(node);
+    let by = Some(Credential::Node(format!("{name}, which is shutting down")).into());
     let id = backend.new_request_id();
     let request = backend.send_request(id, ClusterRequest::Switchover { to }, by, WaitUntil::Ended);
     let end = tokio::select! {

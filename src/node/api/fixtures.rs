@@ -347,6 +347,8 @@ pub struct FakeBackend {
     pub reports: Mutex<Vec<MemberReport>>,
     pub report_requests: Mutex<u32>,
     pub member_requests: Mutex<u32>,
+    /// The contents of the event log; `None` for three placeholder events.
+    pub history: Mutex<Option<Value>>,
     pub lacks_event_log: Mutex<bool>,
 }
 
@@ -409,7 +411,8 @@ impl Backend for FakeBackend {
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, Diagnostic>> {
         let events: Vec<Value> =
             (0..limit.min(3)).map(|number| json!({ "event": number })).collect();
-        let history = json!({ "events": events, "outages": [] });
+        let placeholder = json!({ "events": events, "outages": [] });
+        let history = self.history.lock().unwrap().clone().unwrap_or(placeholder);
         let is_there = !*self.lacks_event_log.lock().unwrap();
         async move { is_there.then_some(history).ok_or_else(|| "no event log".into()) }.boxed()
     }

@@ -21,7 +21,6 @@ mod cluster_client;
 pub mod fixtures;
 mod metric_set;
 mod monitor;
-mod names;
 mod pages;
 pub mod requests;
 mod response;
@@ -34,7 +33,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn_with_state, map_response_with_state};
 use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 
@@ -126,7 +125,7 @@ pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access
     let api = Arc::new(ApiState { board, backend, report_cache, history_cache, access, refusals });
     let checked = |router: Router<Shared>, EndpointRow { path, needs, handler, .. }| {
         let check = from_fn_with_state((api.clone(), needs), authorization::check);
-        let named = from_fn_with_state(api.clone(), names::put_in);
+        let named = map_response_with_state(api.clone(), response::name_members_in_error);
         router.route(path, handler.route_layer(check).route_layer(named))
     };
     let router = routes().into_iter().fold(Router::new(), checked);

@@ -1,10 +1,13 @@
 //! HTTP responses: JSON, and for every error a code for programs and a message for people.
 
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+
+use super::Shared;
 
 /// What a handler returns.
 pub(super) type ApiResult = Result<axum::response::Response, ApiError>;
@@ -87,6 +90,24 @@ impl IntoResponse for ApiError {
         }
         response.extensions_mut().insert(self);
         response
+    }
+}
+
+/// Renders an [`ApiError`] with member names in its message. Other responses pass through.
+///
+/// This is a layer because errors are raised by handlers, extractors and the authorization check,
+/// and [`IntoResponse`] has no access to the control state. Validation errors are exempt because
+/// they echo the client's input, as in "unknown field `n2`".
+pub(super) async fn name_members_in_error(
+    State(api): State<Shared>,
+    mut response: axum::response::Response,
+) -> axum::response::Response {
+    match response.extensions_mut().remove::<ApiError>() {
+        Some(mut error) if error.code != ErrorCode::Invalid => {
+            error.message = api.control().names().put_into(&error.message);
+            error.into_response()
+        }
+        Some(_) | None => response,
     }
 }
 

@@ -5,8 +5,7 @@
 //! and in what its HTTP interface reads and writes.
 
 use std::collections::BTreeMap;
-
-use itertools::Itertools;
+use std::ops::Range;
 
 use crate::address::Address;
 use crate::ids::NodeId;
@@ -36,10 +35,10 @@ pub enum MemberNameError {
 
 /// A name that does not belong to any member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{name:?} is not a member; the members are {}", members.iter().join(", "))]
+#[error("{name:?} is not a member; the members are {}", members.join(", "))]
 pub struct UnknownMemberName {
     name: String,
-    members: Vec<NodeId>,
+    members: Vec<String>,
 }
 
 /// Whether a member can have this name. A name must not look like a number, so that every word
@@ -81,9 +80,13 @@ impl ControlState {
     /// The member that has this name. A number, such as `n2` or `2`, need not be a member's.
     pub fn node_called(&self, name: &str) -> Result<NodeId, UnknownMemberName> {
         let named = self.members.iter().find(|(_, member)| member.name.as_deref() == Some(name));
-        named.map(|(node, _)| *node).or(name.parse().ok()).ok_or_else(|| UnknownMemberName {
-            name: name.to_owned(),
-            members: self.members.keys().copied().collect(),
+        if let Some((node, _)) = named {
+            return Ok(*node);
+        }
+        name.parse().map_err(|_| {
+            let names = self.names();
+            let members = self.members.keys().map(|node| names.of(*node)).collect();
+            UnknownMemberName { name: name.to_owned(), members }
         })
     }
 
@@ -106,25 +109,59 @@ impl MemberNames {
         self.0.get(&node).cloned().unwrap_or_else(|| node.to_string())
     }
 
-    /// The text with a name in place of each word such as `n2`. Parts of paths, addresses and the
-    /// names in certificates are not words. No name needs escaping, so the text may be JSON.
+    /// Prepares a sentence for display by replacing each member ID with the member's name.
+    ///
+    /// Text in double quotes is left alone, because that is how messages mark user-supplied values:
+    /// `n2 is in zone "n2"` becomes `db2 is in zone "n2"`. An ID that is part of a path, an address
+    /// or a certificate name is not replaced either.
+    ///
+    /// Only pass sentences that pg_replica wrote. For a field that holds a member, use
+    /// [`Self::of`].
     #[must_use]
-    pub fn put_into(&self, text: &str) -> String {
-        const BEGINS_WORD: [char; 6] = [' ', '\n', '"', '(', '=', '`'];
-        let mut named = String::with_capacity(text.len());
-        for piece in text.split_inclusive(BEGINS_WORD) {
+    pub fn put_into(&self, sentence: &str) -> String {
+        let mut named = String::with_capacity(sentence.len());
+        let mut rest = sentence;
+        while let Some(quoted) = first_quotation(rest) {
+            self.push_with_names(&rest[..quoted.start], &mut named);
+            named.push_str(&rest[quoted.start..quoted.end]);
+            rest = &rest[quoted.end..];
+        }
+        self.push_with_names(rest, &mut named);
+        named
+    }
+
+    fn push_with_names(&self, unquoted: &str, out: &mut String) {
+        const BEFORE_WORD: [char; 5] = [' ', '\n', '(', '=', '`'];
+        const AFTER_WORD: [char; 8] = [' ', '\n', '\'', '`', ',', ';', ')', '?'];
+        for piece in unquoted.split_inclusive(BEFORE_WORD) {
             let digits = piece.strip_prefix('n').unwrap_or_default();
             let rest = digits.trim_start_matches(|letter: char| letter.is_ascii_digit());
             let number = digits[..digits.len() - rest.len()].parse().ok();
+            // A dot or colon can be punctuation, but not in `n1.crt` or `n1:7400`.
             let after = rest.trim_start_matches(['.', ':']);
-            let ends_word = after.is_empty() || after.starts_with(|it| " \n\"'`,;)\\".contains(it));
-            match number.and_then(|number| self.0.get(&NodeId(number))).filter(|_| ends_word) {
-                Some(name) => named.extend([name, rest]),
-                None => named.push_str(piece),
+            let is_whole_word = after.is_empty() || after.starts_with(AFTER_WORD);
+            match number.and_then(|number| self.0.get(&NodeId(number))) {
+                Some(name) if is_whole_word => out.extend([name, rest]),
+                Some(_) | None => out.push_str(piece),
             }
         }
-        named
     }
+}
+
+/// Finds the first double-quoted text, including its quotes. Backslash escapes, which `{:?}`
+/// produces, are skipped. An unterminated quote is treated as ordinary text.
+fn first_quotation(text: &str) -> Option<Range<usize>> {
+    let mut letters = text.char_indices();
+    let (start, _) = letters.find(|(_, letter)| *letter == '"')?;
+    while let Some((index, letter)) = letters.next() {
+        if letter == '"' {
+            return Some(start..index + 1);
+        }
+        if letter == '\\' {
+            letters.next();
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -135,11 +172,19 @@ mod tests {
     fn only_whole_words_become_names() {
         let names = MemberNames([(NodeId(1), "db-0".into()), (NodeId(12), "b".into())].into());
         assert_eq!(
-            names.put_into(r#"n1: ANY 1 (n12, n2); n1's `explain n1` node=n1 {"n1":"n12."} n1"#),
-            r#"db-0: ANY 1 (b, n2); db-0's `explain db-0` node=db-0 {"db-0":"b."} db-0"#
+            names.put_into("n1: ANY 1 (n12, n2); n1's `explain n1` node=n1 n12. n1"),
+            "db-0: ANY 1 (b, n2); db-0's `explain db-0` node=db-0 b. db-0"
         );
         let unchanged = "n1.main.pg-replica /tls/n1 n1.crt n1:7400 slot_n1 n1x n123 n \u{e9}n1 1";
         assert_eq!(names.put_into(unchanged), unchanged);
+    }
+
+    #[test]
+    fn quoted_values_are_left_alone() {
+        let names = MemberNames([(NodeId(2), "db2".into())].into());
+        assert_eq!(names.put_into(r#"n2 is in zone "n2" (n2)"#), r#"db2 is in zone "n2" (db2)"#);
+        assert_eq!(names.put_into(r#""a \" n2 \\" n2 " n2 ""#), r#""a \" n2 \\" db2 " n2 ""#);
+        assert_eq!(names.put_into(r#"an unterminated " n2"#), r#"an unterminated " db2"#);
     }
 
     #[test]

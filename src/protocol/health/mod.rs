@@ -164,14 +164,15 @@ fn check(
     let members: Vec<NodeId> =
         same_code.iter().filter_map(|finding| finding.member).dedup().collect();
     let (command, run_on) = advice::next_command(&same_code[0], all, view);
+    let names = view.control.names();
     HealthCheck {
         code,
         severity: code.severity(),
-        members: members.iter().map(ToString::to_string).collect(),
+        members: members.iter().map(|member| names.of(*member)).collect(),
         summary: code.summary(&members, view.observer),
         details: details(same_code, audience),
         command,
-        run_on: run_on.map(|member| member.to_string()),
+        run_on: run_on.map(|member| names.of(member)),
         hint: advice::hint(&same_code[0], all, view),
         runbook: format!("{RUNBOOK}#{}", code.to_string().to_lowercase()),
     }

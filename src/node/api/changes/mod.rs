@@ -37,6 +37,7 @@ pub(super) struct NoFields {}
 
 /// `GET /requests`: the last requests and how they ended, oldest first.
 pub(super) fn page(control: &ControlState, audience: Audience) -> Value {
+    let names = control.names();
     let requests = control.requests.iter().map(|known| {
         let (outcome, mut message) = known.outcome.parts();
         if let RequestOutcome::Refused(why) = &known.outcome {
@@ -44,10 +45,10 @@ pub(super) fn page(control: &ControlState, audience: Audience) -> Value {
         }
         json!({
             "id": known.id.0,
-            "request": known.request.to_string(),
+            "request": names.put_into(&known.request.to_string()),
             "by": known.by,
             "outcome": outcome,
-            "message": message,
+            "message": names.put_into(&message),
         })
     });
     requests.collect()
@@ -130,7 +131,7 @@ async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError>
     let all = reports.latest.values().map(|(report, _)| report);
     let Some((node, slot)) = slot_lost_by_switchover(&control, all, to) else { return Ok(()) };
     let why = format!(
-        "{node} has no copy of the replication slot {slot} yet, so this switchover would lose the \
+        "{node} has no copy of the replication slot {slot:?} yet, so this switchover would lose the \
          slot; a copy usually takes less than a minute (`pg_replica status`). To give the slot up, \
          use `--lose-slots`, over HTTP `\"lose_slots\": true`"
     );
@@ -180,7 +181,7 @@ pub(super) async fn failover(received: Received) -> ApiResult {
     }
     let Failover { candidate, accept_data_loss } = received.decode()?;
     if candidate.is_empty() {
-        let why = "a failover needs a candidate, such as {\"candidate\": \"n2\"}";
+        let why = "a failover needs a candidate, such as {\"candidate\": \"db2\"}";
         return Err(ApiError::bad_request(why));
     }
     let to = Some(received.node(&candidate)?);
@@ -239,7 +240,7 @@ pub(super) async fn member_request(request: MemberRequest, mut received: Receive
     tracing::info!("{} requests: {request} {node}", received.by);
     let outcome = api.backend.member_request(node, request).await;
     record_member_request(api, received.by, node, request, outcome.clone()).await;
-    answer_of_member(outcome, received.audience)
+    member_response(api, outcome, received.audience)
 }
 
 /// The member's own control state may still name a primary whose host is long gone.
@@ -306,13 +307,15 @@ pub(super) async fn force_quorum(received: Received) -> ApiResult {
         |name: &String| received.node(name).or_else(|why| former(name).map(|it| *it.0).ok_or(why));
     let lost = lost.iter().map(node).collect::<Result<_, _>>()?;
     let request = ForceQuorumRequest { lost, is_preview, by: received.by.to_string() };
-    answer_of_member(received.api.backend.force_quorum(request).await, received.audience)
+    let outcome = received.api.backend.force_quorum(request).await;
+    member_response(&received.api, outcome, received.audience)
 }
 
-fn answer_of_member(outcome: RequestOutcome, audience: Audience) -> ApiResult {
+fn member_response(api: &ApiState, outcome: RequestOutcome, audience: Audience) -> ApiResult {
     match outcome {
         RequestOutcome::Done(what) => {
-            Ok(json_response(StatusCode::OK, &json!({ "message": what })))
+            let message = api.control().names().put_into(&what);
+            Ok(json_response(StatusCode::OK, &json!({ "message": message })))
         }
         RequestOutcome::Pending => Ok(json_response(StatusCode::ACCEPTED, &json!({}))),
         RequestOutcome::Refused(why) => Err(ApiError::new(ErrorCode::Refused, why.text(audience))),

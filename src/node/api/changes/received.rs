@@ -103,6 +103,7 @@ impl Received {
         authorization::require(&api, request.needs(), &by)?;
         let id = id.unwrap_or_else(|| api.backend.new_request_id());
         let answer = |status, outcome: &str, message: String| {
+            let message = api.control().names().put_into(&message);
             Ok(json_response(status, &json!({ "id": id, "outcome": outcome, "message": message })))
         };
         let error = |code, message| Err(ApiError { code, message, id: Some(id.0) });

@@ -89,7 +89,7 @@ impl MemberFacts<'_> {
             all.push("enough WAL to become a synchronous standby".into());
         }
         let slots = self.forecaster.missing_slots(report).filter(|_| report.process == Process::Up);
-        all.extend(slots.map(|slot| format!("a copy of the slot {slot}")));
+        all.extend(slots.map(|slot| format!("a copy of the slot {slot:?}")));
         all
     }
 }

@@ -6,7 +6,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::control::{ControlState, MemberNames};
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Audience, Diagnostic};
 use pg_replica_protocol::ids::Moment;
@@ -75,10 +75,11 @@ pub(in crate::api) async fn events(
     State(api): State<Shared>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
-    let events = match api.history_cache.get(&*api.backend, limit(&uri)?).await {
+    let mut events = match api.history_cache.get(&*api.backend, limit(&uri)?).await {
         Ok(mut history) => history["events"].take(),
         Err(_) => latest_events(&api.board.snapshot().control),
     };
+    name_members_in_rows(&mut events, &api.control().names());
     Ok(json_response(StatusCode::OK, &events))
 }
 
@@ -91,7 +92,48 @@ pub(in crate::api) async fn audit(
 ) -> Result<Response, ApiError> {
     let history = api.history_cache.get(&*api.backend, limit(&uri)?).await;
     let unavailable = |why: Diagnostic| ApiError::new(ErrorCode::Unavailable, why.text(audience));
-    Ok(json_response(StatusCode::OK, &history.map_err(unavailable)?))
+    let mut history = history.map_err(unavailable)?;
+    let names = api.control().names();
+    for table in ["events", "primaries", "outages", "requests"] {
+        if let Some(rows) = history.get_mut(table) {
+            name_members_in_rows(rows, &names);
+        }
+    }
+    Ok(json_response(StatusCode::OK, &history))
+}
+
+fn name_members_in_rows(rows: &mut Value, names: &MemberNames) {
+    for row in rows.as_array_mut().into_iter().flatten() {
+        name_members_in_row(row, names);
+    }
+}
+
+/// Shows members by name in a row of the event log, which stores IDs because names can change.
+///
+/// Columns that are not listed here are returned as stored. They include user-supplied values such
+/// as `actor` and `requested_by`.
+fn name_members_in_row(row: &mut Value, names: &MemberNames) {
+    for (column, value) in row.as_object_mut().into_iter().flatten() {
+        match (column.as_str(), value) {
+            ("member" | "former_primary" | "next_primary", id) => name_member(id, names),
+            ("members" | "lost", Value::Array(ids)) => {
+                for id in ids {
+                    name_member(id, names);
+                }
+            }
+            ("event" | "message" | "overrun" | "reason" | "request", Value::String(sentence)) => {
+                *sentence = names.put_into(sentence);
+            }
+            ("data", fields) => name_members_in_row(fields, names),
+            _ => {}
+        }
+    }
+}
+
+fn name_member(id: &mut Value, names: &MemberNames) {
+    if let Some(node) = id.as_str().and_then(|id| id.parse().ok()) {
+        *id = names.of(node).into();
+    }
 }
 
 fn limit(uri: &Uri) -> Result<u32, ApiError> {

@@ -222,12 +222,10 @@ impl MetricsPage<'_> {
         }
         let name = "pg_replica_health_check";
         let help = "1 for each failing check and each member that it concerns.";
-        let names = self.snapshot.control.names();
         for check in &health.checks {
             let code = check.code.to_string();
             let severity = check.severity.to_string();
-            let members = check.members.iter().map(|member| names.put_into(member));
-            for member in members.pad_using(1, |_| String::new()) {
+            for member in check.members.iter().cloned().pad_using(1, |_| String::new()) {
                 let labels = [("code", &*code), ("severity", &severity), ("member", &member)];
                 out.gauge_series(name, help, &labels, 1);
             }
@@ -258,8 +256,9 @@ impl MetricsPage<'_> {
         };
         let name = "pg_replica_standby_flush_lag_bytes";
         let help = "How many bytes of WAL a standby has yet to confirm.";
+        let names = self.snapshot.control.names();
         for attached in &observed.attached_standbys {
-            let standby = attached.node.to_string();
+            let standby = names.of(attached.node);
             out.gauge_series(
                 name,
                 help,
@@ -283,8 +282,9 @@ impl MetricsPage<'_> {
         if raft.leads && !raft.behind.is_empty() {
             let name = "pg_replica_raft_member_lag_entries";
             let help = "How many Raft log entries a member has yet to receive.";
+            let names = self.snapshot.control.names();
             for (node, entries) in &raft.behind {
-                out.gauge_series(name, help, &[("member", &node.to_string())], *entries);
+                out.gauge_series(name, help, &[("member", &names.of(*node))], *entries);
             }
         }
         let version = self.snapshot.control.version;

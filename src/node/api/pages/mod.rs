@@ -43,7 +43,7 @@ pub(super) async fn probe(api: &ApiState, check: Probe, uri: &Uri) -> Response {
     match verdict {
         Ok(()) => json_response(StatusCode::OK, &body),
         Err(why) => {
-            body["error"] = why.into();
+            body["error"] = snapshot.control.names().put_into(&why).into();
             json_response(StatusCode::SERVICE_UNAVAILABLE, &body)
         }
     }

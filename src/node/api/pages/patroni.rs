@@ -50,7 +50,7 @@ pub(super) fn member(
         "patroni": {
             "version": PATRONI_VERSION.iter().join("."),
             "scope": snapshot.cluster,
-            "name": snapshot.node.to_string(),
+            "name": control.names().of(snapshot.node),
         },
         "pg_replica": { "version": env!("CARGO_PKG_VERSION") },
     }))
@@ -70,10 +70,11 @@ fn flag(is_set: bool) -> Option<bool> {
 }
 
 fn replication(control: &ControlState, primary: &Observation) -> Value {
+    let names = control.names();
     let standbys = primary.attached_standbys.iter().map(|standby| {
         let synchronous = is_synchronous(control, standby.node);
         json!({
-            "application_name": standby.node.to_string(),
+            "application_name": names.of(standby.node),
             "state": "streaming",
             "sync_state": if synchronous { "quorum" } else { "async" },
             "sync_priority": u8::from(synchronous),
@@ -184,7 +185,9 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
         })
         .collect();
     let scheduled = control.scheduled_switchover.map(|scheduled| {
-        let [from, to] = [scheduled.from, scheduled.to].map(|it| it.map(|node| node.to_string()));
+        let names = control.names();
+        let from = scheduled.from.map(|node| names.of(node));
+        let to = scheduled.to.map(|node| names.of(node));
         without_nulls(json!({ "at": scheduled.at.to_string(), "from": from, "to": to }))
     });
     without_nulls(json!({
@@ -206,9 +209,10 @@ fn split_address(address: &str) -> (String, Option<u16>) {
 /// The timelines that ended, in Patroni's format: timeline, LSN, reason, timestamp, new primary.
 /// The timestamp is `null` for a promotion that is not among the latest events.
 pub(super) fn history(control: &ControlState) -> Value {
+    let names = control.names();
     let switches = control.timeline_history.windows(2).map(|pair| {
         let [old, new] = [pair[0], pair[1]];
-        let primary = control.timelines.get(&new.epoch).map(|record| record.primary.to_string());
+        let primary = control.timelines.get(&new.epoch).map(|record| names.of(record.primary));
         let reason = format!("promotion in epoch {}", new.epoch.0);
         let is_promotion = |entry: &&HistoryEntry| {
             entry.epoch == new.epoch && matches!(entry.event, ClusterEvent::PrimaryPromoted { .. })

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_protocol::backup::RecoveryWindow;
-use pg_replica_protocol::control::{ControlState, Member, MemberTags, Mode, Release};
-use pg_replica_protocol::diagnostic::Audience;
+use pg_replica_protocol::control::{ControlState, Member, MemberNames, MemberTags, Mode, Release};
+use pg_replica_protocol::diagnostic::{Audience, Diagnostic};
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
 use pg_replica_protocol::health::{ClusterView, Health, HealthCode, Verdict};
 pub(super) use pg_replica_protocol::ids::millis;
@@ -286,42 +286,59 @@ pub(super) fn status(
     let view = reports.view(snapshot, now);
     let health = Health::of(&view, audience);
     let has_quorum = health.failing(HealthCode::NoQuorum).is_none();
-    let name = |node: NodeId| node.to_string();
+    let names = control.names();
+    let name = |node: NodeId| names.of(node);
     let members = members(snapshot, reports, now, audience);
+    let in_progress = switchover(control).or(control.upgrade.as_ref().map(ToString::to_string));
+    let scheduled = control.scheduled_switchover.as_ref().map(ToString::to_string);
     Status {
-        health,
+        health: health_with_names(health, &names),
         version: env!("CARGO_PKG_VERSION").into(),
         needs: control.needs.clone(),
         cluster: snapshot.cluster.clone(),
-        member: snapshot.node.to_string(),
+        member: name(snapshot.node),
         role: snapshot.role.to_string(),
         role_for_ms: millis(now.since(snapshot.role_since)),
         epoch: control.elected.epoch.0,
         primary: if has_quorum { control.elected.primary.map(name) } else { None },
-        epoch_end_reason: control.elected.end_reason.as_ref().map(ToString::to_string),
+        epoch_end_reason: control
+            .elected
+            .end_reason
+            .as_ref()
+            .map(|why| names.put_into(&why.to_string())),
         lease_left_ms: lease_left(snapshot, now),
         guard_armed: lease_left(snapshot, now).is_some(),
         accepts_writes: accepts_writes.is_ok(),
-        no_writes_reason: accepts_writes.err(),
+        no_writes_reason: accepts_writes.err().map(|why| names.put_into(&why)),
         raft_leader: snapshot.raft.leader.map(name),
         raft_term: snapshot.raft.term.0,
         raft_voters: snapshot.raft.voters.iter().copied().map(name).collect(),
         mode: control.settings.mode,
         quorum_sync_after_copy: control.quorum_sync_after_copy,
-        synchronous_standbys: synchronous_standbys(control),
+        synchronous_standbys: names.put_into(&synchronous_standbys(control)),
         paused: control.settings.paused,
-        switchover: switchover(control).or(control.upgrade.as_ref().map(ToString::to_string)),
-        scheduled_switchover: control.scheduled_switchover.as_ref().map(ToString::to_string),
+        switchover: in_progress.map(|text| names.put_into(&text)),
+        scheduled_switchover: scheduled.map(|text| names.put_into(&text)),
         failover: forecast(&view),
         zones: zones(&view),
         backup_age_ms: backups.max().map(|at| wall_ms.saturating_sub(at.0)),
         backups_configured: control.backup_stanza.is_some(),
         recovery_window: recovery_window(&members),
         forced_quorums: control.forced_quorums(),
-        raft_leader_unreachable: view.why_stale,
+        raft_leader_unreachable: view.why_stale.map(|why| names.put_into(&why)),
         members,
         next_number: next_number(control),
     }
+}
+
+fn health_with_names(mut health: Health, names: &MemberNames) -> Health {
+    for check in &mut health.checks {
+        let sentences = [&mut check.summary, &mut check.command, &mut check.hint];
+        for sentence in sentences.into_iter().chain(&mut check.details) {
+            *sentence = names.put_into(sentence);
+        }
+    }
+    health
 }
 
 fn recovery_window(members: &[MemberStatus]) -> Option<RecoveryWindow> {
@@ -331,7 +348,7 @@ fn recovery_window(members: &[MemberStatus]) -> Option<RecoveryWindow> {
 
 /// What would happen if the primary failed now; `None` unless one is known to be running.
 pub(super) fn forecast(view: &ClusterView<'_>) -> Option<FailoverForecast> {
-    let primary = view.running_primary()?.node;
+    let primary = view.control.names().of(view.running_primary()?.node);
     Some(match view.forecaster().forecast(view.voters) {
         Forecast::WritesContinue(after) => FailoverForecast {
             writes_continue: true,
@@ -354,6 +371,7 @@ fn zones(view: &ClusterView<'_>) -> Vec<ZoneStatus> {
         return Vec::new();
     }
     let forecaster = view.forecaster();
+    let names = view.control.names();
     let status = |(zone, members): (&str, BTreeSet<NodeId>)| {
         let (writes_continue, what) = match forecaster.loss_of(&members, view.voters) {
             ZoneLoss::NothingLost => (true, "nothing would be lost, and writes would go on"),
@@ -364,8 +382,8 @@ fn zones(view: &ClusterView<'_>) -> Vec<ZoneStatus> {
             }
             ZoneLoss::EverythingLost => (false, "only a backup would be left"),
         };
-        let members: Vec<String> = members.iter().map(ToString::to_string).collect();
-        let summary = format!("If zone {zone} ({}) failed now, {what}", members.join(", "));
+        let members: Vec<String> = members.iter().map(|node| names.of(*node)).collect();
+        let summary = format!("If zone {zone:?} ({}) failed now, {what}", members.join(", "));
         ZoneStatus { zone: zone.to_owned(), members, writes_continue, summary }
     };
     view.control.zones().into_iter().map(status).collect()
@@ -430,18 +448,11 @@ fn member(
     let replay_lsn = report.and_then(|report| report.replay_lsn).map(|replay| replay.flush_lsn);
     let has_lag = !is_primary && report.is_some_and(Report::has_data);
     let lag = |lsn: Option<Lsn>| reports.lag(lsn).filter(|_| has_lag);
-    let mut details = report.map(|report| report.details.clone()).unwrap_or_default();
-    if valid.is_none() {
-        details = Details {
-            serves_backup: false,
-            archive: None,
-            backup: None,
-            extension: None,
-            ..details
-        };
-    }
+    let activity = valid.and_then(|report| report.activity.as_ref()).map(activity_text);
+    let stop_blocker = forecaster.why_needed(node, &snapshot.raft.voters);
+    let names = control.names();
     MemberStatus {
-        member: node.to_string(),
+        member: names.of(node),
         number: node,
         role,
         state: postgres_state(snapshot, node, valid),
@@ -456,11 +467,11 @@ fn member(
         is_joining: control.joining.contains(&node),
         accepts_clients: valid.is_some_and(|report| report.accepts_clients),
         can_take_over: can_take_over(view, node),
-        stop_blocker: forecaster.why_needed(node, &snapshot.raft.voters),
-        waiting_for,
+        stop_blocker: stop_blocker.map(|why| names.put_into(&why)),
+        waiting_for: waiting_for.iter().map(|what| names.put_into(what)).collect(),
         disks: valid.map(|report| report.disks.clone()).unwrap_or_default(),
-        in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
-        details: details.for_audience(audience),
+        in_progress: activity.map(|text| names.put_into(&text)),
+        details: details(view, node, &names, audience),
         report_age_ms: age.map(millis),
         address: known.address.clone(),
         api: report.and_then(|report| report.api.clone()),
@@ -470,8 +481,34 @@ fn member(
         tags: known.tags,
         release: valid.map(|report| report.release.clone()),
         zone: known.zone.clone(),
-        streams_from: control.cascade_source(node).map(|via| via.to_string()),
+        streams_from: control.cascade_source(node).map(|via| names.of(via)),
     }
+}
+
+fn details(
+    view: &ClusterView<'_>,
+    node: NodeId,
+    names: &MemberNames,
+    audience: Audience,
+) -> Details {
+    let Some((report, _)) = view.reports.get(&node) else { return Details::default() };
+    let mut details = report.details.clone().for_audience(audience);
+    let is_stale = view.report_of(node).is_none();
+    if is_stale {
+        return Details {
+            serves_backup: false,
+            archive: None,
+            backup: None,
+            extension: None,
+            ..details
+        };
+    }
+    if let Some(backup) = &mut details.backup {
+        for sentence in backup.problem.iter_mut().chain(&mut backup.warnings) {
+            *sentence = Diagnostic::public(names.put_into(sentence.text(audience)));
+        }
+    }
+    details
 }
 
 fn can_take_over(view: &ClusterView<'_>, node: NodeId) -> Option<bool> {

@@ -35,14 +35,15 @@ async fn patronis_fields_for_a_switchover_are_accepted() {
 
 #[tokio::test]
 async fn a_switchover_that_would_lose_a_slot_is_refused() {
-    let with_slot = |seen| Observation { user_slots: ["requests".to_owned()].into(), ..seen };
+    let with_slot = |seen| Observation { user_slots: ["orders".to_owned()].into(), ..seen };
     let mut node = TestNode::new(3);
     let (first, second) = (with_slot(primary(1_000)), with_slot(standby(1_000)));
     node.leads(1_000, vec![report(1, &first), report(2, &second), report(3, &standby(1_000))]);
     let api = TestApi::new(&node, 1_001);
     let (status, body) = api.post("/switchover", r#"{"candidate": "n3"}"#).await;
     assert_eq!(status, StatusCode::CONFLICT);
-    assert!(body.to_string().contains("n3 has no copy of the replication slot orders"), "{body}");
+    let error = body["error"].as_str().unwrap();
+    assert!(error.contains("n3 has no copy of the replication slot \"orders\""), "{error}");
     for accepted in ["", r#"{"candidate": "n2"}"#, r#"{"candidate": "n3", "lose_slots": true}"#] {
         assert_eq!(api.post("/switchover", accepted).await.0, StatusCode::OK, "{accepted}");
     }

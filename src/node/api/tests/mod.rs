@@ -7,5 +7,6 @@ mod changes;
 mod cluster_client;
 mod formats;
 mod metrics;
+mod names;
 mod pages;
 mod requests;

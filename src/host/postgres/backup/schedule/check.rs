@@ -124,7 +124,8 @@ impl Scheduler<'_> {
                 info = repository.info().await?;
             }
             let request = ClusterRequest::RecordStanza { stanza: repository.stanza.clone() };
-            let by = Credential::Node(format!("{}, the primary", seen.node)).into();
+            let name = seen.control.names().of(seen.node);
+            let by = Credential::Node(format!("{name}, the primary")).into();
             let id = self.backend.new_request_id();
             let end = self.backend.send_request(id, request, Some(by), WaitUntil::Ended).await;
             ensure!(matches!(end, RequestEnd::Done(_)), "could not record the new stanza: {end}");
