@@ -34,8 +34,8 @@ impl DatabaseHost for ThisHost {
         })
     }
 
-    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>> {
-        Box::pin(async { self.0.access().hba_rules().await.map_err(|why| format!("{why:#}")) })
+    fn hba_rules(&self) -> BoxFuture<'_, anyhow::Result<Vec<HbaRule>>> {
+        Box::pin(async { self.0.access().hba_rules().await })
     }
 
     fn history(

@@ -78,7 +78,7 @@ impl BackupChoice {
         let from = self.from.clone().unwrap_or_default();
         if Path::new(&from).is_file() {
             let file = read_settings_file(from.as_ref())?;
-            return read_settings(&file).map_err(anyhow::Error::msg);
+            return read_settings(&file);
         }
         Ok(Settings { backup: [("repository".into(), from)].into(), ..Settings::default() })
     }

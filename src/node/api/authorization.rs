@@ -114,7 +114,7 @@ pub(super) fn require(api: &ApiState, needed: AccessRole, by: &Author) -> Result
             ErrorCode::Unauthorized,
             format!("this needs a client certificate or a token with the role {needed}"),
         )),
-        Err(why) => Err(ApiError::new(ErrorCode::Forbidden, why.to_string())),
+        Err(why) => Err(ApiError::new(ErrorCode::Forbidden, why)),
     }
 }
 

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow};
 use derive_more::Display;
 use futures_util::future::BoxFuture;
 use pg_replica_protocol::control::{
@@ -112,7 +113,7 @@ pub trait Backend: Send + Sync + 'static {
         until: WaitUntil,
     ) -> BoxFuture<'_, RequestEnd>;
     /// Asks the Raft leader for the members' last reports. An error says why it did not respond.
-    fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>>;
+    fn reports(&self) -> BoxFuture<'_, anyhow::Result<LeaderReports>>;
     /// Asks a member to restart, reload or reinitialize its PostgreSQL.
     fn member_request(&self, node: NodeId, request: MemberRequest)
     -> BoxFuture<'_, RequestOutcome>;
@@ -124,11 +125,11 @@ pub trait Backend: Send + Sync + 'static {
     /// and what is derived from them.
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, Diagnostic>>;
     /// The client access rules in force on this member.
-    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>>;
+    fn hba_rules(&self) -> BoxFuture<'_, anyhow::Result<Vec<HbaRule>>>;
     /// The cluster's backups, oldest first.
     fn backups(&self) -> BoxFuture<'_, Result<Value, Diagnostic>>;
     /// Asks the node at `address`, which is about to become a member, for its store ID.
-    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>>;
+    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, anyhow::Result<StoreId>>;
 }
 
 /// The backend of a running node.
@@ -154,7 +155,7 @@ pub trait DatabaseHost: Send + Sync {
         limit: u32,
         recent: RecentHistory,
     ) -> BoxFuture<'_, Result<Value, Diagnostic>>;
-    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>>;
+    fn hba_rules(&self) -> BoxFuture<'_, anyhow::Result<Vec<HbaRule>>>;
     fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, Diagnostic>>;
 }
 
@@ -209,10 +210,10 @@ where
     }
 
     /// The Raft leader, as far as this member knows.
-    fn leader(&self) -> Result<Peer, String> {
+    fn leader(&self) -> anyhow::Result<Peer> {
         let snapshot = self.board.snapshot();
         let leader = snapshot.raft.leader.and_then(|leader| self.member(leader));
-        leader.ok_or_else(|| format!("{} knows no Raft leader", snapshot.node))
+        leader.with_context(|| format!("{} knows no Raft leader", snapshot.node))
     }
 
     async fn pause(&self, span: Duration) {
@@ -271,7 +272,7 @@ where
     async fn send(&self, command: &Command) -> Attempt {
         let leader = match self.leader() {
             Ok(leader) => leader,
-            Err(why) => return Attempt::Failed(Reached::NotSent, why),
+            Err(why) => return Attempt::Failed(Reached::NotSent, why.to_string()),
         };
         let request = Request::Propose(Box::new(command.clone()));
         let maybe_sent = |why| Attempt::Failed(Reached::MaybeSent, why);
@@ -384,16 +385,16 @@ where
         })
     }
 
-    fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>> {
+    fn reports(&self) -> BoxFuture<'_, anyhow::Result<LeaderReports>> {
         Box::pin(async move {
             let leader = self.leader()?;
             match self.network.call(&leader, Request::Reports, REPORTS_DEADLINE).await {
                 Ok(Response::Reports { heard, blocker: write_blocker }) => {
                     Ok(LeaderReports { heard, write_blocker })
                 }
-                Ok(Response::Refused(why)) => Err(format!("{}: {why}", leader.node)),
-                Ok(_) => Err(unexpected_response(leader.node)),
-                Err(why) => Err(why.to_string()),
+                Ok(Response::Refused(why)) => Err(anyhow!("{}: {why}", leader.node)),
+                Ok(_) => Err(anyhow!(unexpected_response(leader.node))),
+                Err(why) => Err(why.into()),
             }
         })
     }
@@ -431,10 +432,10 @@ where
         }
     }
 
-    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>> {
+    fn hba_rules(&self) -> BoxFuture<'_, anyhow::Result<Vec<HbaRule>>> {
         match &self.host {
             Some(host) => host.hba_rules(),
-            None => Box::pin(async { Err("a witness has no access rules".into()) }),
+            None => Box::pin(async { Err(anyhow!("a witness has no access rules")) }),
         }
     }
 
@@ -457,29 +458,31 @@ where
         }
     }
 
-    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>> {
+    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, anyhow::Result<StoreId>> {
         Box::pin(async move {
             let peer = Peer { node, address, store_id: StoreId::default() };
             match self.network.call(&peer, Request::Hello, REQUEST_DEADLINE).await {
                 Ok(Response::Hello { initialised: true, .. }) if self.member(node).is_none() => {
-                    Err(format!(
+                    Err(anyhow!(
                         "the node at {} has the Raft state of a cluster already; a new member \
                          needs a new number and an empty state directory",
                         peer.address
                     ))
                 }
                 Ok(Response::Hello { store_id, release, .. }) => {
-                    let fits = release.satisfies(&self.board.snapshot().control.needs);
-                    fits.map(|()| store_id).map_err(|why| why.to_string())
+                    let needs = &self.board.snapshot().control.needs;
+                    release.satisfies(needs).map_err(anyhow::Error::msg)?;
+                    Ok(store_id)
                 }
-                Ok(Response::Refused(why)) => Err(format!("{node} at {}: {why}", peer.address)),
-                Ok(_) => Err(format!("{} at {}", unexpected_response(node), peer.address)),
-                Err(NetworkError::Unreachable(_)) => Err(format!(
+                Ok(Response::Refused(why)) => Err(anyhow!("{node} at {}: {why}", peer.address)),
+                Ok(_) => Err(anyhow!("{} at {}", unexpected_response(node), peer.address)),
+                Err(NetworkError::Unreachable(_)) => Err(anyhow!(
                     "{node} does not respond at {}; start it first, with the same cluster name \
                      and number {} in its configuration",
-                    peer.address, node.0
+                    peer.address,
+                    node.0
                 )),
-                Err(why) => Err(format!("{why} (address {})", peer.address)),
+                Err(why) => Err(anyhow!("{why} (address {})", peer.address)),
             }
         })
     }

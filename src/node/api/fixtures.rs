@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request, StatusCode};
@@ -400,7 +401,7 @@ impl Backend for FakeBackend {
         async move { end.unwrap_or(RequestEnd::Done("executed".into())) }.boxed()
     }
 
-    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<super::HbaRule>, String>> {
+    fn hba_rules(&self) -> BoxFuture<'_, anyhow::Result<Vec<super::HbaRule>>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
@@ -417,11 +418,11 @@ impl Backend for FakeBackend {
         async move { is_there.then_some(history).ok_or_else(|| "no event log".into()) }.boxed()
     }
 
-    fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>> {
+    fn reports(&self) -> BoxFuture<'_, anyhow::Result<LeaderReports>> {
         *self.report_requests.lock().unwrap() += 1;
         let heard = self.reports.lock().unwrap().clone();
         let response = if heard.is_empty() {
-            Err("n3 did not answer in time".into())
+            Err(anyhow!("n3 did not answer in time"))
         } else {
             Ok(LeaderReports { heard, write_blocker: None })
         };
@@ -454,12 +455,12 @@ impl Backend for FakeBackend {
         async move { parameters }.boxed()
     }
 
-    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>> {
+    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, anyhow::Result<StoreId>> {
         async move {
             if address.starts_with("10.0.0.") {
                 Ok(StoreId(node.0 * 100))
             } else {
-                Err("connection refused".into())
+                Err(anyhow!("connection refused"))
             }
         }
         .boxed()

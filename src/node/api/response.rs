@@ -1,5 +1,7 @@
 //! HTTP responses: JSON, and for every error a code for programs and a message for people.
 
+use std::fmt::Display;
+
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderValue, Response, StatusCode, header};
@@ -68,11 +70,12 @@ pub(super) struct ApiError {
 }
 
 impl ApiError {
-    pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), id: None }
+    pub(super) fn new(code: ErrorCode, message: impl Display) -> Self {
+        // The alternate form includes the causes of an `anyhow` error.
+        Self { code, message: format!("{message:#}"), id: None }
     }
 
-    pub(super) fn bad_request(message: impl Into<String>) -> Self {
+    pub(super) fn bad_request(message: impl Display) -> Self {
         Self::new(ErrorCode::Invalid, message)
     }
 }

@@ -60,7 +60,7 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
     let from = received.optional_node(body.leader.as_deref())?;
     let to = received.optional_node(body.candidate.as_deref())?;
     let at = body.scheduled_at.as_deref().map(str::parse::<UnixTime>);
-    let at = at.transpose().map_err(|why| ApiError::bad_request(why.to_string()))?;
+    let at = at.transpose().map_err(ApiError::bad_request)?;
     let request = at.map_or(ClusterRequest::Switchover { to }, |at| {
         ClusterRequest::ScheduleSwitchover { at, from, to }
     });
@@ -383,7 +383,7 @@ fn check_protection(
 ) -> Result<(), ApiError> {
     let risk = match control.former_archive_in(next) {
         Some(why @ FormerArchive::Restored) => {
-            return Err(ApiError::new(ErrorCode::Refused, why.to_string()));
+            return Err(ApiError::new(ErrorCode::Refused, why));
         }
         Some(why @ FormerArchive::PossiblyRestored) => Some(why.to_string()),
         None => lost_backup_protection(&control.settings.backup, &next.backup).map(String::from),
@@ -449,7 +449,7 @@ pub(super) async fn add_member(received: Received) -> ApiResult {
                 .await;
         }
         Ok(_) => "its node is still starting; try again".into(),
-        Err(why) => why,
+        Err(why) => format!("{why:#}"),
     };
     Err(ApiError::new(ErrorCode::MemberUnreachable, format!("cannot add {node}: {why}")))
 }
@@ -492,7 +492,7 @@ async fn check_address(
     let why = match api.backend.store_id_at(node, address.to_owned()).await {
         Ok(found) if found == store_id => return Ok(()),
         Ok(_) => format!("another node than that of {node} answers at {address}"),
-        Err(why) => why,
+        Err(why) => format!("{why:#}"),
     };
     let why = format!("cannot move {node}: {why}. Start its node at the new address first");
     Err(ApiError::new(ErrorCode::Refused, why))

@@ -89,7 +89,7 @@ impl Received {
 
     /// The member with this name or number.
     pub(super) fn node(&self, name: &str) -> Result<NodeId, ApiError> {
-        self.api.control().node_called(name).map_err(|why| ApiError::bad_request(why.to_string()))
+        self.api.control().node_called(name).map_err(ApiError::bad_request)
     }
 
     /// The same for a field that may be left out.

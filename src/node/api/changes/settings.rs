@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, anyhow, bail};
 use itertools::Itertools;
 use pg_replica_protocol::control::{
     ClusterRequest, Mode, Settings, SettingsChange, Timing, check_parameter, is_backup_secret,
@@ -60,12 +61,12 @@ pub fn flatten_settings(page: &Value) -> BTreeMap<String, Value> {
 }
 
 /// The settings of a file. Those that it lacks have their defaults.
-pub fn read_settings(file: &Map<String, Value>) -> Result<Settings, String> {
+pub fn read_settings(file: &Map<String, Value>) -> anyhow::Result<Settings> {
     let defaults = Settings::default();
     let ClusterRequest::Configure(change) = request(file, &defaults)? else {
-        return Err("pause does not belong into a file; use `pg_replica pause`".into());
+        bail!("pause does not belong into a file; use `pg_replica pause`");
     };
-    defaults.after(&change).map_err(|why| why.to_string())
+    Ok(defaults.after(&change)?)
 }
 
 /// The change that makes `present` equal to `wanted`.
@@ -118,17 +119,17 @@ fn changed_entries<T: Clone + PartialEq>(
 pub(super) fn request(
     patch: &Map<String, Value>,
     present: &Settings,
-) -> Result<ClusterRequest, String> {
+) -> anyhow::Result<ClusterRequest> {
     if patch.is_empty() {
-        return Err("the patch is empty: name at least one setting".into());
+        bail!("the patch is empty: name at least one setting");
     }
     if let Some(pause) = patch.get("pause") {
         if patch.len() > 1 {
-            return Err("pause cannot be combined with other settings: send it alone".into());
+            bail!("pause cannot be combined with other settings: send it alone");
         }
         let is_paused = pause.as_bool().or(pause.is_null().then_some(false));
         let is_paused =
-            is_paused.ok_or_else(|| format!("pause must be true or false, not {pause}"))?;
+            is_paused.with_context(|| format!("pause must be true or false, not {pause}"))?;
         return Ok(if is_paused { ClusterRequest::Pause } else { ClusterRequest::Resume });
     }
     let mut change = SettingsChange::default();
@@ -143,7 +144,7 @@ fn take(
     key: &str,
     value: &Value,
     present: &Settings,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     match key {
         "version" | "expected_version" => change.expected_version = Some(number(key, value)?),
         "mode" => change.mode = Some(mode(value)?),
@@ -153,7 +154,7 @@ fn take(
         }
         "wait_for_all" => {
             let wrong = || format!("{key} must be true or false, not {value}");
-            change.wait_for_all = Some(value.as_bool().ok_or_else(wrong)?);
+            change.wait_for_all = Some(value.as_bool().with_context(wrong)?);
         }
         "timing" => {
             change.timing = Some(timing(value, &present.timing)?);
@@ -165,50 +166,51 @@ fn take(
         "backup" => change.backup = texts(key, value, ["n", "y"])?,
         "hba" => {
             let lines = serde_json::from_value(value.clone());
-            change.hba = Some(lines.map_err(|_| "hba must be a list of lines of pg_hba.conf")?);
+            change.hba = Some(lines.ok().context("hba must be a list of lines of pg_hba.conf")?);
         }
         "postgresql" => {
-            let inner =
-                value.as_object().ok_or("postgresql must be an object with the key parameters")?;
+            let inner = value
+                .as_object()
+                .context("postgresql must be an object with the key parameters")?;
             for (key, value) in inner {
                 if key != "parameters" {
-                    return Err(format!(
+                    bail!(
                         "unknown setting postgresql.{key}; only postgresql.parameters can be set"
-                    ));
+                    );
                 }
                 parameters(change, value)?;
             }
         }
-        "ttl" => return Err("instead of ttl, set timing.lease_ms (milliseconds)".into()),
+        "ttl" => bail!("instead of ttl, set timing.lease_ms (milliseconds)"),
         "loop_wait" => {
-            return Err("instead of loop_wait, set timing.heartbeat_ms (milliseconds)".into());
+            bail!("instead of loop_wait, set timing.heartbeat_ms (milliseconds)");
         }
         "retry_timeout" | "master_start_timeout" | "primary_start_timeout" => {
-            return Err(format!("instead of {key}, set timing.restart_ms (milliseconds)"));
+            bail!("instead of {key}, set timing.restart_ms (milliseconds)");
         }
         "master_stop_timeout" | "primary_stop_timeout" => {
-            return Err(format!("instead of {key}, set timing.stop_ms (milliseconds)"));
+            bail!("instead of {key}, set timing.stop_ms (milliseconds)");
         }
         "longest_lease_ms" => {
-            return Err("longest_lease_ms cannot be set; it follows from timing.lease_ms".into());
+            bail!("longest_lease_ms cannot be set; it follows from timing.lease_ms");
         }
         other => {
-            return Err(format!(
+            bail!(
                 "unknown setting {other}; there are mode, max_lag_bytes, wait_for_all, pause, \
                  timing, parameters, hba and backup"
-            ));
+            );
         }
     }
     Ok(())
 }
 
-fn number(key: &str, value: &Value) -> Result<u64, String> {
-    value.as_u64().ok_or_else(|| format!("{key} must be a whole number, not {value}"))
+fn number(key: &str, value: &Value) -> anyhow::Result<u64> {
+    value.as_u64().with_context(|| format!("{key} must be a whole number, not {value}"))
 }
 
-fn bytes_of(key: &str, value: &Value) -> Result<u64, String> {
+fn bytes_of(key: &str, value: &Value) -> anyhow::Result<u64> {
     let parsed = value.as_u64().or_else(|| bytes(value.as_str()?));
-    parsed.ok_or_else(|| format!("{key} must be a number of bytes, such as 1048576 or \"1MB\""))
+    parsed.with_context(|| format!("{key} must be a number of bytes, such as 1048576 or \"1MB\""))
 }
 
 /// Reads `10MB`, `64kB` or `1048576`, with the units of PostgreSQL (powers of 1024).
@@ -227,42 +229,42 @@ pub(in crate::api) fn bytes(text: &str) -> Option<u64> {
     number.checked_mul(factor)
 }
 
-fn mode(value: &Value) -> Result<Mode, String> {
+fn mode(value: &Value) -> anyhow::Result<Mode> {
     serde_json::from_value(value.clone())
-        .map_err(|_| format!("mode must be \"async\" or \"quorum-sync\", not {value}"))
+        .map_err(|_| anyhow!("mode must be \"async\" or \"quorum-sync\", not {value}"))
 }
 
-fn synchronous_mode(value: &Value) -> Result<Mode, String> {
+fn synchronous_mode(value: &Value) -> anyhow::Result<Mode> {
     match (value, value.as_str()) {
         (Value::Bool(false) | Value::Null, _) | (_, Some("off")) => Ok(Mode::Async),
         (_, Some("quorum")) => Ok(Mode::QuorumSync),
-        _ => Err(format!(
+        _ => Err(anyhow!(
             "synchronous_mode must be false or \"quorum\", not {value}: commits wait for any \
              sufficient number of standbys, never for a particular one"
         )),
     }
 }
 
-fn timing(value: &Value, present: &Timing) -> Result<Timing, String> {
+fn timing(value: &Value, present: &Timing) -> anyhow::Result<Timing> {
     let wanted =
-        value.as_object().ok_or("timing must be an object of durations in milliseconds")?;
+        value.as_object().context("timing must be an object of durations in milliseconds")?;
     let mut all = json!(present);
     for (key, value) in wanted {
         if all.get(key).is_none() {
             let names = all.as_object().into_iter().flat_map(Map::keys).join(", ");
-            return Err(format!("unknown setting timing.{key}; there are {names}"));
+            bail!("unknown setting timing.{key}; there are {names}");
         }
         all[key] = number(&format!("timing.{key}"), value)?.into();
     }
-    serde_json::from_value(all).map_err(|why| format!("timing: {why}"))
+    serde_json::from_value(all).context("timing")
 }
 
-fn parameters(change: &mut SettingsChange, value: &Value) -> Result<(), String> {
+fn parameters(change: &mut SettingsChange, value: &Value) -> anyhow::Result<()> {
     for (name, text) in texts("parameters", value, ["off", "on"])? {
         // The Raft leader would refuse it, too. But before that, PostgreSQL is asked about it here.
-        text.iter()
-            .try_for_each(|text| check_parameter(&name, text))
-            .map_err(|why| why.to_string())?;
+        if let Some(text) = &text {
+            check_parameter(&name, text)?;
+        }
         change.parameters.insert(name, text);
     }
     Ok(())
@@ -273,15 +275,15 @@ fn texts(
     group: &str,
     value: &Value,
     flags: [&str; 2],
-) -> Result<BTreeMap<String, Option<String>>, String> {
-    let all = value.as_object().ok_or_else(|| format!("{group} must be an object"))?;
+) -> anyhow::Result<BTreeMap<String, Option<String>>> {
+    let all = value.as_object().with_context(|| format!("{group} must be an object"))?;
     let text = |key: &str, value: &Value| match value {
         Value::Null => Ok(None),
         Value::Bool(flag) => Ok(Some(flags[usize::from(*flag)].to_owned())),
         Value::Number(number) => Ok(Some(number.to_string())),
         Value::String(text) => Ok(Some(text.clone())),
-        Value::Object(_) => Err(format!("{key} has keys below it; quote a name that has a dot")),
-        Value::Array(_) => Err(format!("{key} must be a string, a number, true, false or null")),
+        Value::Object(_) => Err(anyhow!("{key} has keys below it; quote a name that has a dot")),
+        Value::Array(_) => Err(anyhow!("{key} must be a string, a number, true, false or null")),
     };
     all.iter().map(|(key, value)| Ok((key.clone(), text(key, value)?))).collect()
 }
@@ -290,7 +292,7 @@ fn texts(
 mod tests {
     use super::*;
 
-    fn patched(json: Value) -> Result<ClusterRequest, String> {
+    fn patched(json: Value) -> anyhow::Result<ClusterRequest> {
         let Value::Object(patch) = json else { panic!("an object") };
         request(&patch, &Settings { version: 4, ..Settings::default() })
     }
@@ -314,8 +316,8 @@ mod tests {
 
     #[test]
     fn patronis_names_are_accepted_for_equal_settings() {
-        assert_eq!(patched(json!({ "pause": true })), Ok(ClusterRequest::Pause));
-        assert_eq!(patched(json!({ "pause": null })), Ok(ClusterRequest::Resume));
+        assert_eq!(patched(json!({ "pause": true })).unwrap(), ClusterRequest::Pause);
+        assert_eq!(patched(json!({ "pause": null })).unwrap(), ClusterRequest::Resume);
         let both = change(json!({
             "synchronous_mode": "quorum",
             "maximum_lag_on_failover": 33554432,
@@ -354,7 +356,7 @@ mod tests {
             (json!({ "parameters": { "a b": "x" } }), "not the name"),
             (json!({ "standby_cluster": {} }), "unknown setting"),
         ] {
-            let error = patched(patch).unwrap_err();
+            let error = format!("{:#}", patched(patch).unwrap_err());
             assert!(error.contains(remedy), "{error}");
         }
     }

@@ -13,6 +13,7 @@ pub(super) mod reports;
 pub(super) mod route;
 pub(super) mod status;
 
+use anyhow::{Context, bail};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -43,7 +44,7 @@ pub(super) async fn probe(api: &ApiState, check: Probe, uri: &Uri) -> Response {
     match verdict {
         Ok(()) => json_response(StatusCode::OK, &body),
         Err(why) => {
-            body["error"] = snapshot.control.names().put_into(&why).into();
+            body["error"] = snapshot.control.names().put_into(&why.to_string()).into();
             json_response(StatusCode::SERVICE_UNAVAILABLE, &body)
         }
     }
@@ -51,12 +52,12 @@ pub(super) async fn probe(api: &ApiState, check: Probe, uri: &Uri) -> Response {
 
 /// `lag=10MB`, `mode=apply|write`, `replication_state=streaming`. Any other filter is an error: a
 /// load balancer must not trust a filter that has no effect.
-fn probe_filter(query: &str) -> Result<ProbeFilter, String> {
+fn probe_filter(query: &str) -> anyhow::Result<ProbeFilter> {
     let mut filter = ProbeFilter::default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         match pair.split_once('=').unwrap_or((pair, "")) {
             ("lag", text) => {
-                let bytes = settings::bytes(text).ok_or_else(|| {
+                let bytes = settings::bytes(text).with_context(|| {
                     format!("lag must be a number of bytes, such as 1048576 or 10MB, not {text:?}")
                 })?;
                 filter.lag_max = Some(bytes);
@@ -64,7 +65,7 @@ fn probe_filter(query: &str) -> Result<ProbeFilter, String> {
             ("mode", "apply") => filter.lag_kind = LagKind::Replay,
             ("mode", "write") => filter.lag_kind = LagKind::Flush,
             ("replication_state", "streaming") => filter.streaming = true,
-            (key, value) => return Err(format!("unknown filter {key}={value}")),
+            (key, value) => bail!("unknown filter {key}={value}"),
         }
     }
     Ok(filter)

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Lsn, Moment};
 use pg_replica_protocol::postgres::{CheckFailure, Observation, Process, Side};
@@ -70,7 +71,7 @@ pub(super) struct ProbeFilter {
     pub(super) streaming: bool,
 }
 
-type ProbeResult = Result<(), String>;
+type ProbeResult = anyhow::Result<()>;
 
 impl Probe {
     /// Whether the check needs the primary's flush LSN, which only the reports contain.
@@ -119,7 +120,7 @@ impl Probe {
             Self::Readiness => {
                 primary(snapshot, now).or_else(|_| ready(snapshot, reports, filter, now))
             }
-            Self::StandbyLeader => Err("standby clusters are not supported".into()),
+            Self::StandbyLeader => Err(anyhow!("standby clusters are not supported")),
         }
     }
 }
@@ -128,10 +129,10 @@ impl Probe {
 fn takes_queries(snapshot: &Snapshot) -> ProbeResult {
     let member = snapshot.control.members.get(&snapshot.node);
     if member.is_some_and(|member| member.tags.no_load_balance) {
-        return Err(format!("{} has the tag no_load_balance", snapshot.node));
+        bail!("{} has the tag no_load_balance", snapshot.node);
     }
     if member.is_some_and(|member| member.tags.delay_seconds > 0) {
-        return Err(format!("{} delays its replay on purpose", snapshot.node));
+        bail!("{} delays its replay on purpose", snapshot.node);
     }
     Ok(())
 }
@@ -142,7 +143,7 @@ pub(super) fn accepts_writes(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     primary(snapshot, now)?;
     match snapshot.own_report.as_ref().and_then(|(report, _)| report.full_volume()) {
         Some(CheckFailure::Full { is_tablespace: false, .. }) => {
-            Err(format!("{} is out of disk space", snapshot.node))
+            Err(anyhow!("{} is out of disk space", snapshot.node))
         }
         _ => Ok(()),
     }
@@ -159,16 +160,16 @@ pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     }
     has_lease(snapshot, now)?;
     if snapshot.stopping {
-        return Err("PostgreSQL is being stopped".into());
+        bail!("PostgreSQL is being stopped");
     }
     let observed = running(snapshot, now)?;
     let epoch = snapshot.control.elected.epoch;
     let timeline_epoch = observed.history.last().map(|origin| origin.epoch);
     if observed.side != Side::Primary || timeline_epoch != Some(epoch) {
-        return Err(format!("PostgreSQL is not promoted for epoch {} yet", epoch.0));
+        bail!("PostgreSQL is not promoted for epoch {} yet", epoch.0);
     }
     if !observed.accepts_clients {
-        return Err("PostgreSQL does not accept clients until standbys have caught up".into());
+        bail!("PostgreSQL does not accept clients until standbys have caught up");
     }
     Ok(())
 }
@@ -185,45 +186,45 @@ pub(super) fn has_lease(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     match snapshot.lease {
         Some(lease) if covered(lease) => Ok(()),
         Some(lease) if lease.epoch == epoch => {
-            Err(format!("the lease of {} for epoch {} has expired", snapshot.node, epoch.0))
+            Err(anyhow!("the lease of {} for epoch {} has expired", snapshot.node, epoch.0))
         }
-        Some(_) | None => Err(format!("{} has no lease for epoch {}", snapshot.node, epoch.0)),
+        Some(_) | None => Err(anyhow!("{} has no lease for epoch {}", snapshot.node, epoch.0)),
     }
 }
 
-fn not_primary(snapshot: &Snapshot) -> String {
+fn not_primary(snapshot: &Snapshot) -> anyhow::Error {
     let Snapshot { node, role, control, .. } = snapshot;
     let epoch = control.elected.epoch.0;
     match control.elected.primary {
         Some(primary) if primary == *node => {
-            format!("{node} is elected for epoch {epoch}, but its role is still {role}")
+            anyhow!("{node} is elected for epoch {epoch}, but its role is still {role}")
         }
         Some(primary) => {
-            format!("{node} is not the primary (role {role}); epoch {epoch} belongs to {primary}")
+            anyhow!("{node} is not the primary (role {role}); epoch {epoch} belongs to {primary}")
         }
-        None => format!("{node} is not the primary (role {role}); the cluster has no primary"),
+        None => anyhow!("{node} is not the primary (role {role}); the cluster has no primary"),
     }
 }
 
 /// The last observation of a PostgreSQL that runs.
-fn running(snapshot: &Snapshot, now: Moment) -> Result<&Observation, String> {
+fn running(snapshot: &Snapshot, now: Moment) -> anyhow::Result<&Observation> {
     let Some((observed, at)) = &snapshot.observed else {
-        return Err("the node has not checked PostgreSQL yet".into());
+        bail!("the node has not checked PostgreSQL yet");
     };
     let age = now.since(*at);
     if age > OBSERVATION_MAX_AGE {
         let age = duration_text(millis(age));
-        return Err(format!("the node last checked PostgreSQL {age} ago"));
+        bail!("the node last checked PostgreSQL {age} ago");
     }
     match observed.process {
         Process::Up if observed.side == Side::Standby && !observed.accepts_clients => {
-            Err("this standby accepts clients only after it has contacted the primary".into())
+            Err(anyhow!("this standby accepts clients only after it has contacted the primary"))
         }
         Process::Up => Ok(observed),
-        Process::Down { .. } => Err("PostgreSQL is down".into()),
-        Process::Starting => Err("PostgreSQL is starting".into()),
-        Process::Stopping => Err("PostgreSQL is shutting down".into()),
-        Process::Hung => Err("PostgreSQL does not respond".into()),
+        Process::Down { .. } => Err(anyhow!("PostgreSQL is down")),
+        Process::Starting => Err(anyhow!("PostgreSQL is starting")),
+        Process::Stopping => Err(anyhow!("PostgreSQL is shutting down")),
+        Process::Hung => Err(anyhow!("PostgreSQL does not respond")),
     }
 }
 
@@ -234,14 +235,14 @@ fn replica(
     now: Moment,
 ) -> ProbeResult {
     if !matches!(snapshot.role, Role::Standby | Role::Detached) {
-        return Err(format!("{} is not a standby (role {})", snapshot.node, snapshot.role));
+        bail!("{} is not a standby (role {})", snapshot.node, snapshot.role);
     }
     let observed = running(snapshot, now)?;
     if observed.side != Side::Standby {
-        return Err("PostgreSQL does not run as a standby".into());
+        bail!("PostgreSQL does not run as a standby");
     }
     if filter.streaming && observed.receiver.is_none() {
-        return Err("the standby is not streaming".into());
+        bail!("the standby is not streaming");
     }
     match filter.lag_max {
         None => Ok(()),
@@ -261,8 +262,8 @@ fn check_lag(
     };
     match reports.lag(own) {
         Some(lag) if lag <= limit => Ok(()),
-        Some(lag) => Err(format!("the standby is {lag} bytes behind; the limit is {limit}")),
-        None => Err("the lag is unknown: no report of the primary was received yet".into()),
+        Some(lag) => Err(anyhow!("the standby is {lag} bytes behind; the limit is {limit}")),
+        None => Err(anyhow!("the lag is unknown: no report of the primary was received yet")),
     }
 }
 
@@ -275,20 +276,24 @@ fn synchronous(snapshot: &Snapshot) -> ProbeResult {
         .configs
         .iter()
         .all(|sync| sync.confirmations as usize >= sync.standbys.len());
-    if all { Ok(()) } else { Err("commits wait for some synchronous standbys, not for all".into()) }
+    if all {
+        Ok(())
+    } else {
+        Err(anyhow!("commits wait for some synchronous standbys, not for all"))
+    }
 }
 
 fn quorum(snapshot: &Snapshot) -> ProbeResult {
     if is_synchronous(&snapshot.control, snapshot.node) {
         Ok(())
     } else {
-        Err(format!("{} is not a synchronous standby", snapshot.node))
+        Err(anyhow!("{} is not a synchronous standby", snapshot.node))
     }
 }
 
 fn asynchronous(snapshot: &Snapshot) -> ProbeResult {
     match quorum(snapshot) {
-        Ok(()) => Err(format!("{} is a synchronous standby", snapshot.node)),
+        Ok(()) => Err(anyhow!("{} is a synchronous standby", snapshot.node)),
         Err(_) => Ok(()),
     }
 }
@@ -304,7 +309,7 @@ fn alive(snapshot: &Snapshot, now: Moment) -> ProbeResult {
         Ok(())
     } else {
         let stuck_for = duration_text(millis(stuck_for));
-        Err(format!("the main loop of the node has been stuck for {stuck_for}"))
+        Err(anyhow!("the main loop of the node has been stuck for {stuck_for}"))
     }
 }
 
@@ -328,10 +333,10 @@ fn ready(
     has_contact_with_leader(snapshot, reports, now)?;
     let own = reports.latest.get(node).map(|(report, _)| report);
     if !own.is_some_and(|own| own.has_caught_up) || control.joining.contains(node) {
-        return Err(format!("{node} has not caught up with the primary yet"));
+        bail!("{node} has not caught up with the primary yet");
     }
     let failed = reports.forecaster(control, now).failed_logins_to(*node).pop();
-    failed.map_or(Ok(()), |why| Err(format!("{node}: {why}")))
+    failed.map_or(Ok(()), |why| Err(anyhow!("{node}: {why}")))
 }
 
 /// In both directions: the leader answers this member's reports, and its Raft entries arrive.
@@ -344,11 +349,11 @@ fn has_contact_with_leader(
     let lease = Duration::from_millis(control.lease_ms());
     let is_answered = snapshot.leader_answered_at.is_some_and(|at| now.since(at) <= lease);
     if !is_answered && !raft.leads {
-        return Err(format!("no Raft leader answers {node}"));
+        bail!("no Raft leader answers {node}");
     }
     let of_leader = raft.leader.and_then(|leader| reports.latest.get(&leader));
     if raft.leader.is_none() || of_leader.is_some_and(|(it, _)| it.version > control.version) {
-        return Err(format!("the entries of the Raft leader have not reached {node}"));
+        bail!("the entries of the Raft leader have not reached {node}");
     }
     Ok(())
 }

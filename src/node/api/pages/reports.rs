@@ -79,7 +79,7 @@ impl ReportCache {
 }
 
 impl ClusterReports {
-    fn update(&mut self, response: Result<LeaderReports, String>, now: Moment) {
+    fn update(&mut self, response: anyhow::Result<LeaderReports>, now: Moment) {
         match response {
             Ok(LeaderReports { heard, write_blocker }) => {
                 self.keep_newest(heard.into_iter().map(|heard| {
@@ -89,7 +89,7 @@ impl ClusterReports {
                 self.write_blocker = write_blocker;
                 self.leader_unreachable = None;
             }
-            Err(why) => self.leader_unreachable = Some(why),
+            Err(why) => self.leader_unreachable = Some(format!("{why:#}")),
         }
     }
 

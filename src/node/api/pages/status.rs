@@ -309,7 +309,7 @@ pub(super) fn status(
         lease_left_ms: lease_left(snapshot, now),
         guard_armed: lease_left(snapshot, now).is_some(),
         accepts_writes: accepts_writes.is_ok(),
-        no_writes_reason: accepts_writes.err().map(|why| names.put_into(&why)),
+        no_writes_reason: accepts_writes.err().map(|why| names.put_into(&why.to_string())),
         raft_leader: snapshot.raft.leader.map(name),
         raft_term: snapshot.raft.term.0,
         raft_voters: snapshot.raft.voters.iter().copied().map(name).collect(),

@@ -237,8 +237,12 @@ async fn requests_for_reports_and_store_ids_return_a_result_or_a_reason() {
         _ => Ok(Response::Refused("this member is not the Raft leader".into())),
     });
     assert_eq!(setup.client.reports().await.unwrap().write_blocker.as_deref(), Some("paused"));
-    assert_eq!(setup.client.reports().await.unwrap_err(), "n3: this member is not the Raft leader");
-    let why = setup.client.store_id_at(NodeId(4), "10.0.0.4:7400".into()).await.unwrap_err();
+    assert_eq!(
+        setup.client.reports().await.unwrap_err().to_string(),
+        "n3: this member is not the Raft leader"
+    );
+    let why =
+        setup.client.store_id_at(NodeId(4), "10.0.0.4:7400".into()).await.unwrap_err().to_string();
     assert!(why.contains("n4") && why.contains("start it first"), "{why}");
     assert!(setup.client.new_request_id().0 < 1 << 53);
 }
