@@ -60,7 +60,7 @@ impl Access {
         headers: &HeaderMap,
         caller: &Caller,
     ) -> (Author, Option<&'static str>) {
-        let Self::ForNetwork { token_hash: of_host, allows_cleartext, .. } = self else {
+        let Self::ForNetwork { token_hash: host_token_hash, allows_cleartext, .. } = self else {
             return (Credential::DatabaseRole(String::new()).into(), None);
         };
         // A browser sends its certificate, and a password that it remembers, for every web page,
@@ -71,7 +71,7 @@ impl Access {
             Some(_) if !(caller.encrypted || caller.loopback || *allows_cleartext) => {
                 Err("other hosts have to send a token with TLS: use https://")
             }
-            Some(hash) if Some(&hash) == of_host.as_ref() => Ok(Credential::TokenOfHost),
+            Some(hash) if Some(&hash) == host_token_hash.as_ref() => Ok(Credential::TokenOfHost),
             Some(hash) => match control.token_named_by(&hash) {
                 Some(name) => Ok(Credential::Token(name.to_owned())),
                 None => Err("the token is wrong, or was revoked"),
@@ -100,21 +100,29 @@ impl Access {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let Self::ForNetwork { hosts, .. } = self else { return Ok(()) };
-        let Some(asked) = headers.get(header::HOST).filter(|_| !caller.encrypted) else {
+        if caller.encrypted {
+            return Ok(());
+        }
+        let Some(host) = headers.get(header::HOST) else {
             return Ok(());
         };
-        let asked = String::from_utf8_lossy(asked.as_bytes()).to_ascii_lowercase();
-        let name = asked.split(':').next().unwrap_or_default();
-        let of_members = control.members.values().flat_map(|it| it.address.parse::<Address>());
-        let mut known = of_members.map(|at| at.host().to_owned()).chain(hosts.iter().cloned());
+        let host = String::from_utf8_lossy(host.as_bytes()).to_ascii_lowercase();
+        let name = host.split(':').next().unwrap_or_default();
+        let member_addresses =
+            control.members.values().flat_map(|it| it.address.parse::<Address>());
+        let mut known =
+            member_addresses.map(|at| at.host().to_owned()).chain(hosts.iter().cloned());
         let is_own = name.starts_with('[')
             || name.parse::<IpAddr>().is_ok()
             || !name.contains('.')
             || PRIVATE_DOMAINS.iter().any(|domain| name.ends_with(domain))
             || known.any(|known| known.eq_ignore_ascii_case(name));
+        if is_own {
+            return Ok(());
+        }
         let why = "this node does not know the host name in the request; use its IP address or \
                    https://, or add the name to api.hosts";
-        is_own.then_some(()).ok_or_else(|| ApiError::new(ErrorCode::Forbidden, why))
+        Err(ApiError::new(ErrorCode::Forbidden, why))
     }
 }
 

@@ -23,7 +23,7 @@ use super::{ApiState, Shared};
 
 /// What monitoring asks for, under any name of the host. These pages have no events and no
 /// settings.
-const UNDER_ANY_NAME: [&str; 4] = ["/patroni", "/cluster", "/history", "/metrics"];
+const HOST_CHECK_EXEMPT: [&str; 4] = ["/patroni", "/cluster", "/history", "/metrics"];
 
 /// What a node shows before it knows the cluster's rights. It then has only itself to show there.
 const WITHOUT_STATE: [&str; 3] = ["/status", "/patroni", "/metrics"];
@@ -44,25 +44,28 @@ pub(super) async fn check(
     });
     if needed > AccessRole::None
         && author.credential == Credential::None
-        && !UNDER_ANY_NAME.contains(&path)
+        && !HOST_CHECK_EXEMPT.contains(&path)
     {
         allowed = allowed.and(api.access.check_host(&control, request.headers(), &caller));
     }
-    let lacks_state = control.cluster.is_empty() && needed > AccessRole::None;
-    if lacks_state && !WITHOUT_STATE.contains(&path) {
+    let is_state_missing = control.cluster.is_empty() && needed > AccessRole::None;
+    if is_state_missing && !WITHOUT_STATE.contains(&path) {
         let why = "this node does not know its cluster yet; ask another member";
         allowed = allowed.and(Err(ApiError::new(ErrorCode::Unavailable, why)));
     }
     // Viewers may be strangers, and can be slow on purpose.
-    if allowed.is_ok() && needed > AccessRole::Viewer {
-        request.extensions().get::<Arc<ConnectionSlot>>().inspect(|slot| slot.mark_identified());
+    if allowed.is_ok()
+        && needed > AccessRole::Viewer
+        && let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>()
+    {
+        slot.mark_identified();
     }
     let what = format!("{} {:.100}", request.method(), path);
     let audience = audience(&control, &author.credential, request.headers());
     request.extensions_mut().insert(audience);
     request.extensions_mut().insert(author.clone());
     let response = match allowed {
-        Ok(()) if lacks_state => {
+        Ok(()) if is_state_missing => {
             // The state may have arrived meanwhile, and the page would show it.
             let page = next.run(request).await;
             require(&api, needed, &author).map(|()| page).into_response()
@@ -97,7 +100,8 @@ fn audience(control: &ControlState, credential: &Credential, headers: &HeaderMap
 /// clients try another one.
 pub(super) fn require(api: &ApiState, needed: AccessRole, by: &Author) -> Result<(), ApiError> {
     let snapshot = api.board.snapshot();
-    let (control, node) = (&snapshot.control, snapshot.node);
+    let control = &snapshot.control;
+    let node = snapshot.node;
     let elsewhere = |why: &str| {
         let why = format!("{node} {why}; send the request to a member with data");
         Err(ApiError::new(ErrorCode::NoRaftLeader, why))

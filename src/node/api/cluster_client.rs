@@ -161,13 +161,13 @@ pub trait DatabaseHost: Send + Sync {
 
 /// How far a request is known to have got. Later attempts cannot take that back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Reached {
+enum RequestProgress {
     NotSent,
     MaybeSent,
     Accepted,
 }
 
-impl Reached {
+impl RequestProgress {
     fn timeout(self) -> Duration {
         if self == Self::NotSent { ACCEPT_TIMEOUT } else { OUTCOME_TIMEOUT }
     }
@@ -182,7 +182,7 @@ enum Attempt {
     /// The leader has had the request before, and is still at work on it.
     Pending,
     /// The leader has not confirmed the request, for this reason.
-    Failed(Reached, String),
+    Failed(RequestProgress, String),
 }
 
 impl<N, C, R> ClusterClient<N, C, R>
@@ -227,11 +227,12 @@ where
         command: &Command,
         until: WaitUntil,
     ) -> RequestEnd {
-        let (mut reached, mut since) = (Reached::NotSent, self.clock.now());
-        let mut last = String::from("there is no Raft leader");
-        while self.clock.now().since(since) < reached.timeout() {
+        let mut progress = RequestProgress::NotSent;
+        let mut since = self.clock.now();
+        let mut last_error = String::from("there is no Raft leader");
+        while self.clock.now().since(since) < progress.timeout() {
             // The leader no longer answers a member that this request has removed.
-            if reached == Reached::Accepted
+            if progress == RequestProgress::Accepted
                 && let Some(end) = self.end_of(id)
             {
                 return end;
@@ -239,7 +240,8 @@ where
             let repeat_after = match self.send(command).await {
                 Attempt::Ended(end) => return end,
                 Attempt::Failed(this_time, why) => {
-                    (reached, last) = (reached.max(this_time), why);
+                    progress = progress.max(this_time);
+                    last_error = why;
                     self.pause(CHECK_INTERVAL * 2).await;
                     continue;
                 }
@@ -250,7 +252,7 @@ where
                     PENDING_TIMEOUT
                 }
             };
-            reached = Reached::Accepted;
+            progress = RequestProgress::Accepted;
             if until == WaitUntil::Accepted {
                 return RequestEnd::InProgress;
             }
@@ -258,10 +260,12 @@ where
                 return end;
             }
         }
-        match reached {
-            Reached::NotSent => RequestEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last}")),
-            Reached::MaybeSent | Reached::Accepted => RequestEnd::Unknown(format!(
-                "the outcome of request {} is unknown ({last}); repeat the request with the same id to \
+        match progress {
+            RequestProgress::NotSent => {
+                RequestEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last_error}"))
+            }
+            RequestProgress::MaybeSent | RequestProgress::Accepted => RequestEnd::Unknown(format!(
+                "the outcome of request {} is unknown ({last_error}); repeat the request with the same id to \
                  learn the outcome, it will not be executed twice",
                 id.0
             )),
@@ -272,10 +276,10 @@ where
     async fn send(&self, command: &Command) -> Attempt {
         let leader = match self.leader() {
             Ok(leader) => leader,
-            Err(why) => return Attempt::Failed(Reached::NotSent, why.to_string()),
+            Err(why) => return Attempt::Failed(RequestProgress::NotSent, why.to_string()),
         };
         let request = Request::Propose(Box::new(command.clone()));
-        let maybe_sent = |why| Attempt::Failed(Reached::MaybeSent, why);
+        let maybe_sent = |why| Attempt::Failed(RequestProgress::MaybeSent, why);
         match self.network.call(&leader, request, REQUEST_DEADLINE).await {
             Ok(Response::Proposed(Applied::Done)) => Attempt::Applied,
             Ok(Response::Proposed(Applied::Refused(why))) => {
@@ -287,7 +291,7 @@ where
             Ok(Response::Refused(why)) => maybe_sent(format!("{}: {why}", leader.node)),
             Ok(_) => maybe_sent(unexpected_response(leader.node)),
             Err(why) if why.outcome_unknown() => maybe_sent(why.to_string()),
-            Err(why) => Attempt::Failed(Reached::NotSent, why.to_string()),
+            Err(why) => Attempt::Failed(RequestProgress::NotSent, why.to_string()),
         }
     }
 

@@ -290,7 +290,8 @@ impl TestNode {
 
     /// The Raft leader answers a report.
     pub fn is_answered(&mut self, ms: u64) {
-        let (to, sent) = (NodeId(3), at(ms));
+        let to = NodeId(3);
+        let sent = at(ms);
         let answer = Some(HeartbeatReply { heard: true, ..HeartbeatReply::nothing(Some(to)) });
         self.step(ms, Event::HeartbeatAnswered { to, sent, answer });
     }
@@ -533,10 +534,12 @@ pub fn certificates_of(name: &str, authority: &str) -> Certificates {
 /// Compares the generated part of a page in `docs/reference` with `expected`. Like a snapshot, the
 /// part is rewritten with `INSTA_UPDATE=always`.
 pub fn assert_reference(page: &str, expected: &str) {
-    let (begin, end) = ("<!-- generated -->\n", "<!-- /generated -->\n");
+    let begin = "<!-- generated -->\n";
+    let end = "<!-- /generated -->\n";
     let path = format!("{}/../../docs/reference/{page}", env!("CARGO_MANIFEST_DIR"));
     let old = std::fs::read_to_string(&path).unwrap();
-    let (before, after) = (old.split_once(begin).unwrap().0, old.split_once(end).unwrap().1);
+    let before = old.split_once(begin).unwrap().0;
+    let after = old.split_once(end).unwrap().1;
     let new = format!("{before}{begin}\n{}\n\n{end}{after}", expected.trim());
     if old != new {
         let may_update = std::env::var("INSTA_UPDATE").is_ok_and(|wanted| wanted == "always");

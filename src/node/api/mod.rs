@@ -32,9 +32,8 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::handler::Handler;
-use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::http::{HeaderMap, Method, Uri};
 use axum::middleware::{from_fn_with_state, map_response_with_state};
-use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 pub use access::{Access, Caller, token_hash};
@@ -121,14 +120,20 @@ struct EndpointRow {
 
 /// All endpoints. The transport adds a [`Caller`] to every request.
 pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access) -> Router {
-    let (report_cache, history_cache, refusals) = Default::default();
-    let api = Arc::new(ApiState { board, backend, report_cache, history_cache, access, refusals });
-    let checked = |router: Router<Shared>, EndpointRow { path, needs, handler, .. }| {
+    let api = Arc::new(ApiState {
+        board,
+        backend,
+        report_cache: ReportCache::default(),
+        history_cache: HistoryCache::default(),
+        access,
+        refusals: RefusalLog::default(),
+    });
+    let mut router = Router::new();
+    for EndpointRow { path, needs, handler, .. } in routes() {
         let check = from_fn_with_state((api.clone(), needs), authorization::check);
         let named = map_response_with_state(api.clone(), response::name_members_in_error);
-        router.route(path, handler.route_layer(check).route_layer(named))
-    };
-    let router = routes().into_iter().fold(Router::new(), checked);
+        router = router.route(path, handler.route_layer(check).route_layer(named));
+    }
     router.fallback(not_found).method_not_allowed_fallback(method_not_allowed).with_state(api)
 }
 
@@ -195,7 +200,8 @@ async fn not_found(uri: Uri) -> ApiError {
 }
 
 async fn method_not_allowed(request: Request) -> ApiError {
-    let (method, path) = (request.method(), request.uri().path());
+    let method = request.method();
+    let path = request.uri().path();
     let message = format!("{path:.100} does not support {:.20}", method.as_str());
     ApiError::new(ErrorCode::MethodNotAllowed, message)
 }
@@ -204,16 +210,13 @@ async fn method_not_allowed(request: Request) -> ApiError {
 fn probe_routes((path, check): (&'static str, Probe)) -> [EndpointRow; 2] {
     let with_body = move |State(api): State<Shared>, headers: HeaderMap, uri: Uri| async move {
         let answer = probe(&api, check, &uri).await;
-        if uri.path() == "/" && browser::is_wanted(&headers) {
+        if uri.path() == "/" && browser::accepts_html(&headers) {
             return browser::page(answer.status());
         }
         answer
     };
     let code_only = move |State(api): State<Shared>, uri: Uri| async move {
-        let (parts, _) = probe(&api, check, &uri).await.into_parts();
-        let mut response = StatusCode::OK.into_response();
-        *response.status_mut() = parts.status;
-        response
+        probe(&api, check, &uri).await.status()
     };
     [
         route(Method::GET, path, AccessRole::None, with_body),

@@ -68,7 +68,7 @@ impl RecentHistory {
         let Some(Value::String(kind)) = fields.remove("type") else { return None };
         fields.insert("epoch".into(), entry.epoch.0.into());
         fields.insert("message".into(), entry.what.clone().into());
-        fields.values_mut().for_each(remove_zero_characters);
+        fields.values_mut().for_each(remove_nul_characters);
         let by = fields.get("by").and_then(Value::as_str).map(str::to_owned);
         Some(NewEvent {
             version: VERSION,
@@ -101,7 +101,8 @@ impl RecentHistory {
     /// The query for the ID of this cluster's newest event.
     #[must_use]
     pub fn newest_event_query(&self) -> String {
-        let [first, last] = [0, u64::MAX].map(|number| literal(&self.event_id(number).to_string()));
+        let first = literal(&self.event_id(0).to_string());
+        let last = literal(&self.event_id(u64::MAX).to_string());
         format!(
             "select id from replica.events where id between {first} and {last} \
              order by id desc limit 1"
@@ -116,7 +117,7 @@ pub fn entry_number(event_id: Uuid) -> u64 {
 }
 
 /// PostgreSQL cannot store them.
-fn remove_zero_characters(value: &mut Value) {
+fn remove_nul_characters(value: &mut Value) {
     if let Value::String(text) = value {
         text.retain(|letter| letter != '\0');
     }
@@ -179,7 +180,8 @@ mod tests {
 
     fn ended(member: u64, down_ms: u64) -> ClusterEvent {
         let reason = EndReason::Silent.to_string();
-        let (member, begins_outage) = (format!("n{member}"), down_ms > 0);
+        let member = format!("n{member}");
+        let begins_outage = down_ms > 0;
         ClusterEvent::EpochEnded { member, reason, planned: false, down_ms, begins_outage }
     }
 
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_log_lacks_is_appended() {
+    fn only_missing_events_are_appended() {
         let history = history((1..=4).map(|epoch| (epoch, elected(1))).collect());
         let numbers = |last| -> Vec<u64> {
             history.events_after(last).iter().map(|event| entry_number(event.id.unwrap())).collect()
@@ -252,22 +254,21 @@ mod tests {
     }
 
     #[test]
-    fn a_request_ends_later_than_it_was_given() {
+    fn a_request_ends_later_than_it_was_submitted() {
         let id = 9;
-        let text = String::from;
-        let given = ClusterEvent::RequestSubmitted {
+        let submitted = ClusterEvent::RequestSubmitted {
             id,
-            request: text("switchover to n2"),
-            by: Some(text("alice")),
-            outcome: text("in progress"),
+            request: "switchover to n2".into(),
+            by: Some("alice".into()),
+            outcome: "in progress".into(),
             message: String::new(),
         };
         let ended = ClusterEvent::RequestEnded {
             id,
-            outcome: text("done"),
-            message: text("n2 is primary"),
+            outcome: "done".into(),
+            message: "n2 is primary".into(),
         };
-        let tables = tables(&history(vec![(1, given), (2, ended)]));
+        let tables = tables(&history(vec![(1, submitted), (2, ended)]));
         let requests: Vec<&Value> = tables.of(&REQUESTS).collect();
         assert_eq!(
             (&requests[0]["requested_by"], &requests[0]["outcome"]),

@@ -113,7 +113,8 @@ impl Projection for ClusterHistory {
                 if let Some(reason) = overrun {
                     mark_unplanned(rows, id, reason)?;
                 }
-                let (newest, at) = (newest(rows, id)?, at - Duration::from_millis(up_ms));
+                let newest = newest(rows, id)?;
+                let at = at - Duration::from_millis(up_ms);
                 end_outage(rows, id, at, Some(&member))?;
                 end_outage(rows, newest.outage_id, at, Some(&member))
             }

@@ -58,7 +58,10 @@ pub fn check_name(name: &str) -> Result<(), MemberNameError> {
 /// The name of a member that was given none: its host name, without the domain unless that name is
 /// taken. `None` for an IP address.
 pub fn default_name(address: &Address, is_taken: impl Fn(&str) -> bool) -> Option<String> {
-    let host = Some(address.host()).filter(|_| !address.is_loopback())?;
+    if address.is_loopback() {
+        return None;
+    }
+    let host = address.host();
     let short = host.split('.').next().filter(|short| check_name(short).is_ok())?;
     let is_free = |name: &&str| check_name(name).is_ok() && !is_taken(name);
     [short, host].into_iter().find(is_free).map(str::to_owned)

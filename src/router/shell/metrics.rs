@@ -17,7 +17,7 @@ use crate::session::{HAS_COMMITTED, MAY_HAVE_COMMITTED};
 use super::Shared;
 
 /// The line about a new primary waits so long, because sessions have to move first.
-const MOVING_TIME: Duration = Duration::from_secs(1);
+const LOG_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Metrics {
@@ -52,12 +52,12 @@ impl ByLabel {
 pub(super) struct Gauge(AtomicU64);
 
 /// Counts in a gauge until it is dropped.
-pub(super) struct Entered<'a>(&'a Gauge);
+pub(super) struct GaugeGuard<'a>(&'a Gauge);
 
 impl Gauge {
-    pub(super) fn enter(&self) -> Entered<'_> {
+    pub(super) fn enter(&self) -> GaugeGuard<'_> {
         self.0.fetch_add(1, Relaxed);
-        Entered(self)
+        GaugeGuard(self)
     }
 
     pub(super) fn get(&self) -> u64 {
@@ -65,7 +65,7 @@ impl Gauge {
     }
 }
 
-impl Drop for Entered<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
     }
@@ -111,33 +111,38 @@ fn collect(shared: &Shared) -> MetricSet {
 }
 
 pub(super) async fn log_changes(shared: Arc<Shared>) {
-    let (counts, mut routes) = (&shared.counts, shared.cluster.route.subscribe());
-    let totals = || (counts.moved.load(Relaxed), counts.closed.load(Relaxed));
-    let (mut logged, mut before) = (Route::default(), totals());
+    let counts = &shared.counts;
+    let mut routes = shared.cluster.route.subscribe();
+    let mut logged = Route::default();
+    let mut moved_before = counts.moved.load(Relaxed);
+    let mut closed_before = counts.closed.load(Relaxed);
     loop {
         let is_new = |route: &Route| route.is_open && !route.continues(&logged);
-        let new = timeout(MOVING_TIME, routes.wait_for(is_new)).await;
+        let new = timeout(LOG_DELAY, routes.wait_for(is_new)).await;
         let Some(route) = new.ok().and_then(Result::ok).map(|route| route.clone()) else {
             // Idle sessions move long after a failover. They do not belong to the next one.
             if routes.borrow().is_open && counts.waiting.get() == 0 {
-                before.0 = totals().0;
+                moved_before = counts.moved.load(Relaxed);
             }
             continue;
         };
         let Some(primary) = &route.primary else { continue };
         let what = format!("{} is the primary", primary.address);
         if logged.primary.is_some() {
-            sleep(MOVING_TIME).await;
+            sleep(LOG_DELAY).await;
         }
-        let (moved, closed) = totals();
+        let moved = counts.moved.load(Relaxed);
+        let closed = counts.closed.load(Relaxed);
         tracing::info!(
             "{what} of epoch {}: {} sessions were moved, {} were closed, and {} move with their \
              next request",
             route.epoch.0,
-            moved - before.0,
-            closed - before.1,
+            moved - moved_before,
+            closed - closed_before,
             counts.detached.get()
         );
-        (logged, before) = (route, (moved, closed));
+        logged = route;
+        moved_before = moved;
+        closed_before = closed;
     }
 }

@@ -20,7 +20,7 @@ use crate::session::{ClientSession, Need};
 use super::Shared;
 use super::connection::{CHUNK_BYTES, CLIENT_LIMIT, Connection, shrink};
 use super::login::{self, Failure, LoggedIn, SavedLogin};
-use super::metrics::Entered;
+use super::metrics::GaugeGuard;
 
 /// How long a cancelled request keeps waiting for a primary. A short wait is worthwhile because
 /// only a primary can tell whether the request committed.
@@ -111,7 +111,7 @@ struct Relay<'a> {
     route: Route,
     cancellation: Arc<Cancellation>,
     /// Counts this session in the `busy` gauge while a request is in flight.
-    busy: Option<Entered<'a>>,
+    busy: Option<GaugeGuard<'a>>,
     /// The label under which this session is currently counted in the pinned sessions metric.
     counted_pin: Option<String>,
 }

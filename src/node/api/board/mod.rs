@@ -354,10 +354,15 @@ impl Observer for StatusBoard {
 
 impl Snapshot {
     fn change_to(&self, to: Role, epoch: Epoch, reason: String) -> RoleChange {
-        let (node, cluster) = (self.node, self.cluster.clone());
         let names = self.control.names();
-        let (name, reason) = (names.of(node), names.put_into(&reason));
-        RoleChange { name, cluster, from: self.role, to, epoch, reason }
+        RoleChange {
+            name: names.of(self.node),
+            cluster: self.cluster.clone(),
+            from: self.role,
+            to,
+            epoch,
+            reason: names.put_into(&reason),
+        }
     }
 
     fn after(&self, now: Moment, event: &Event, core: &Core) -> Self {
@@ -382,7 +387,9 @@ impl Snapshot {
             }
             Event::Heartbeat { .. } | Event::Raft(_) | Event::LeadershipReady { .. } => {
                 next.reports = core.reports(now).map(|reports| {
-                    let dated = reports.into_iter().map(|(n, (r, age))| (n, (r, now.before(age))));
+                    let dated = reports
+                        .into_iter()
+                        .map(|(node, (report, age))| (node, (report, now.before(age))));
                     Arc::new(dated.collect())
                 });
             }

@@ -64,7 +64,8 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
     let request = at.map_or(ClusterRequest::Switchover { to }, |at| {
         ClusterRequest::ScheduleSwitchover { at, from, to }
     });
-    let (api, control) = (&received.api, received.api.control());
+    let api = &received.api;
+    let control = received.api.control();
     if received.id.is_some_and(|id| control.outcome_of(id).is_some()) {
         // The checks were made the first time, and the answer is known.
         return received.execute(request).await;
@@ -145,7 +146,7 @@ fn slot_lost_by_switchover<'a>(
     to: Option<NodeId>,
 ) -> Option<(NodeId, &'a String)> {
     let forecaster = Forecaster::new(control, reports.clone(), None);
-    of_every_successor(control, reports, to, |it| {
+    blocker_if_all_blocked(control, reports, to, |it| {
         Some((it.node, forecaster.missing_slots(it).next()?))
     })
 }
@@ -156,22 +157,22 @@ fn unfit_successor<'a>(
     reports: impl Iterator<Item = &'a Report>,
     to: Option<NodeId>,
 ) -> Option<Diagnostic> {
-    of_every_successor(control, reports, to, |it| {
+    blocker_if_all_blocked(control, reports, to, |it| {
         Some(diagnostic!("{} cannot serve as primary: {}", it.node, it.unfitness()?))
     })
 }
 
-/// The first standby's flaw, if every standby that the switchover could choose has one.
-fn of_every_successor<'a, T>(
+/// The first standby's blocker, if every standby that the switchover could choose has one.
+fn blocker_if_all_blocked<'a, T>(
     control: &ControlState,
     reports: impl Iterator<Item = &'a Report>,
     to: Option<NodeId>,
-    flaw: impl Fn(&'a Report) -> Option<T>,
+    blocker: impl Fn(&'a Report) -> Option<T>,
 ) -> Option<T> {
     let successors = reports
         .filter(|it| control.elected.primary != Some(it.node) && control.is_candidate(it.node))
         .filter(|it| to.is_none_or(|to| to == it.node));
-    successors.map(flaw).collect::<Option<Vec<_>>>()?.into_iter().next()
+    successors.map(blocker).collect::<Option<Vec<_>>>()?.into_iter().next()
 }
 
 /// `POST /failover`. With `leader` it is a switchover, as in Patroni.
@@ -302,9 +303,12 @@ pub(super) async fn force_quorum(received: Received) -> ApiResult {
     }
     // If the request is repeated, the names belong to removed members by now.
     let control = received.api.control();
-    let former = |name: &String| control.former_names.iter().rfind(|it| it.1 == name);
-    let node =
-        |name: &String| received.node(name).or_else(|why| former(name).map(|it| *it.0).ok_or(why));
+    let node = |name: &String| {
+        received.node(name).or_else(|error| {
+            let former = control.former_names.iter().rfind(|(_, former)| *former == name);
+            former.map(|(node, _)| *node).ok_or(error)
+        })
+    };
     let lost = lost.iter().map(node).collect::<Result<_, _>>()?;
     let request = ForceQuorumRequest { lost, is_preview, by: received.by.to_string() };
     let outcome = received.api.backend.force_quorum(request).await;
@@ -333,7 +337,8 @@ async fn record_member_request(
     outcome: RequestOutcome,
 ) {
     let silence_max = report_limit(&api.control().settings.timing) * 2;
-    let (backend, answered_at) = (&api.backend, api.board.snapshot().leader_answered_at);
+    let backend = &api.backend;
+    let answered_at = api.board.snapshot().leader_answered_at;
     if answered_at.is_some_and(|at| backend.now().since(at) < silence_max) {
         let request = ClusterRequest::RecordMemberRequest { node, request, outcome };
         backend
@@ -347,20 +352,21 @@ async fn record_member_request(
 /// `PATCH /config`.
 pub(super) async fn configure(mut received: Received) -> ApiResult {
     let is_confirmed: bool = take(&mut received.fields, "confirm")?.unwrap_or_default();
-    let (api, control) = (&received.api, received.api.control());
-    let mut present = control.settings.clone();
+    let api = &received.api;
+    let control = received.api.control();
+    let mut current = control.settings.clone();
     // I10: a patch of `timing` is completed from the settings, which have changed if the client
     // repeats it. The repetition must become the same request, or it would be refused.
     let first = control.requests.iter().find(|known| Some(known.id) == received.id);
     if let Some(ClusterRequest::Configure(first)) = first.map(|known| &known.request) {
-        present.version = first.expected_version.unwrap_or(present.version);
-        present.timing = first.timing.clone().unwrap_or(present.timing);
+        current.version = first.expected_version.unwrap_or(current.version);
+        current.timing = first.timing.clone().unwrap_or(current.timing);
     }
-    let request = settings::request(&received.fields, &present).map_err(ApiError::bad_request)?;
+    let request = settings::request(&received.fields, &current).map_err(ApiError::bad_request)?;
     if let ClusterRequest::Configure(change) = &request {
         // The check starts PostgreSQL with these values.
         authorization::require(api, request.needs(), &received.by)?;
-        if let Ok(next) = present.after(change) {
+        if let Ok(next) = current.after(change) {
             check_protection(&control, &next, is_confirmed)?;
         }
         check_on_host(&received, change).await?;
@@ -409,16 +415,16 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
         // This member's settings may be outdated.
         return Err(ApiError::new(ErrorCode::NoRaftLeader, why));
     }
-    let present = &api.control().configured_settings();
-    if !present.hba.is_empty() && !received.fields.contains_key("hba") {
+    let current = &api.control().configured_settings();
+    if !current.hba.is_empty() && !received.fields.contains_key("hba") {
         // A forgotten line must not lock out all applications.
         return Err(ApiError::bad_request(
             "hba is missing, but the cluster has access rules; copy them from `pg_replica config \
              show`, or write `hba = []` to remove them",
         ));
     }
-    let differences = settings::differences(&wanted, present, received.audience);
-    let change = settings::change_to(&wanted, present);
+    let differences = settings::differences(&wanted, current, received.audience);
+    let change = settings::change_to(&wanted, current);
     check_protection(&api.control(), &wanted, is_confirmed || is_dry_run)?;
     check_on_host(&received, &change).await?;
     if !is_dry_run && !differences.is_empty() {
@@ -456,14 +462,16 @@ pub(super) async fn add_member(received: Received) -> ApiResult {
 
 /// `DELETE /members/<node>`: the member's number cannot be used again.
 pub(super) async fn remove_member(Path(name): Path<String>, received: Received) -> ApiResult {
-    let (node, NoFields {}) = (received.node(&name)?, received.decode()?);
+    let node = received.node(&name)?;
+    let NoFields {} = received.decode()?;
     received.execute(ClusterRequest::RemoveMember { node }).await
 }
 
 /// `PATCH /members/<node>`: changes the member's name, tags and addresses.
 pub(super) async fn change_member(Path(name): Path<String>, mut received: Received) -> ApiResult {
     let force: bool = take(&mut received.fields, "force")?.unwrap_or_default();
-    let (node, change): (_, MemberChange) = (received.node(&name)?, received.decode()?);
+    let node = received.node(&name)?;
+    let change: MemberChange = received.decode()?;
     for (key, text) in [("address", &change.address), ("postgres", &change.postgres)] {
         if let Some(text) = text
             && let Err(why) = text.parse::<Address>()
@@ -476,7 +484,9 @@ pub(super) async fn change_member(Path(name): Path<String>, mut received: Receiv
     let Some(store_id) = received.api.control().members.get(&node).map(|it| it.store_id) else {
         return Err(ApiError::new(ErrorCode::NotFound, Refusal::NotAMember(node).to_string()));
     };
-    if let Some(address) = change.address.as_ref().filter(|_| !force) {
+    if let Some(address) = &change.address
+        && !force
+    {
         check_address(&received.api, node, store_id, address).await?;
     }
     received.execute(ClusterRequest::ChangeMember { node, change }).await

@@ -25,7 +25,7 @@ pub async fn begin_scheduled_switchovers(
 ) -> Infallible {
     loop {
         clock.sleep_until(clock.now().next_tick(CHECK_INTERVAL)).await;
-        let Some(request) = request_that_is_due(&board.snapshot(), backend.wall_ms()) else {
+        let Some(request) = due_request(&board.snapshot(), backend.wall_ms()) else {
             continue;
         };
         let what = if matches!(request, ClusterRequest::CancelSwitchover { .. }) {
@@ -35,18 +35,22 @@ pub async fn begin_scheduled_switchovers(
             "the time of the scheduled switchover has come"
         };
         let by = Some(Credential::Node("the schedule".into()).into());
-        match backend.send_request(backend.new_request_id(), request, by, WaitUntil::Ended).await {
-            end @ (RequestEnd::Done(_) | RequestEnd::InProgress) => tracing::info!("{what}: {end}"),
-            end
-            @ (RequestEnd::Refused(_) | RequestEnd::NotAccepted(_) | RequestEnd::Unknown(_)) => {
+        let end =
+            backend.send_request(backend.new_request_id(), request, by, WaitUntil::Ended).await;
+        match end {
+            RequestEnd::Done(_) | RequestEnd::InProgress => tracing::info!("{what}: {end}"),
+            RequestEnd::Refused(_) | RequestEnd::NotAccepted(_) | RequestEnd::Unknown(_) => {
                 tracing::warn!("{what}: {end}")
             }
         }
     }
 }
 
-fn request_that_is_due(snapshot: &Snapshot, wall_ms: u64) -> Option<ClusterRequest> {
-    let scheduled = snapshot.control.scheduled_switchover.filter(|_| snapshot.raft.leads)?;
+fn due_request(snapshot: &Snapshot, wall_ms: u64) -> Option<ClusterRequest> {
+    if !snapshot.raft.leads {
+        return None;
+    }
+    let scheduled = snapshot.control.scheduled_switchover?;
     let late_ms = wall_ms.checked_sub(scheduled.at.0)?;
     if late_ms > LATE_MAX_MS {
         return Some(ClusterRequest::CancelSwitchover { scheduled: Some(scheduled.id) });
@@ -78,13 +82,13 @@ mod tests {
         let control = ControlState::clone(&snapshot.control);
         let scheduled_switchover = Some(scheduled);
         snapshot.control = Arc::new(ControlState { scheduled_switchover, ..control });
-        assert_eq!(request_that_is_due(&snapshot, 10_000), None, "another member is the leader");
+        assert_eq!(due_request(&snapshot, 10_000), None, "another member is the leader");
         snapshot.raft =
             Arc::new(pg_replica_protocol::ha::RaftView { leads: true, ..(*snapshot.raft).clone() });
-        assert_eq!(request_that_is_due(&snapshot, 9_999), None);
+        assert_eq!(due_request(&snapshot, 9_999), None);
         let begin = ClusterRequest::BeginScheduledSwitchover { scheduled: id };
-        assert_eq!(request_that_is_due(&snapshot, 10_000), Some(begin));
+        assert_eq!(due_request(&snapshot, 10_000), Some(begin));
         let cancel = ClusterRequest::CancelSwitchover { scheduled: Some(id) };
-        assert_eq!(request_that_is_due(&snapshot, 10_001 + LATE_MAX_MS), Some(cancel));
+        assert_eq!(due_request(&snapshot, 10_001 + LATE_MAX_MS), Some(cancel));
     }
 }

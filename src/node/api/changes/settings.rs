@@ -51,10 +51,11 @@ pub fn flatten_settings(page: &Value) -> BTreeMap<String, Value> {
             key => (key, value),
         };
         match value.as_object() {
-            Some(all) => {
-                flat.extend(all.iter().map(|it| (format!("{key}.{}", it.0), it.1.clone())))
+            Some(all) => flat
+                .extend(all.iter().map(|(name, value)| (format!("{key}.{name}"), value.clone()))),
+            None => {
+                flat.insert(key.to_owned(), value.clone());
             }
-            None => drop(flat.insert(key.to_owned(), value.clone())),
         }
     }
     flat
@@ -69,33 +70,33 @@ pub fn read_settings(file: &Map<String, Value>) -> anyhow::Result<Settings> {
     Ok(defaults.after(&change)?)
 }
 
-/// The change that makes `present` equal to `wanted`.
-pub(super) fn change_to(wanted: &Settings, present: &Settings) -> SettingsChange {
-    fn changed<T: Clone + PartialEq>(wanted: &T, present: &T) -> Option<T> {
-        (wanted != present).then(|| wanted.clone())
+/// The change that makes `current` equal to `wanted`.
+pub(super) fn change_to(wanted: &Settings, current: &Settings) -> SettingsChange {
+    fn changed<T: Clone + PartialEq>(wanted: &T, current: &T) -> Option<T> {
+        (wanted != current).then(|| wanted.clone())
     }
     SettingsChange {
-        expected_version: Some(present.version),
-        mode: changed(&wanted.mode, &present.mode),
-        timing: changed(&wanted.timing, &present.timing),
-        max_lag_bytes: changed(&wanted.max_lag_bytes, &present.max_lag_bytes),
-        wait_for_all: changed(&wanted.wait_for_all, &present.wait_for_all),
-        parameters: changed_entries(&wanted.parameters, &present.parameters),
-        hba: changed(&wanted.hba, &present.hba),
-        backup: changed_entries(&wanted.backup, &present.backup),
+        expected_version: Some(current.version),
+        mode: changed(&wanted.mode, &current.mode),
+        timing: changed(&wanted.timing, &current.timing),
+        max_lag_bytes: changed(&wanted.max_lag_bytes, &current.max_lag_bytes),
+        wait_for_all: changed(&wanted.wait_for_all, &current.wait_for_all),
+        parameters: changed_entries(&wanted.parameters, &current.parameters),
+        hba: changed(&wanted.hba, &current.hba),
+        backup: changed_entries(&wanted.backup, &current.backup),
     }
 }
 
 /// One line for each setting that differs.
 pub(super) fn differences(
     wanted: &Settings,
-    present: &Settings,
+    current: &Settings,
     audience: Audience,
 ) -> Vec<String> {
     let flatten = |settings, with_values| flatten_settings(&show(settings, with_values));
-    let mut changed = changed_entries(&flatten(wanted, true), &flatten(present, true));
+    let mut changed = changed_entries(&flatten(wanted, true), &flatten(current, true));
     changed.retain(|key, _| !["version", "pause", "longest_lease_ms"].contains(&key.as_str()));
-    let shown = [present, wanted].map(|settings| flatten(settings, audience == Audience::Admin));
+    let shown = [current, wanted].map(|settings| flatten(settings, audience == Audience::Admin));
     let line = |key: &String| {
         let [old, new] = shown.each_ref().map(|all| match all.get(key) {
             None => "(not set)".into(),
@@ -109,16 +110,16 @@ pub(super) fn differences(
 
 fn changed_entries<T: Clone + PartialEq>(
     wanted: &BTreeMap<String, T>,
-    present: &BTreeMap<String, T>,
+    current: &BTreeMap<String, T>,
 ) -> BTreeMap<String, Option<T>> {
-    let keys = wanted.keys().chain(present.keys()).filter(|it| wanted.get(*it) != present.get(*it));
+    let keys = wanted.keys().chain(current.keys()).filter(|it| wanted.get(*it) != current.get(*it));
     keys.map(|key| (key.clone(), wanted.get(key).cloned())).collect()
 }
 
 /// Converts a patch into a request. An error says what is wrong with the patch.
 pub(super) fn request(
     patch: &Map<String, Value>,
-    present: &Settings,
+    current: &Settings,
 ) -> anyhow::Result<ClusterRequest> {
     if patch.is_empty() {
         bail!("the patch is empty: name at least one setting");
@@ -134,16 +135,16 @@ pub(super) fn request(
     }
     let mut change = SettingsChange::default();
     for (key, value) in patch {
-        take(&mut change, key, value, present)?;
+        read_setting(&mut change, key, value, current)?;
     }
     Ok(ClusterRequest::Configure(change))
 }
 
-fn take(
+fn read_setting(
     change: &mut SettingsChange,
     key: &str,
     value: &Value,
-    present: &Settings,
+    current: &Settings,
 ) -> anyhow::Result<()> {
     match key {
         "version" | "expected_version" => change.expected_version = Some(number(key, value)?),
@@ -157,13 +158,13 @@ fn take(
             change.wait_for_all = Some(value.as_bool().with_context(wrong)?);
         }
         "timing" => {
-            change.timing = Some(timing(value, &present.timing)?);
+            change.timing = Some(timing(value, &current.timing)?);
             // All durations are written together, so somebody else's change must not be
             // overwritten.
-            change.expected_version.get_or_insert(present.version);
+            change.expected_version.get_or_insert(current.version);
         }
         "parameters" => parameters(change, value)?,
-        "backup" => change.backup = texts(key, value, ["n", "y"])?,
+        "backup" => change.backup = string_values(key, value, ["n", "y"])?,
         "hba" => {
             let lines = serde_json::from_value(value.clone());
             change.hba = Some(lines.ok().context("hba must be a list of lines of pg_hba.conf")?);
@@ -245,10 +246,10 @@ fn synchronous_mode(value: &Value) -> anyhow::Result<Mode> {
     }
 }
 
-fn timing(value: &Value, present: &Timing) -> anyhow::Result<Timing> {
+fn timing(value: &Value, current: &Timing) -> anyhow::Result<Timing> {
     let wanted =
         value.as_object().context("timing must be an object of durations in milliseconds")?;
-    let mut all = json!(present);
+    let mut all = json!(current);
     for (key, value) in wanted {
         if all.get(key).is_none() {
             let names = all.as_object().into_iter().flat_map(Map::keys).join(", ");
@@ -260,7 +261,7 @@ fn timing(value: &Value, present: &Timing) -> anyhow::Result<Timing> {
 }
 
 fn parameters(change: &mut SettingsChange, value: &Value) -> anyhow::Result<()> {
-    for (name, text) in texts("parameters", value, ["off", "on"])? {
+    for (name, text) in string_values("parameters", value, ["off", "on"])? {
         // The Raft leader would refuse it, too. But before that, PostgreSQL is asked about it here.
         if let Some(text) = &text {
             check_parameter(&name, text)?;
@@ -271,7 +272,7 @@ fn parameters(change: &mut SettingsChange, value: &Value) -> anyhow::Result<()> 
 }
 
 /// The values of a group of settings, with these words for `false` and `true`.
-fn texts(
+fn string_values(
     group: &str,
     value: &Value,
     flags: [&str; 2],

@@ -16,7 +16,8 @@ const PAGE: &str = include_str!("page.html");
 /// show the page in a frame.
 static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |tag: &str| {
-        let (begin, end) = (format!("<{tag}>"), format!("</{tag}>"));
+        let begin = format!("<{tag}>");
+        let end = format!("</{tag}>");
         let rest = PAGE.split_once(&begin).map_or("", |(_, rest)| rest);
         let text = rest.split_once(&end).map_or("", |(text, _)| text);
         BASE64_STANDARD.encode(digest(&SHA256, text.as_bytes()))
@@ -30,7 +31,7 @@ static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Whether a browser asks, and not a load balancer.
-pub(in crate::api) fn is_wanted(headers: &HeaderMap) -> bool {
+pub(in crate::api) fn accepts_html(headers: &HeaderMap) -> bool {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     accepted.is_some_and(|accepted| accepted.contains("text/html"))
 }

@@ -29,8 +29,9 @@ impl MemberFacts<'_> {
             if is_promoted(self.control, report) {
                 all.extend(self.primary_waits_for(report));
             } else if self.is_elected() {
-                let lease = "a lease, which needs a Raft quorum and the guard";
-                all.extend((!report.leased).then(|| lease.into()));
+                if !report.leased {
+                    all.push("a lease, which needs a Raft quorum and the guard".into());
+                }
                 all.extend(
                     report.process.why_not_up().map(|it| format!("PostgreSQL to run: {it}")),
                 );
@@ -88,8 +89,10 @@ impl MemberFacts<'_> {
         if is_quorum_sync && !is_synchronous(self.control, self.node) {
             all.push("enough WAL to become a synchronous standby".into());
         }
-        let slots = self.forecaster.missing_slots(report).filter(|_| report.process == Process::Up);
-        all.extend(slots.map(|slot| format!("a copy of the slot {slot:?}")));
+        if report.process == Process::Up {
+            let slots = self.forecaster.missing_slots(report);
+            all.extend(slots.map(|slot| format!("a copy of the slot {slot:?}")));
+        }
         all
     }
 }

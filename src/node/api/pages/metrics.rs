@@ -192,7 +192,7 @@ impl MetricsPage<'_> {
             out.gauge_series("pg_replica_role", help, &[("role", &role.to_string())], current);
         }
         let help = "A number that tells this cluster from others with the same name.";
-        let id = Some(control.id.0 & 0xffff_ffff).filter(|_| !control.cluster.is_empty());
+        let id = if control.cluster.is_empty() { None } else { Some(control.id.0 & 0xffff_ffff) };
         out.optional_gauge("pg_replica_cluster_id", help, id);
         let help = "The current epoch: how many primaries were elected so far.";
         out.gauge("pg_replica_epoch", help, control.elected.epoch.0);
@@ -251,7 +251,10 @@ impl MetricsPage<'_> {
             own_lag(self.snapshot, self.reports),
         );
         let Some((observed, _)) = &self.snapshot.observed else { return };
-        let Some(flush_lsn) = observed.flush_lsn.filter(|_| observed.side == Side::Primary) else {
+        if observed.side != Side::Primary {
+            return;
+        }
+        let Some(flush_lsn) = observed.flush_lsn else {
             return;
         };
         let name = "pg_replica_standby_flush_lag_bytes";

@@ -73,7 +73,8 @@ fn probe_filter(query: &str) -> anyhow::Result<ProbeFilter> {
 
 pub(super) async fn patroni_page(State(api): State<Shared>) -> Response {
     let reports = api.reports().await;
-    let (snapshot, backend) = (api.board.snapshot(), &api.backend);
+    let snapshot = api.board.snapshot();
+    let backend = &api.backend;
     let body = patroni::member(&snapshot, &reports, backend.now(), backend.wall_ms());
     json_response(StatusCode::OK, &body)
 }

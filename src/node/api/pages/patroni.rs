@@ -163,13 +163,16 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
             let (host, port) = split_address(&member.postgres);
             // Tools read the timeline of every standby whose lag is known.
             let lag = member.replay_lag_bytes.filter(|_| member.timeline.is_some());
+            let role = if member.is_primary {
+                "leader"
+            } else if is_synchronous(control, *node) {
+                "quorum_standby"
+            } else {
+                "replica"
+            };
             let mut body = without_nulls(json!({
                 "name": member.member,
-                "role": match () {
-                    () if member.is_primary => "leader",
-                    () if is_synchronous(control, *node) => "quorum_standby",
-                    () => "replica",
-                },
+                "role": role,
                 "state": member.state,
                 "host": host,
                 "lag": (!member.is_primary).then(|| lag.map_or("unknown".into(), Value::from)),
@@ -211,7 +214,8 @@ fn split_address(address: &str) -> (String, Option<u16>) {
 pub(super) fn history(control: &ControlState) -> Value {
     let names = control.names();
     let switches = control.timeline_history.windows(2).map(|pair| {
-        let [old, new] = [pair[0], pair[1]];
+        let old = pair[0];
+        let new = pair[1];
         let primary = control.timelines.get(&new.epoch).map(|record| names.of(record.primary));
         let reason = format!("promotion in epoch {}", new.epoch.0);
         let is_promotion = |entry: &&HistoryEntry| {

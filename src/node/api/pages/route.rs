@@ -97,8 +97,8 @@ fn route(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> RoutePag
     RoutePage {
         apis: control.data_members().filter_map(api_of).collect(),
         is_open,
-        flush_lsn: observed.and_then(|it| it.flush_lsn).filter(|_| is_primary && is_open),
-        replay_lsn: observed.and_then(|it| it.replay_lsn).filter(|_| !is_primary),
+        flush_lsn: if is_primary && is_open { observed.and_then(|it| it.flush_lsn) } else { None },
+        replay_lsn: if !is_primary { observed.and_then(|it| it.replay_lsn) } else { None },
         ..RoutePage::of(snapshot.node, control)
     }
 }

@@ -257,7 +257,8 @@ fn activity_text(activity: &Activity) -> String {
         Some(Progress { done_bytes: done, total_bytes: Some(total), .. }) if done <= total => {
             let left = u128::from(*for_ms) * u128::from(total - done) / u128::from((*done).max(1));
             let left = duration_text(u64::try_from(left).unwrap_or(u64::MAX));
-            let (done, total) = (bytes_text(*done), bytes_text(*total));
+            let done = bytes_text(*done);
+            let total = bytes_text(*total);
             format!("{done} of {total}, about {left} left")
         }
         _ => duration_text(*for_ms),
@@ -267,7 +268,7 @@ fn activity_text(activity: &Activity) -> String {
 
 /// How much of the lease is left, if it is a lease of the current epoch.
 pub(super) fn lease_left(snapshot: &Snapshot, now: Moment) -> Option<u64> {
-    let lease = snapshot.lease.filter(|l| l.epoch == snapshot.control.elected.epoch)?;
+    let lease = snapshot.lease.filter(|lease| lease.epoch == snapshot.control.elected.epoch)?;
     let left = lease.until.since(now);
     (!left.is_zero()).then(|| millis(left))
 }
@@ -437,8 +438,11 @@ fn member(
     let forecaster = &view.forecaster();
     let facts = MemberFacts { node, control, forecaster, report: valid };
     let mut waiting_for = facts.waiting_for();
-    let own = snapshot.observed.as_ref().filter(|_| node == snapshot.node);
-    if let Some(why) = own.and_then(|(observed, _)| observed.stream_refusal.as_ref()) {
+    let is_local = node == snapshot.node;
+    if is_local
+        && let Some((observed, _)) = &snapshot.observed
+        && let Some(why) = &observed.stream_refusal
+    {
         let refused = format!("new data, because the primary refuses to stream WAL to it: {why}");
         waiting_for.push(refused);
     }
@@ -447,7 +451,7 @@ fn member(
     let flush_lsn = report.and_then(|report| report.position).map(|position| position.flush_lsn);
     let replay_lsn = report.and_then(|report| report.replay_lsn).map(|replay| replay.flush_lsn);
     let has_lag = !is_primary && report.is_some_and(Report::has_data);
-    let lag = |lsn: Option<Lsn>| reports.lag(lsn).filter(|_| has_lag);
+    let lag = |lsn: Option<Lsn>| if has_lag { reports.lag(lsn) } else { None };
     let activity = valid.and_then(|report| report.activity.as_ref()).map(activity_text);
     let stop_blocker = forecaster.why_needed(node, &snapshot.raft.voters);
     let names = control.names();
@@ -456,13 +460,13 @@ fn member(
         number: node,
         role,
         state: postgres_state(snapshot, node, valid),
-        timeline: report.and_then(|r| r.origin).map(|origin| origin.timeline.0),
-        timeline_epoch: report.and_then(|r| r.origin).map(|origin| origin.epoch.0),
+        timeline: report.and_then(|report| report.origin).map(|origin| origin.timeline.0),
+        timeline_epoch: report.and_then(|report| report.origin).map(|origin| origin.epoch.0),
         flush_lsn: flush_lsn.map(|lsn| lsn.to_string()),
         flush_lag_bytes: lag(flush_lsn),
         replay_lag_bytes: lag(replay_lsn),
         has_lease: valid.is_some_and(|report| report.leased),
-        lease_left_ms: lease_left(snapshot, now).filter(|_| node == snapshot.node),
+        lease_left_ms: if is_local { lease_left(snapshot, now) } else { None },
         is_primary,
         is_joining: control.joining.contains(&node),
         accepts_clients: valid.is_some_and(|report| report.accepts_clients),

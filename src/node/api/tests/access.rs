@@ -72,7 +72,8 @@ fn api(anonymous: AccessRole) -> (TestApi, String) {
     }
     let cluster = control.cluster.clone();
     node.step(1_001, Event::Control(Arc::new(control)));
-    let (token_hash, hosts) = (Some(token_hash("of-the-host")), vec!["db.example.org".into()]);
+    let token_hash = Some(token_hash("of-the-host"));
+    let hosts = vec!["db.example.org".into()];
     let access = Access::ForNetwork { token_hash, allows_cleartext: false, hosts };
     (TestApi::with(&node, 1_001, access), cluster)
 }
@@ -81,7 +82,7 @@ type Headers = Vec<(&'static str, String)>;
 
 /// Every kind of caller, and the role that it has of its own.
 fn callers(cluster: &str) -> Vec<(Caller, Headers, AccessRole)> {
-    let (none, encrypted) = (AccessRole::None, Caller { encrypted: true, ..Caller::default() });
+    let encrypted = Caller { encrypted: true, ..Caller::default() };
     let local = Caller { loopback: true, ..Caller::default() };
     let named = |name: String| Caller { names: vec![name], ..encrypted.clone() };
     let member = |number, cluster| named(member_name(NodeId(number), cluster));
@@ -89,22 +90,22 @@ fn callers(cluster: &str) -> Vec<(Caller, Headers, AccessRole)> {
     let basic = ("authorization", format!("Basic {}", BASE64_STANDARD.encode("x:secret-of-admin")));
     let origin = ("origin", "https://evil.example".to_owned());
     let mut all = vec![
-        (Caller::default(), vec![], none),
-        (local.clone(), vec![], none),
-        (named("printer.example.org".into()), vec![], none),
-        (named("admin-token".into()), vec![], none),
+        (Caller::default(), vec![], AccessRole::None),
+        (local.clone(), vec![], AccessRole::None),
+        (named("printer.example.org".into()), vec![], AccessRole::None),
+        (named("admin-token".into()), vec![], AccessRole::None),
         (named(admin_name(cluster)), vec![], Admin),
-        (named(admin_name(cluster)), vec![origin.clone()], none),
+        (named(admin_name(cluster)), vec![origin.clone()], AccessRole::None),
         (member(2, cluster), vec![], Admin),
-        (member(2, "other"), vec![], none),
+        (member(2, "other"), vec![], AccessRole::None),
         (member(4, cluster), vec![], Viewer),
-        (member(5, cluster), vec![], none),
+        (member(5, cluster), vec![], AccessRole::None),
         (local, bearer("of-the-host"), Admin),
-        (encrypted.clone(), bearer("wrong"), none),
-        (encrypted.clone(), bearer(&token_hash("secret-of-admin")), none),
-        (Caller::default(), bearer("secret-of-admin"), none),
+        (encrypted.clone(), bearer("wrong"), AccessRole::None),
+        (encrypted.clone(), bearer(&token_hash("secret-of-admin")), AccessRole::None),
+        (Caller::default(), bearer("secret-of-admin"), AccessRole::None),
         (encrypted.clone(), vec![basic.clone()], Admin),
-        (encrypted.clone(), vec![basic, origin], none),
+        (encrypted.clone(), vec![basic, origin], AccessRole::None),
     ];
     for role in [Viewer, Operator, Admin] {
         all.push((named(format!("{role}.example.org")), vec![], role));
@@ -189,7 +190,7 @@ async fn no_client_can_name_the_author_of_a_request() {
 }
 
 #[tokio::test]
-async fn pages_are_shown_only_under_names_that_no_stranger_can_have() {
+async fn pages_are_served_only_under_host_names_that_an_attacker_cannot_register() {
     let (api, _) = api(Viewer);
     let code = async |endpoint, host: &str| {
         let headers = vec![("host", host.to_owned())];

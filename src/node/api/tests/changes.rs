@@ -37,7 +37,8 @@ async fn patronis_fields_for_a_switchover_are_accepted() {
 async fn a_switchover_that_would_lose_a_slot_is_refused() {
     let with_slot = |seen| Observation { user_slots: ["orders".to_owned()].into(), ..seen };
     let mut node = TestNode::new(3);
-    let (first, second) = (with_slot(primary(1_000)), with_slot(standby(1_000)));
+    let first = with_slot(primary(1_000));
+    let second = with_slot(standby(1_000));
     node.leads(1_000, vec![report(1, &first), report(2, &second), report(3, &standby(1_000))]);
     let api = TestApi::new(&node, 1_001);
     let (status, body) = api.post("/switchover", r#"{"candidate": "n3"}"#).await;
@@ -79,7 +80,7 @@ async fn a_failover_from_a_leader_is_a_switchover_as_in_patroni() {
 }
 
 #[tokio::test]
-async fn a_node_whose_clock_is_behind_passes_a_request_on() {
+async fn a_node_whose_clock_is_behind_forwards_a_request() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
     *api.backend.wall_ms.lock().unwrap() = Some(0);
     let body = format!(r#"{{"to": "n2", "id": {}}}"#, CommandId::fresh(1_800_000_000_000, 0).0);
@@ -103,7 +104,7 @@ async fn a_request_keeps_the_id_that_the_client_chose() {
 }
 
 #[tokio::test]
-async fn an_invalid_request_requests_nothing() {
+async fn an_invalid_request_is_not_forwarded() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
     for (path, body, code) in [
         ("/switchover", r#"{"leader": "n3", "candidate": "n2"}"#, 412),
@@ -194,7 +195,8 @@ async fn a_client_that_does_not_wait_gets_the_id_with_which_it_finds_the_outcome
     assert_eq!((status, &body["outcome"]), (StatusCode::ACCEPTED, &"in progress".into()));
     assert_eq!(body["id"], 4711);
     let mut control = cluster();
-    let (id, request) = (CommandId(4711), ClusterRequest::Switchover { to: TWO });
+    let id = CommandId(4711);
+    let request = ClusterRequest::Switchover { to: TWO };
     apply(&mut control, &Command::Operate { id, request, by: None });
     node.step(1_100, Event::Control(Arc::new(control)));
     let shown = json!([{
@@ -205,7 +207,7 @@ async fn a_client_that_does_not_wait_gets_the_id_with_which_it_finds_the_outcome
 }
 
 #[tokio::test]
-async fn a_parameter_that_postgres_rejects_is_not_requested() {
+async fn a_parameter_that_postgres_rejects_is_not_forwarded() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
     let patch = r#"{"parameters": {"work_mem": "banana"}}"#;
     let (status, body) = api.request(Method::PATCH, "/config", patch).await;
@@ -262,8 +264,10 @@ async fn settings_and_members_are_changed_by_requests() {
 
 #[tokio::test]
 async fn a_file_is_compared_with_the_mode_that_waits_for_the_first_standby() {
-    let (mut node, mut control) = (TestNode::new(3), cluster());
-    (control.settings.mode, control.quorum_sync_after_copy) = (Mode::Async, true);
+    let mut node = TestNode::new(3);
+    let mut control = cluster();
+    control.settings.mode = Mode::Async;
+    control.quorum_sync_after_copy = true;
     node.leads(1_000, vec![report(1, &primary(1_000)), report(2, &standby(900))]);
     control.version += 1;
     node.step(1_000, Event::Control(Arc::new(control)));

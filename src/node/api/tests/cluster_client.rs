@@ -118,7 +118,7 @@ fn repeated(outcome: RequestOutcome) -> Answer {
 }
 
 #[tokio::test]
-async fn a_request_goes_to_the_raft_leader_and_its_outcome_is_read_from_the_own_control_state() {
+async fn a_request_goes_to_the_raft_leader_and_its_outcome_is_read_from_the_local_control_state() {
     let mut setup = setup(|_, peer, request| {
         assert_eq!((peer.node, peer.store_id), (NodeId(3), StoreId(3)));
         assert!(matches!(request, Request::Propose(_)));
@@ -132,7 +132,7 @@ async fn a_request_goes_to_the_raft_leader_and_its_outcome_is_read_from_the_own_
 }
 
 #[tokio::test]
-async fn if_the_own_control_state_lags_the_request_is_sent_again_under_the_same_id() {
+async fn if_the_local_control_state_lags_the_request_is_sent_again_under_the_same_id() {
     let setup = setup(|turn, _, _| match turn {
         1 => proposed(Applied::Done),
         2 | 3 => repeated(RequestOutcome::Pending),

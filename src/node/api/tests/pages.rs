@@ -312,7 +312,8 @@ async fn a_raft_leader_that_is_cut_off_says_that_its_view_is_outdated() {
 
 #[tokio::test]
 async fn a_slow_heartbeat_makes_no_member_look_silent() {
-    let (mut node, mut control) = (TestNode::standby(), cluster());
+    let mut node = TestNode::standby();
+    let mut control = cluster();
     control.settings.timing.heartbeat_ms = 2_000;
     control.version += 1;
     node.step(1_000, Event::Control(Arc::new(control)));
@@ -414,7 +415,8 @@ async fn a_standby_is_ready_only_with_contact_in_both_directions_and_after_catch
 
 #[tokio::test]
 async fn pages_and_requests_use_the_names_of_the_members() {
-    let (mut node, mut control) = (TestNode::standby(), cluster());
+    let mut node = TestNode::standby();
+    let mut control = cluster();
     for (number, member) in &mut control.members {
         member.name = Some(format!("db-{}", number.0 - 1));
     }

@@ -33,10 +33,14 @@ fn add(address: &str) -> AddMember {
 
 #[tokio::test]
 async fn every_call_becomes_its_cluster_request() {
-    let (n2, node) = (|| String::from("n2"), NodeId(2));
-    let (to, at) = (Some(node), UnixTime(1_893_456_000_123));
-    let now =
-        Switchover { leader: Some("n1".into()), candidate: Some(n2()), ..Switchover::default() };
+    let node = NodeId(2);
+    let to = Some(node);
+    let at = UnixTime(1_893_456_000_123);
+    let now = Switchover {
+        leader: Some("n1".into()),
+        candidate: Some("n2".into()),
+        ..Switchover::default()
+    };
     let later = Switchover { scheduled_at: Some(at.to_string()), ..now.clone() };
     let change = MemberChange { no_sync: Some(true), ..MemberChange::default() };
     let mode = SettingsChange { mode: Some(Mode::Async), ..SettingsChange::default() };
@@ -45,17 +49,17 @@ async fn every_call_becomes_its_cluster_request() {
         (later.into(), ClusterRequest::ScheduleSwitchover { at, from: Some(NodeId(1)), to }),
         (CancelSwitchover.into(), ClusterRequest::CancelSwitchover { scheduled: None }),
         (
-            Failover { candidate: n2(), accept_data_loss: true }.into(),
+            Failover { candidate: "n2".into(), accept_data_loss: true }.into(),
             ClusterRequest::Failover { to, accept_data_loss: true },
         ),
         (Pause(true).into(), ClusterRequest::Pause),
         (Pause(false).into(), ClusterRequest::Resume),
         (Configure(json!({ "mode": "async" })).into(), ClusterRequest::Configure(mode)),
         (
-            ChangeMember { member: n2(), change: change.clone(), force: false }.into(),
+            ChangeMember { member: "n2".into(), change: change.clone(), force: false }.into(),
             ClusterRequest::ChangeMember { node, change },
         ),
-        (RemoveMember(n2()).into(), ClusterRequest::RemoveMember { node }),
+        (RemoveMember("n2".into()).into(), ClusterRequest::RemoveMember { node }),
     ];
     for (call, request) in all {
         let api = TestApi::new(&TestNode::primary(), 1_001);
