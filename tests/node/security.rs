@@ -200,7 +200,7 @@ fn strangers_get_nowhere(cluster: &SecureCluster) {
         let set = || cluster.run(who, "config set parameters.archive_command=/bin/evil");
         assert!(set().expect_err(who).contains("this operation requires the"), "{who}");
     }
-    let refusal = "refused PATCH /config of certificate printer.c.pg-replica at 127.0.0.1";
+    let refusal = "refused PATCH /config from certificate printer.c.pg-replica at 127.0.0.1";
     assert!(cluster.log(3).contains(refusal));
     let request = b"POST /switchover HTTP/1.0\r\n\r\n";
     assert!(send_plain(cluster.hosts[1].api, request).starts_with("HTTP/1.0 401"));
@@ -395,7 +395,7 @@ fn a_node_without_state_shows_only_itself() {
     for page in ["audit", "events"] {
         let answer =
             send_plain(cluster.hosts[2].api, format!("GET /{page} HTTP/1.0\r\n\r\n").as_bytes());
-        assert!(answer.contains("does not know its cluster yet"), "{answer}");
+        assert!(answer.contains("has not received the cluster state yet"), "{answer}");
     }
 }
 

@@ -69,14 +69,14 @@ impl Access {
         let (user, token) = authorization(headers, is_web_page).unzip();
         let credential = match token.as_deref().map(token_hash) {
             Some(_) if !(caller.encrypted || caller.loopback || *allows_cleartext) => {
-                Err("other hosts have to send a token with TLS: use https://")
+                Err("tokens from remote hosts are accepted only over TLS; use https://")
             }
             Some(hash) if Some(&hash) == host_token_hash.as_ref() => Ok(Credential::TokenOfHost),
             Some(hash) => match control.token_named_by(&hash) {
                 Some(name) => Ok(Credential::Token(name.to_owned())),
-                None => Err("the token is wrong, or was revoked"),
+                None => Err("the token is invalid or has been revoked"),
             },
-            None if is_web_page => Err("a web page needs a token"),
+            None if is_web_page => Err("requests from a web page require a token"),
             None => {
                 let all = caller.names.iter().rev().cloned().map(Credential::Certificate);
                 Ok(all.max_by_key(|it| control.role_of(it)).unwrap_or(Credential::None))
@@ -120,8 +120,8 @@ impl Access {
         if is_own {
             return Ok(());
         }
-        let why = "this node does not know the host name in the request; use its IP address or \
-                   https://, or add the name to api.hosts";
+        let why = "unrecognized host name in the request; use the member's IP address, connect \
+                   with https://, or add the name to api.hosts";
         Err(ApiError::new(ErrorCode::Forbidden, why))
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn check(
     }
     let is_state_missing = control.cluster.is_empty() && needed > AccessRole::None;
     if is_state_missing && !WITHOUT_STATE.contains(&path) {
-        let why = "this node does not know its cluster yet; ask another member";
+        let why = "this member has not received the cluster state yet; try another member";
         allowed = allowed.and(Err(ApiError::new(ErrorCode::Unavailable, why)));
     }
     // Viewers may be strangers, and can be slow on purpose.
@@ -78,7 +78,7 @@ pub(super) async fn check(
         code: ErrorCode::Unauthorized | ErrorCode::Forbidden, message, ..
     }) = response.extensions().get()
     {
-        api.refusals.write(api.backend.now(), format!("refused {what} of {author}: {message}"));
+        api.refusals.write(api.backend.now(), format!("refused {what} from {author}: {message}"));
     }
     response
 }
@@ -103,20 +103,20 @@ pub(super) fn require(api: &ApiState, needed: AccessRole, by: &Author) -> Result
     let control = &snapshot.control;
     let node = snapshot.node;
     let elsewhere = |why: &str| {
-        let why = format!("{node} {why}; send the request to a member with data");
+        let why = format!("{node} {why}; send the request to a data member");
         Err(ApiError::new(ErrorCode::NoRaftLeader, why))
     };
     match control.require(needed, &by.credential) {
         Ok(()) if needed <= AccessRole::Viewer => Ok(()),
         Ok(()) => match control.members.get(&node).map(|member| member.kind) {
             Some(MemberKind::Data) => Ok(()),
-            Some(MemberKind::Witness) => elsewhere("is a witness, which accepts no requests"),
+            Some(MemberKind::Witness) => elsewhere("is a witness and cannot accept changes"),
             None => elsewhere("is not a member"),
         },
         Err(_) if control.cluster.is_empty() => elsewhere("is not a member of a cluster yet"),
         Err(_) if by.credential == Credential::None => Err(ApiError::new(
             ErrorCode::Unauthorized,
-            format!("this needs a client certificate or a token with the role {needed}"),
+            format!("this request requires a client certificate or a token with the role {needed}"),
         )),
         Err(why) => Err(ApiError::new(ErrorCode::Forbidden, why)),
     }

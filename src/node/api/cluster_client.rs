@@ -213,7 +213,7 @@ where
     fn leader(&self) -> anyhow::Result<Peer> {
         let snapshot = self.board.snapshot();
         let leader = snapshot.raft.leader.and_then(|leader| self.member(leader));
-        leader.with_context(|| format!("{} knows no Raft leader", snapshot.node))
+        leader.with_context(|| format!("no Raft leader is known to {}", snapshot.node))
     }
 
     async fn pause(&self, span: Duration) {
@@ -265,8 +265,8 @@ where
                 RequestEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last_error}"))
             }
             RequestProgress::MaybeSent | RequestProgress::Accepted => RequestEnd::Unknown(format!(
-                "the outcome of request {} is unknown ({last_error}); repeat the request with the same id to \
-                 learn the outcome, it will not be executed twice",
+                "the outcome of request {} is unknown ({last_error}); to find out, retry with \
+                 the same id, which will not execute the request twice",
                 id.0
             )),
         }
@@ -303,7 +303,7 @@ where
             Ok(Response::Refused(why)) => RequestOutcome::refused(why),
             Ok(_) => RequestOutcome::refused(unexpected_response(node)),
             Err(why) if why.outcome_unknown() => RequestOutcome::Unknown(format!(
-                "{why}; whether {node} executes the request is unknown"
+                "{why}; {node} may or may not have received the request"
             )),
             Err(why) => RequestOutcome::refused(why.to_string()),
         }
@@ -328,7 +328,9 @@ where
 }
 
 fn unexpected_response(node: NodeId) -> String {
-    format!("unexpected response from {node}; does it run another version?")
+    format!(
+        "unexpected response from {node}, which may be running a different version of pg_replica"
+    )
 }
 
 fn settled(outcome: RequestOutcome) -> Option<RequestEnd> {
@@ -368,13 +370,13 @@ where
         until: WaitUntil,
     ) -> BoxFuture<'_, RequestEnd> {
         Box::pin(async move {
-            let of = by.as_ref().map(|by| format!(" of {by}")).unwrap_or_default();
+            let from = by.as_ref().map(|by| format!(" from {by}")).unwrap_or_default();
             let command = Command::Operate { id, request: request.clone(), by };
             let control = self.board.snapshot().control.clone();
             let end = if control.cluster.is_empty() {
                 RequestEnd::NotAccepted(format!(
                     "{NO_LEADER_ACCEPTED}: {} is not a member of a running cluster yet; send the \
-                     request to a member, or wait for the bootstrap",
+                     request to an existing member, or wait for bootstrap to finish",
                     self.board.snapshot().node
                 ))
             } else if let Err(why) = control.check_before_proposal(&command, Rules::ALL_KEPT) {
@@ -383,7 +385,7 @@ where
             } else {
                 self.send_until_settled(id, &command, until).await
             };
-            tracing::info!(id = id.0, "request `{request}`{of}: {end}");
+            tracing::info!(id = id.0, "request `{request}`{from}: {end}");
             self.board.count_request((&end).into());
             end
         })
@@ -420,7 +422,7 @@ where
         Box::pin(async move {
             let decider = request.decider(&self.board.snapshot().control);
             let Some(peer) = decider.and_then(|node| self.member(node)) else {
-                return RequestOutcome::refused("no member with data would remain");
+                return RequestOutcome::refused("no data member would remain");
             };
             // Its store ID has changed if it has just decided the same for somebody else.
             let peer = Peer { store_id: StoreId::default(), ..peer };
@@ -439,14 +441,16 @@ where
     fn hba_rules(&self) -> BoxFuture<'_, anyhow::Result<Vec<HbaRule>>> {
         match &self.host {
             Some(host) => host.hba_rules(),
-            None => Box::pin(async { Err(anyhow!("a witness has no access rules")) }),
+            None => {
+                Box::pin(async { Err(anyhow!("a witness has no client authentication rules")) })
+            }
         }
     }
 
     fn backups(&self) -> BoxFuture<'_, Result<Value, Diagnostic>> {
         match &self.host {
             Some(host) => host.backups(self.board.snapshot().control.clone()),
-            None => Box::pin(async { Err("a witness does not read the backups".into()) }),
+            None => Box::pin(async { Err("a witness cannot list backups".into()) }),
         }
     }
 
@@ -456,7 +460,7 @@ where
             None => {
                 let node = self.board.snapshot().node;
                 let why =
-                    diagnostic!("{} is a witness and has no event log; ask another member", node);
+                    diagnostic!("{} is a witness and has no event log; try another member", node);
                 Box::pin(async { Err(why) })
             }
         }
@@ -468,8 +472,8 @@ where
             match self.network.call(&peer, Request::Hello, REQUEST_DEADLINE).await {
                 Ok(Response::Hello { initialised: true, .. }) if self.member(node).is_none() => {
                     Err(anyhow!(
-                        "the node at {} has the Raft state of a cluster already; a new member \
-                         needs a new number and an empty state directory",
+                        "pg_replica at {} already has Raft state from a cluster; a new member \
+                         needs an unused number and an empty state directory",
                         peer.address
                     ))
                 }
@@ -479,10 +483,10 @@ where
                     Ok(store_id)
                 }
                 Ok(Response::Refused(why)) => Err(anyhow!("{node} at {}: {why}", peer.address)),
-                Ok(_) => Err(anyhow!("{} at {}", unexpected_response(node), peer.address)),
+                Ok(_) => Err(anyhow!("{} (address {})", unexpected_response(node), peer.address)),
                 Err(NetworkError::Unreachable(_)) => Err(anyhow!(
-                    "{node} does not respond at {}; start it first, with the same cluster name \
-                     and number {} in its configuration",
+                    "{node} is not responding at {}; start it first, configured with the same \
+                     cluster name and member number {}",
                     peer.address,
                     node.0
                 )),

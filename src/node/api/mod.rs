@@ -191,12 +191,13 @@ fn route<T: 'static>(
     needs: AccessRole,
     handler: impl Handler<T, Shared>,
 ) -> EndpointRow {
-    let filter = MethodFilter::try_from(method.clone()).expect("the table has only usual methods");
+    let filter =
+        MethodFilter::try_from(method.clone()).expect("the table uses only standard methods");
     EndpointRow { method, path, needs, handler: on(filter, handler) }
 }
 
 async fn not_found(uri: Uri) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("there is no endpoint {:.100}", uri.path()))
+    ApiError::new(ErrorCode::NotFound, format!("endpoint {:.100} does not exist", uri.path()))
 }
 
 async fn method_not_allowed(request: Request) -> ApiError {

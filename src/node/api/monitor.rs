@@ -47,7 +47,7 @@ pub async fn monitor_health(
                 tracing::info!(
                     member = %node,
                     check = %code,
-                    "the health check {code} passes again"
+                    "health check {code} is passing again"
                 );
             }
         }

@@ -328,7 +328,12 @@ pub fn request_end(status: u16, body: &[u8]) -> RequestEnd {
         };
     }
     let why = body["error"].as_str().map_or_else(
-        || format!("HTTP status {status} without a reason; is this the API of pg_replica?"),
+        || {
+            format!(
+                "received HTTP status {status} without an error message; check that the address \
+             belongs to the pg_replica API"
+            )
+        },
         str::to_owned,
     );
     match serde_json::from_value(body["code"].clone()) {

@@ -81,7 +81,7 @@ impl RecentHistory {
 
     /// The event that stands for those between the last one in the log and `next`.
     fn missing_events(&self, next: &HistoryEntry) -> NewEvent {
-        let message = "events are missing here: the event log could not be written for too long";
+        let message = "events are missing here because the event log was unwritable for too long";
         NewEvent {
             id: Some(self.event_id(next.previous)),
             actor: Some(ACTOR.into()),

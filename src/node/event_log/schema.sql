@@ -1,4 +1,4 @@
--- The tables that the node derives from the cluster's events, and a view of them.
+-- Tables derived from the cluster's events, and a view that summarizes availability.
 
 CREATE TABLE replica.primaries (
     id uuid PRIMARY KEY,
@@ -11,7 +11,7 @@ CREATE TABLE replica.primaries (
     ended_at timestamptz,
     reason text
 );
-COMMENT ON TABLE replica.primaries IS 'who was elected primary, from when to when; promoted_at is null if it was never promoted';
+COMMENT ON TABLE replica.primaries IS 'one row per elected primary; promoted_at is null if the member was never promoted';
 
 CREATE TABLE replica.outages (
     id uuid PRIMARY KEY,
@@ -22,7 +22,7 @@ CREATE TABLE replica.outages (
     former_primary text,
     next_primary text
 );
-COMMENT ON TABLE replica.outages IS 'when no client could commit, and why; ended_at is null while this lasts';
+COMMENT ON TABLE replica.outages IS 'periods in which no client could commit; ended_at is null while the outage is ongoing';
 
 CREATE TABLE replica.requests (
     id numeric PRIMARY KEY,
@@ -33,10 +33,10 @@ CREATE TABLE replica.requests (
     outcome text,
     message text
 );
-COMMENT ON TABLE replica.requests IS 'what operators requested, and how it ended';
+COMMENT ON TABLE replica.requests IS 'operator requests and their outcomes';
 
 CREATE TABLE replica.newest (id uuid PRIMARY KEY, primary_id uuid, outage_id uuid);
-COMMENT ON TABLE replica.newest IS 'for the node: the newest rows of primaries and outages';
+COMMENT ON TABLE replica.newest IS 'internal bookkeeping that points to the newest rows in primaries and outages';
 
 CREATE VIEW replica.availability AS
 WITH months AS (
@@ -55,7 +55,7 @@ WITH months AS (
 SELECT to_char(month, 'YYYY-MM') AS month, outages, switchovers, without_writes,
     round(100 * (1 - extract(epoch FROM without_writes) / nullif(extract(epoch FROM total), 0))::numeric, 4) AS percent
 FROM lost ORDER BY month;
-COMMENT ON VIEW replica.availability IS 'for how long nobody could write, by month (UTC)';
+COMMENT ON VIEW replica.availability IS 'write availability by month (UTC)';
 
 DO $$
 BEGIN

@@ -127,15 +127,15 @@ pub(super) async fn log_changes(shared: Arc<Shared>) {
             continue;
         };
         let Some(primary) = &route.primary else { continue };
-        let what = format!("{} is the primary", primary.address);
         if logged.primary.is_some() {
             sleep(LOG_DELAY).await;
         }
         let moved = counts.moved.load(Relaxed);
         let closed = counts.closed.load(Relaxed);
         tracing::info!(
-            "{what} of epoch {}: {} sessions were moved, {} were closed, and {} move with their \
-             next request",
+            "{} is the primary of epoch {}: {} sessions were moved, {} were closed, and {} will \
+             be moved on their next request",
+            primary.address,
             route.epoch.0,
             moved - moved_before,
             closed - closed_before,

@@ -228,7 +228,7 @@ impl StatusBoard {
     pub fn announce_shutdown(&self) {
         let last = self.snapshot();
         if last.role != Role::Idle {
-            let reason = format!("{} was shut down, and its PostgreSQL with it", last.node);
+            let reason = format!("pg_replica and PostgreSQL on {} were shut down", last.node);
             let _ =
                 self.changes.send(last.change_to(Role::Idle, last.control.elected.epoch, reason));
         }

@@ -27,47 +27,49 @@ pub(super) fn reason(from: Role, core: &Core) -> String {
     let epoch = elected.epoch.0;
     match core.role() {
         Role::Idle if core.control().members.contains_key(&me) => {
-            format!("the cluster has no primary yet; {me} waits for the first election")
+            format!("the cluster has no primary yet; {me} is waiting for the first election")
         }
-        Role::Idle => format!("{me} is not a member of the cluster yet; it waits to be added"),
-        Role::Witness => format!("{me} is a witness: it votes and stores no data"),
+        Role::Idle => format!("{me} is not a member of the cluster yet and is waiting to be added"),
+        Role::Witness => format!("{me} is a witness, which votes but stores no data"),
         Role::Removed => {
-            format!("{me} was removed from the cluster; it shuts down its PostgreSQL")
+            format!("{me} was removed from the cluster and is shutting down PostgreSQL")
         }
         Role::Standby => match elected.primary {
             Some(primary) => {
-                format!("{primary} was elected primary of epoch {epoch}; {me} follows it")
+                format!("{me} is following {primary}, which was elected primary for epoch {epoch}")
             }
-            None => format!("epoch {epoch} has ended; {me} waits for a new primary"),
+            None => format!("epoch {epoch} has ended; {me} is waiting for a new primary"),
         },
         Role::Detached => {
             let ended = match (elected.last_primary, &elected.end_reason) {
                 (Some(primary), Some(why)) => {
-                    format!("epoch {epoch} of primary {primary} has ended: {why}")
+                    format!("epoch {epoch}, in which {primary} was the primary, has ended ({why})")
                 }
                 _ => format!("epoch {epoch} has ended"),
             };
-            format!("{ended}; {me} waits for the election of a new primary")
+            format!("{ended}; {me} is waiting for a new primary to be elected")
         }
         Role::Rejoining => {
             let how = core.current_operation().map(ToString::to_string);
-            let how = how.map(|how| format!(": {how}")).unwrap_or_default();
-            format!("{me} has to copy or rewind data before it can follow the primary{how}")
+            let how = how.map(|how| format!(" ({how})")).unwrap_or_default();
+            format!("{me} needs a rewind or a base backup before it can follow the primary{how}")
         }
         Role::Preparing if from == Role::Primary || from == Role::Fencing => format!(
-            "PostgreSQL of {me} stopped running as primary; {me} is still elected for epoch \
-             {epoch} and brings it back"
+            "PostgreSQL on {me} is no longer running as the primary; {me} is still elected for \
+             epoch {epoch} and is bringing it back up"
         ),
         Role::Preparing => format!(
-            "as far as {me} knows, it is the elected primary of epoch {epoch}; it accepts writes \
-             only after a majority has granted it a lease"
+            "according to its local state, {me} is the elected primary for epoch {epoch}; it \
+             will not accept writes until a majority grants it a lease"
         ),
         Role::Primary => {
-            format!("PostgreSQL of {me} runs as the primary of epoch {epoch}, with a valid lease")
+            format!(
+                "PostgreSQL on {me} is running as the primary for epoch {epoch}, with a valid lease"
+            )
         }
         Role::Fencing => {
             let why = core.why_killed().map(|why| format!(": {why}"));
-            format!("{me} kills its PostgreSQL{}", why.unwrap_or_default())
+            format!("{me} is killing PostgreSQL{}", why.unwrap_or_default())
         }
     }
 }

@@ -116,9 +116,9 @@ async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiErro
     });
     let Some((source, _)) = source else { return Ok(()) };
     let why = format!(
-        "a base backup is being taken from {}, and this switchover would end it; wait until it is \
-         complete (`pg_replica status`), choose another member, or interrupt it \
-         (`--interrupt-backups`, over HTTP `\"interrupt_backups\": true`)",
+        "a base backup is being taken from {}, and this switchover would interrupt it. Wait for \
+         the backup to finish (see `pg_replica status`), choose another member, or use \
+         `--interrupt-backups` (`\"interrupt_backups\": true` over HTTP)",
         source.node
     );
     Err(ApiError::new(ErrorCode::Refused, why))
@@ -132,9 +132,9 @@ async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError>
     let all = reports.latest.values().map(|(report, _)| report);
     let Some((node, slot)) = slot_lost_by_switchover(&control, all, to) else { return Ok(()) };
     let why = format!(
-        "{node} has no copy of the replication slot {slot:?} yet, so this switchover would lose the \
-         slot; a copy usually takes less than a minute (`pg_replica status`). To give the slot up, \
-         use `--lose-slots`, over HTTP `\"lose_slots\": true`"
+        "replication slot {slot:?} has not been copied to {node} yet, so this switchover would \
+         lose the slot. Copying usually takes less than a minute (see `pg_replica status`). To \
+         switch over anyway, use `--lose-slots` (`\"lose_slots\": true` over HTTP)"
     );
     Err(ApiError::new(ErrorCode::Refused, why))
 }
@@ -182,7 +182,7 @@ pub(super) async fn failover(received: Received) -> ApiResult {
     }
     let Failover { candidate, accept_data_loss } = received.decode()?;
     if candidate.is_empty() {
-        let why = "a failover needs a candidate, such as {\"candidate\": \"db2\"}";
+        let why = "a failover requires a candidate, such as {\"candidate\": \"db2\"}";
         return Err(ApiError::bad_request(why));
     }
     let to = Some(received.node(&candidate)?);
@@ -238,7 +238,7 @@ pub(super) async fn member_request(request: MemberRequest, mut received: Receive
     if request == MemberRequest::Reinitialise {
         check_reinitialise(api, node).await?;
     }
-    tracing::info!("{} requests: {request} {node}", received.by);
+    tracing::info!("{} requested {request} of {node}", received.by);
     let outcome = api.backend.member_request(node, request).await;
     record_member_request(api, received.by, node, request, outcome.clone()).await;
     member_response(api, outcome, received.audience)
@@ -255,8 +255,8 @@ async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError
     // With a stale view, another member may know better.
     let code = if view.why_stale.is_some() { ErrorCode::NoRaftLeader } else { ErrorCode::Refused };
     let why = format!(
-        "refusing to replace the data of {node}, which may be the best remaining copy, because no \
-         primary is known to be working; `pg_replica status` says what to do first"
+        "refusing to replace the data on {node}, because no primary is known to be working and \
+         this may be the best remaining copy; run `pg_replica status` to see what to do first"
     );
     Err(ApiError::new(code, why))
 }
@@ -289,7 +289,7 @@ async fn check_restart(
     let reports = api.reports().await;
     let report = reports.latest.get(&node).map(|(report, _)| report);
     if only_if_pending && report.is_some_and(|report| report.details.pending_restart.is_empty()) {
-        return unmet(format!("no changed parameter of {node} waits for a restart"));
+        return unmet(format!("{node} has no parameter changes pending a restart"));
     }
     Ok(())
 }
@@ -298,7 +298,7 @@ async fn check_restart(
 pub(super) async fn force_quorum(received: Received) -> ApiResult {
     let ForceQuorum { lost, dry_run: is_preview } = received.decode()?;
     if lost.is_empty() {
-        let why = "lost must be a list of members, such as [\"db1\", \"db2\"]";
+        let why = "\"lost\" must be a list of members, such as [\"db1\", \"db2\"]";
         return Err(ApiError::bad_request(why));
     }
     // If the request is repeated, the names belong to removed members by now.
@@ -345,7 +345,10 @@ async fn record_member_request(
             .send_request(backend.new_request_id(), request, Some(by), WaitUntil::Accepted)
             .await;
     } else {
-        tracing::warn!("the history lacks `{request} {node}` of {by}: no Raft leader answers");
+        tracing::warn!(
+            "could not record `{request} {node}`, requested by {by}, in the history, because no \
+             Raft leader is responding"
+        );
     }
 }
 
@@ -406,7 +409,9 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     let is_confirmed: bool = take(&mut received.fields, "confirm")?.unwrap_or_default();
     if !received.fields.contains_key("mode") {
         // A forgotten line must not change the mode: that could stop writes.
-        return Err(ApiError::bad_request("mode is missing; write \"quorum-sync\" or \"async\""));
+        return Err(ApiError::bad_request(
+            "mode is missing from the settings; set it to \"quorum-sync\" or \"async\"",
+        ));
     }
     let wanted = settings::read_settings(&received.fields).map_err(ApiError::bad_request)?;
     let api = received.api.clone();
@@ -419,8 +424,8 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     if !current.hba.is_empty() && !received.fields.contains_key("hba") {
         // A forgotten line must not lock out all applications.
         return Err(ApiError::bad_request(
-            "hba is missing, but the cluster has access rules; copy them from `pg_replica config \
-             show`, or write `hba = []` to remove them",
+            "hba is missing from the settings, but the cluster has client authentication rules; \
+             copy them from `pg_replica config show`, or specify `hba = []` to remove them",
         ));
     }
     let differences = settings::differences(&wanted, current, received.audience);
@@ -439,11 +444,12 @@ pub(super) async fn add_member(received: Received) -> ApiResult {
     let node = received.node(&new.member)?;
     if new.postgres.is_none() && !new.witness {
         return Err(ApiError::bad_request(
-            "postgres is missing; give its host:port, or set witness",
+            "field \"postgres\" is missing; specify PostgreSQL's address as HOST:PORT, or set \
+             \"witness\"",
         ));
     }
     if node == NodeId::default() {
-        return Err(ApiError::bad_request("the numbers of members begin with 1"));
+        return Err(ApiError::bad_request("member numbers start at 1"));
     }
     // I10: if the request is repeated, the member has that name by now.
     let is_taken = |name: &str| received.node(name).is_ok_and(|it| it != node);
@@ -454,10 +460,10 @@ pub(super) async fn add_member(received: Received) -> ApiResult {
                 .execute(ClusterRequest::AddMember { node, member: new.member(store_id) })
                 .await;
         }
-        Ok(_) => "its node is still starting; try again".into(),
+        Ok(_) => "pg_replica is still starting on that host; try again shortly".into(),
         Err(why) => format!("{why:#}"),
     };
-    Err(ApiError::new(ErrorCode::MemberUnreachable, format!("cannot add {node}: {why}")))
+    Err(ApiError::new(ErrorCode::MemberUnreachable, format!("could not add {node}: {why}")))
 }
 
 /// `DELETE /members/<node>`: the member's number cannot be used again.
@@ -477,7 +483,7 @@ pub(super) async fn change_member(Path(name): Path<String>, mut received: Receiv
             && let Err(why) = text.parse::<Address>()
         {
             return Err(ApiError::bad_request(format!(
-                "{key} must be HOST:PORT, and {text:?} {why}"
+                "{key} must be HOST:PORT, but {text:?} {why}"
             )));
         }
     }
@@ -501,9 +507,13 @@ async fn check_address(
 ) -> Result<(), ApiError> {
     let why = match api.backend.store_id_at(node, address.to_owned()).await {
         Ok(found) if found == store_id => return Ok(()),
-        Ok(_) => format!("another node than that of {node} answers at {address}"),
+        Ok(_) => {
+            format!("the pg_replica process at {address} does not have the Raft store of {node}")
+        }
         Err(why) => format!("{why:#}"),
     };
-    let why = format!("cannot move {node}: {why}. Start its node at the new address first");
+    let why = format!(
+        "could not change the address of {node}: {why}. Start the member at its new address first"
+    );
     Err(ApiError::new(ErrorCode::Refused, why))
 }

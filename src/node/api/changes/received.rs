@@ -48,7 +48,9 @@ impl FromRequest<Shared> for Received {
         }
         let id: Option<CommandId> = take(&mut fields, "id")?;
         if id.is_some_and(|id| id.0 >= REQUEST_ID_END) {
-            return Err(ApiError::bad_request(format!("id must be below {REQUEST_ID_END} (2^53)")));
+            return Err(ApiError::bad_request(format!(
+                "id must be less than {REQUEST_ID_END} (2^53)"
+            )));
         }
         let waits = take(&mut fields, "wait")?.unwrap_or(true);
         let until = if waits { WaitUntil::Ended } else { WaitUntil::Accepted };
@@ -63,7 +65,7 @@ impl Received {
         for (key, value) in self.fields.iter().filter(|(_, value)| !value.is_null()) {
             match (MEMBER_FIELDS.contains(&key.as_str()), value.as_str()) {
                 (true, Some("")) => continue,
-                (false, Some("")) => return Err(invalid(key, "it must not be empty")),
+                (false, Some("")) => return Err(invalid(key, "the value must not be empty")),
                 (true, None) if value.is_u64() => {
                     fields.insert(key.clone(), value.to_string().into())
                 }
@@ -76,8 +78,8 @@ impl Received {
             if SCHEDULE_FIELDS.contains(&&*key)
                 && self.fields.get(&key).is_some_and(Value::is_string)
             {
-                let why = "only a switchover can be scheduled: send this request when it should be \
-                           executed";
+                let why = "only a switchover can be scheduled; send this request at the time you \
+                           want it to run";
                 ApiError::new(ErrorCode::NotSupported, why)
             } else if error.path().iter().next().is_none() {
                 ApiError::bad_request(error.inner().to_string())
@@ -110,8 +112,10 @@ impl Received {
         match api.backend.send_request(id, request, Some(by), until).await {
             RequestEnd::Done(what) => answer(StatusCode::OK, "done", what),
             RequestEnd::InProgress => {
-                let message =
-                    format!("accepted; GET /requests shows the outcome of request {}", id.0);
+                let message = format!(
+                    "request {} was accepted; use GET /requests to check its outcome",
+                    id.0
+                );
                 answer(StatusCode::ACCEPTED, "in progress", message)
             }
             // Patroni's status for this case.
@@ -143,7 +147,7 @@ fn invalid(key: &str, why: impl ToString) -> ApiError {
 /// Reads a JSON object. An empty body counts as an empty object.
 async fn json_object(body: Body) -> Result<Map<String, Value>, ApiError> {
     let bytes = to_bytes(body, BODY_MAX).await.map_err(|_| {
-        let why = format!("the body is incomplete or longer than {BODY_MAX} bytes");
+        let why = format!("the request body is incomplete or longer than {BODY_MAX} bytes");
         ApiError::new(ErrorCode::TooLarge, why)
     })?;
     if bytes.iter().all(u8::is_ascii_whitespace) {
@@ -151,7 +155,9 @@ async fn json_object(body: Body) -> Result<Map<String, Value>, ApiError> {
     }
     match serde_json::from_slice(&bytes) {
         Ok(Value::Object(map)) => Ok(map),
-        Ok(_) => Err(ApiError::bad_request("the body must be a JSON object")),
-        Err(why) => Err(ApiError::bad_request(format!("the body is not valid JSON: {why}"))),
+        Ok(_) => Err(ApiError::bad_request("the request body must be a JSON object")),
+        Err(why) => {
+            Err(ApiError::bad_request(format!("the request body is not valid JSON: {why}")))
+        }
     }
 }

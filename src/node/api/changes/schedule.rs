@@ -29,18 +29,19 @@ pub async fn begin_scheduled_switchovers(
             continue;
         };
         let what = if matches!(request, ClusterRequest::CancelSwitchover { .. }) {
-            "the scheduled switchover could not begin within 5 minutes, because the cluster was \
-             down, a base backup was running, or no standby was fit and had all replication slots"
+            "cancelling the scheduled switchover, which could not start within 5 minutes (the \
+             cluster was down, a base backup was running, or no suitable standby had all the \
+             replication slots)"
         } else {
-            "the time of the scheduled switchover has come"
+            "the scheduled switchover was due"
         };
         let by = Some(Credential::Node("the schedule".into()).into());
         let end =
             backend.send_request(backend.new_request_id(), request, by, WaitUntil::Ended).await;
         match end {
-            RequestEnd::Done(_) | RequestEnd::InProgress => tracing::info!("{what}: {end}"),
+            RequestEnd::Done(_) | RequestEnd::InProgress => tracing::info!("{what}; result: {end}"),
             RequestEnd::Refused(_) | RequestEnd::NotAccepted(_) | RequestEnd::Unknown(_) => {
-                tracing::warn!("{what}: {end}")
+                tracing::warn!("{what}; result: {end}")
             }
         }
     }

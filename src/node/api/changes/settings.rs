@@ -65,7 +65,7 @@ pub fn flatten_settings(page: &Value) -> BTreeMap<String, Value> {
 pub fn read_settings(file: &Map<String, Value>) -> anyhow::Result<Settings> {
     let defaults = Settings::default();
     let ClusterRequest::Configure(change) = request(file, &defaults)? else {
-        bail!("pause does not belong into a file; use `pg_replica pause`");
+        bail!("pause cannot be set in a settings file; use `pg_replica pause` instead");
     };
     Ok(defaults.after(&change)?)
 }
@@ -122,11 +122,11 @@ pub(super) fn request(
     current: &Settings,
 ) -> anyhow::Result<ClusterRequest> {
     if patch.is_empty() {
-        bail!("the patch is empty: name at least one setting");
+        bail!("the patch is empty; specify at least one setting");
     }
     if let Some(pause) = patch.get("pause") {
         if patch.len() > 1 {
-            bail!("pause cannot be combined with other settings: send it alone");
+            bail!("pause cannot be combined with other settings; send it in a separate request");
         }
         let is_paused = pause.as_bool().or(pause.is_null().then_some(false));
         let is_paused =
@@ -167,38 +167,39 @@ fn read_setting(
         "backup" => change.backup = string_values(key, value, ["n", "y"])?,
         "hba" => {
             let lines = serde_json::from_value(value.clone());
-            change.hba = Some(lines.ok().context("hba must be a list of lines of pg_hba.conf")?);
+            change.hba = Some(lines.ok().context("hba must be a list of pg_hba.conf lines")?);
         }
         "postgresql" => {
             let inner = value
                 .as_object()
-                .context("postgresql must be an object with the key parameters")?;
+                .context("postgresql must be an object with a \"parameters\" key")?;
             for (key, value) in inner {
                 if key != "parameters" {
                     bail!(
-                        "unknown setting postgresql.{key}; only postgresql.parameters can be set"
+                        "unknown setting \"postgresql.{key}\"; only postgresql.parameters can be \
+                         set"
                     );
                 }
                 parameters(change, value)?;
             }
         }
-        "ttl" => bail!("instead of ttl, set timing.lease_ms (milliseconds)"),
+        "ttl" => bail!("ttl is not supported; set timing.lease_ms (in milliseconds) instead"),
         "loop_wait" => {
-            bail!("instead of loop_wait, set timing.heartbeat_ms (milliseconds)");
+            bail!("loop_wait is not supported; set timing.heartbeat_ms (in milliseconds) instead");
         }
         "retry_timeout" | "master_start_timeout" | "primary_start_timeout" => {
-            bail!("instead of {key}, set timing.restart_ms (milliseconds)");
+            bail!("{key} is not supported; set timing.restart_ms (in milliseconds) instead");
         }
         "master_stop_timeout" | "primary_stop_timeout" => {
-            bail!("instead of {key}, set timing.stop_ms (milliseconds)");
+            bail!("{key} is not supported; set timing.stop_ms (in milliseconds) instead");
         }
         "longest_lease_ms" => {
-            bail!("longest_lease_ms cannot be set; it follows from timing.lease_ms");
+            bail!("longest_lease_ms cannot be set, because it is derived from timing.lease_ms");
         }
         other => {
             bail!(
-                "unknown setting {other}; there are mode, max_lag_bytes, wait_for_all, pause, \
-                 timing, parameters, hba and backup"
+                "unknown setting {other:?}; valid settings are mode, max_lag_bytes, \
+                 wait_for_all, pause, timing, parameters, hba and backup"
             );
         }
     }
@@ -240,8 +241,8 @@ fn synchronous_mode(value: &Value) -> anyhow::Result<Mode> {
         (Value::Bool(false) | Value::Null, _) | (_, Some("off")) => Ok(Mode::Async),
         (_, Some("quorum")) => Ok(Mode::QuorumSync),
         _ => Err(anyhow!(
-            "synchronous_mode must be false or \"quorum\", not {value}: commits wait for any \
-             sufficient number of standbys, never for a particular one"
+            "synchronous_mode must be false or \"quorum\", not {value}; commits wait for a \
+             quorum of standbys, never for a specific standby"
         )),
     }
 }
@@ -253,7 +254,7 @@ fn timing(value: &Value, current: &Timing) -> anyhow::Result<Timing> {
     for (key, value) in wanted {
         if all.get(key).is_none() {
             let names = all.as_object().into_iter().flat_map(Map::keys).join(", ");
-            bail!("unknown setting timing.{key}; there are {names}");
+            bail!("unknown setting \"timing.{key}\"; valid timing settings are {names}");
         }
         all[key] = number(&format!("timing.{key}"), value)?.into();
     }
@@ -283,7 +284,9 @@ fn string_values(
         Value::Bool(flag) => Ok(Some(flags[usize::from(*flag)].to_owned())),
         Value::Number(number) => Ok(Some(number.to_string())),
         Value::String(text) => Ok(Some(text.clone())),
-        Value::Object(_) => Err(anyhow!("{key} has keys below it; quote a name that has a dot")),
+        Value::Object(_) => Err(anyhow!(
+            "{key} must not contain nested keys; if the name contains a dot, put it in quotes"
+        )),
         Value::Array(_) => Err(anyhow!("{key} must be a string, a number, true, false or null")),
     };
     all.iter().map(|(key, value)| Ok((key.clone(), text(key, value)?))).collect()
@@ -334,11 +337,7 @@ mod tests {
     fn a_patch_of_one_duration_keeps_the_others() {
         let timing = change(json!({ "timing": { "lease_ms": 3000 } }));
         assert_eq!(timing.timing, Some(Timing { lease_ms: 3_000, ..Timing::default() }));
-        assert_eq!(
-            timing.expected_version,
-            Some(4),
-            "somebody else's change must not be overwritten"
-        );
+        assert_eq!(timing.expected_version, Some(4), "a concurrent change must not be overwritten");
     }
 
     #[test]
@@ -350,7 +349,7 @@ mod tests {
             (json!({ "mode": "sync" }), "quorum-sync"),
             (json!({ "timing": { "lease": 3 } }), "lease_ms"),
             (json!({ "timing": { "lease_ms": -3 } }), "whole number"),
-            (json!({ "pause": true, "mode": "async" }), "alone"),
+            (json!({ "pause": true, "mode": "async" }), "separate request"),
             (json!({ "postgresql": { "pg_hba": [] } }), "parameters"),
             (json!({ "parameters": { "primary_conninfo": "host=x" } }), "pg_replica sets it"),
             (json!({ "parameters": { "FSync": false } }), "pg_replica sets it"),

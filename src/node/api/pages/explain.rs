@@ -30,10 +30,10 @@ impl MemberFacts<'_> {
                 all.extend(self.primary_waits_for(report));
             } else if self.is_elected() {
                 if !report.leased {
-                    all.push("a lease, which needs a Raft quorum and the guard".into());
+                    all.push("a lease, which requires a Raft quorum and a running guard".into());
                 }
                 all.extend(
-                    report.process.why_not_up().map(|it| format!("PostgreSQL to run: {it}")),
+                    report.process.why_not_up().map(|it| format!("PostgreSQL to come up ({it})")),
                 );
             } else if report.has_data() {
                 all.extend(self.stream_waits_for(report));
@@ -44,7 +44,7 @@ impl MemberFacts<'_> {
             && switchover.to.is_none_or(|to| to == self.node)
             && !self.is_elected()
         {
-            all.push(format!("the switchover of request {}", switchover.id.0));
+            all.push(format!("the switchover to finish (request {})", switchover.id.0));
         }
         all
     }
@@ -58,11 +58,11 @@ impl MemberFacts<'_> {
         let connected = report.attached_standbys.iter();
         let connected = connected.filter(|it| is_synchronous(self.control, it.node)).count();
         if connected >= needed {
-            let what = "synchronous standbys to confirm the WAL from before its promotion or \
-                        recovery; clients can connect after that";
+            let what = "synchronous standbys to confirm the WAL written before its promotion or \
+                        recovery; clients cannot connect until then";
             return (!report.accepts_clients).then(|| what.into());
         }
-        Some(format!("synchronous standbys: commits need {needed}, and have {connected}"))
+        Some(format!("synchronous standbys ({needed} required, {connected} connected)"))
     }
 
     fn stream_waits_for(&self, report: &Report) -> Option<String> {
@@ -70,10 +70,10 @@ impl MemberFacts<'_> {
         Some(match (report.receiver, report.replay_hold) {
             (Some(receiver), _) if receiver.upstream == upstream => return None,
             (Some(receiver), _) => {
-                format!("a switch of its WAL stream from {} to {upstream}", receiver.upstream)
+                format!("its WAL stream to switch from {} to {upstream}", receiver.upstream)
             }
             (None, Some(hold)) => format!(
-                "its WAL stream from {upstream}, which starts only after the replay has caught \
+                "its WAL stream from {upstream}, which will not start until replay has caught \
                  up; {hold}"
             ),
             (None, None) => format!("its WAL stream from {upstream} to start"),
@@ -91,7 +91,7 @@ impl MemberFacts<'_> {
         }
         if report.process == Process::Up {
             let slots = self.forecaster.missing_slots(report);
-            all.extend(slots.map(|slot| format!("a copy of the slot {slot:?}")));
+            all.extend(slots.map(|slot| format!("a copy of replication slot {slot:?}")));
         }
         all
     }

@@ -51,9 +51,8 @@ struct CachedHistory {
 
 impl HistoryCache {
     async fn get(&self, backend: &dyn Backend, limit: u32) -> Result<Value, Diagnostic> {
-        let busy = |_| {
-            diagnostic!("{} requests for the history are waiting; try again later", WAITING_MAX)
-        };
+        let busy =
+            |_| diagnostic!("{} history requests are already queued; try again later", WAITING_MAX);
         let _place = self.waiting.try_acquire().map_err(busy)?;
         let mut cached = self.last.lock().await;
         if let Some(last) = &*cached
@@ -140,7 +139,8 @@ fn limit(uri: &Uri) -> Result<u32, ApiError> {
     let Some(query) = uri.query().filter(|query| !query.is_empty()) else { return Ok(LIMIT) };
     let limit = query.strip_prefix("limit=").and_then(|text| text.parse().ok());
     limit.filter(|limit| (1..=LIMIT_MAX).contains(limit)).ok_or_else(|| {
-        let why = format!("expected limit=N with a number from 1 to {LIMIT_MAX}, not {query}");
+        let why =
+            format!("expected limit=N, where N is between 1 and {LIMIT_MAX}, but got {query:?}");
         ApiError::bad_request(why)
     })
 }

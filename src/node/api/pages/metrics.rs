@@ -50,16 +50,16 @@ impl MetricsPage<'_> {
 
     fn host(&self, out: &mut MetricSet) {
         let host = &self.snapshot.host;
-        let help = "When this member's certificate or its CA expires, in seconds since 1970.";
+        let help = "Unix time at which this member's certificate or its CA expires.";
         let expiry = host.certificate_expiry.map(|at| at.0 / 1_000);
         out.optional_gauge("pg_replica_certificate_expiry_timestamp_seconds", help, expiry);
         let name = "pg_replica_disk_free_bytes";
-        let help = "The free space for data, WAL, state and tablespaces.";
+        let help = "Free space on each data, WAL, state and tablespace volume.";
         for (disk, space) in &host.disks {
             out.gauge_series(name, help, &[("disk", disk)], space.free_bytes);
         }
         let name = "pg_replica_disk_size_bytes";
-        let help = "The size of these disks.";
+        let help = "Total size of each data, WAL, state and tablespace volume.";
         for (disk, space) in &host.disks {
             out.gauge_series(name, help, &[("disk", disk)], space.size_bytes);
         }
@@ -68,23 +68,24 @@ impl MetricsPage<'_> {
     fn backups(&self, out: &mut MetricSet) {
         let archives = self.observed().is_some_and(|seen| seen.details.archive.is_some());
         let is_configured = archives || self.snapshot.control.backup_stanza.is_some();
-        let help = "1 if backup.repository is set, or this primary archives with another tool.";
+        let help =
+            "1 if backup.repository is set, or if this primary archives WAL with another tool.";
         out.gauge("pg_replica_backups_configured", help, is_configured);
         let backup = self.observed().and_then(|seen| seen.details.backup.as_ref());
-        let help = "When the newest backup ended, in seconds since 1970; 0 if none is known.";
+        let help = "Unix time at which the latest backup finished; 0 if no backup is known.";
         let last = backup.map(|it| it.last_at.unwrap_or_default().0 / 1_000);
         out.optional_gauge("pg_replica_last_backup_timestamp_seconds", help, last);
 
         let window = backup.and_then(|it| it.recovery_window.as_ref());
-        let help = "The earliest time that can be restored, in seconds since 1970.";
+        let help = "Earliest point in time that can be restored, as a Unix time.";
         let start = window.map(|it| it.from.0 / 1_000);
         out.optional_gauge("pg_replica_recovery_window_start_timestamp_seconds", help, start);
-        let help = "The latest time that can be restored, in seconds since 1970.";
+        let help = "Latest point in time that can be restored, as a Unix time.";
         let end = window.map(|it| it.to.0 / 1_000);
         out.optional_gauge("pg_replica_recovery_window_end_timestamp_seconds", help, end);
-        let help = "How many periods inside the recovery window cannot be restored.";
+        let help = "Number of periods within the recovery window that cannot be restored.";
         out.optional_gauge("pg_replica_recovery_window_gaps", help, window.map(|it| it.gaps.len()));
-        let help = "When the recovery window was last verified, in seconds since 1970.";
+        let help = "Unix time at which the recovery window was last verified.";
         let verified = window.map(|it| it.verified_at.0 / 1_000);
         out.optional_gauge("pg_replica_recovery_window_verified_timestamp_seconds", help, verified);
         let help = "1 if the backups are encrypted.";
@@ -105,7 +106,7 @@ impl MetricsPage<'_> {
         let sync = standby && is_synchronous(control, snapshot.node);
         let timeline = observed.and_then(|observed| observed.history.last());
         let timeline = timeline.map(|origin| origin.timeline.0);
-        let help = "The version of pg_replica, as a label.";
+        let help = "Always 1; the label holds the pg_replica version.";
         out.gauge_series(
             "pg_replica_build_info",
             help,
@@ -113,28 +114,28 @@ impl MetricsPage<'_> {
             1,
         );
         let [major, minor, patch] = PATRONI_VERSION;
-        let help = "The version of Patroni whose metrics have the same names here.";
+        let help = "Patroni version that these metrics are compatible with.";
         out.gauge("patroni_version", help, major * 10_000 + minor * 100 + patch);
-        out.gauge("patroni_postgres_running", "1 if PostgreSQL runs.", up);
+        out.gauge("patroni_postgres_running", "1 if PostgreSQL is running.", up);
         let primary = probes::primary(snapshot, self.now).is_ok();
         let help = "1 if this member is the primary and accepts writes.";
         out.gauge("patroni_primary", help, primary);
         out.gauge("patroni_replica", "1 if this member is a standby.", standby);
         let help = "Always 0; see patroni_quorum_standby.";
         out.gauge("patroni_sync_standby", help, false);
-        let help = "1 if this member is a standby whose confirmation counts for commits.";
+        let help = "1 if this member is a quorum-based synchronous standby.";
         out.gauge("patroni_quorum_standby", help, sync);
         let help = "Always 0; standby clusters are not supported.";
         out.gauge("patroni_standby_leader", help, false);
         let streaming = observed.is_some_and(|observed| observed.receiver.is_some());
         out.gauge("patroni_postgres_streaming", "1 if the WAL receiver is connected.", streaming);
-        out.optional_gauge("patroni_postgres_timeline", "The timeline of PostgreSQL.", timeline);
+        out.optional_gauge("patroni_postgres_timeline", "PostgreSQL's current timeline.", timeline);
         let help = "1 if the cluster has no elected primary.";
         out.gauge("patroni_cluster_unlocked", help, control.has_no_primary());
-        let help = "1 if automatic failover is switched off.";
+        let help = "1 if automatic failover is paused.";
         out.gauge("patroni_is_paused", help, control.settings.paused);
         let seen = dcs_last_seen(snapshot, self.now, self.wall_ms);
-        let help = "Unix time of the last answer from the Raft leader.";
+        let help = "Unix time of the last response from the Raft leader.";
         out.optional_gauge("patroni_dcs_last_seen", help, seen);
     }
 
@@ -159,55 +160,56 @@ impl MetricsPage<'_> {
     fn patroni_server(&self, out: &mut MetricSet) {
         let observed = self.observed();
         let server = observed.and_then(|observed| observed.server);
-        let help = "The version of PostgreSQL: 150004 is 15.4. 0 while it does not answer.";
+        let help =
+            "PostgreSQL version, such as 150004 for 15.4; 0 while the server is not responding.";
         let version = server.map_or(0, |server| server.version);
         out.gauge("patroni_postgres_server_version", help, version);
-        let help = "Unix time of the last start of PostgreSQL.";
+        let help = "Unix time at which PostgreSQL last started.";
         let started = server.map(|server| seconds(server.started_ms));
         out.optional_gauge("patroni_postmaster_start_time", help, started);
-        let help = "Unix time of the commit of the last transaction that the standby has replayed.";
+        let help = "Commit time of the last transaction replayed by this standby, as a Unix time.";
         let replayed = server.and_then(|server| server.replayed_ms).map(seconds);
         out.optional_gauge("patroni_xlog_replayed_timestamp", help, replayed);
-        let help = "1 if somebody has paused the replay of this standby.";
+        let help = "1 if WAL replay is paused on this standby.";
         let paused = server.is_some_and(|server| server.replay_paused);
         out.gauge("patroni_xlog_paused", help, paused);
-        let help = "1 if changed parameters wait for a restart of PostgreSQL.";
+        let help = "1 if parameter changes are pending a PostgreSQL restart.";
         let pending = observed.is_some_and(|observed| !observed.details.pending_restart.is_empty());
         out.gauge("patroni_pending_restart", help, pending);
         let help = "Always 0; standbys receive WAL only from the primary.";
         out.gauge("patroni_postgres_in_archive_recovery", help, false);
-        let help = "Always 0; without a majority there is no primary.";
+        let help = "Always 0; a primary never keeps running without a majority.";
         out.gauge("patroni_failsafe_mode_is_active", help, false);
-        let help = "The state of PostgreSQL: 4 its data is being copied, 5 it runs, 6 it is \
-                    starting, 11 it is stopping, 12 it is down, -1 unknown.";
+        let help = "PostgreSQL's state: 4 creating replica, 5 running, 6 starting, 11 stopping, \
+                    12 stopped, -1 unknown.";
         out.gauge("patroni_postgres_state", help, patroni::state(self.snapshot).1);
     }
 
     fn elected(&self, out: &mut MetricSet) {
         let snapshot = self.snapshot;
         let control = &snapshot.control;
-        let help = "1 for the current role of this node, else 0.";
+        let help = "1 for this member's current role, 0 for all other roles.";
         for &role in Role::VARIANTS {
             let current = role == snapshot.role;
             out.gauge_series("pg_replica_role", help, &[("role", &role.to_string())], current);
         }
-        let help = "A number that tells this cluster from others with the same name.";
+        let help = "A number that distinguishes this cluster from others with the same name.";
         let id = if control.cluster.is_empty() { None } else { Some(control.id.0 & 0xffff_ffff) };
         out.optional_gauge("pg_replica_cluster_id", help, id);
-        let help = "The current epoch: how many primaries were elected so far.";
+        let help = "Current epoch, which is the number of primary elections so far.";
         out.gauge("pg_replica_epoch", help, control.elected.epoch.0);
         let left = lease_left(snapshot, self.now).unwrap_or_default();
-        let help = "Seconds until the lease of this member expires; 0 without a lease.";
+        let help = "Seconds until this member's lease expires; 0 if it holds no lease.";
         out.gauge("pg_replica_lease_left_seconds", help, seconds(left));
         let help = "1 if the guard will kill PostgreSQL when the lease expires.";
         out.gauge("pg_replica_guard_armed", help, left > 0);
         let quorum = control.settings.mode == Mode::QuorumSync;
         out.gauge("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);
-        let help = "How many standbys must confirm a commit.";
+        let help = "Number of standbys that must confirm a commit.";
         out.gauge("pg_replica_confirmations_required", help, control.confirmations());
-        out.gauge("pg_replica_members", "The number of members.", control.members.len());
+        out.gauge("pg_replica_members", "Number of cluster members.", control.members.len());
         let switchover = control.switchover.is_some();
-        let help = "1 while a switchover or failover that an operator requested is in progress.";
+        let help = "1 while a switchover or manual failover is in progress.";
         out.gauge("pg_replica_switchover_in_progress", help, switchover);
     }
 
@@ -215,13 +217,13 @@ impl MetricsPage<'_> {
         let view = self.reports.view(self.snapshot, self.now);
         let health = Health::of(&view, Audience::Public);
         let name = "pg_replica_health";
-        let help = "1 for the current verdict of this member, else 0.";
+        let help = "1 for the health verdict that this member currently reports, 0 for all others.";
         for &verdict in Verdict::VARIANTS {
             let is_current = verdict == health.verdict;
             out.gauge_series(name, help, &[("verdict", &verdict.to_string())], is_current);
         }
         let name = "pg_replica_health_check";
-        let help = "1 for each failing check and each member that it concerns.";
+        let help = "1 for each failing health check and affected member.";
         for check in &health.checks {
             let code = check.code.to_string();
             let severity = check.severity.to_string();
@@ -233,9 +235,9 @@ impl MetricsPage<'_> {
         let is_outage = health.verdict == Verdict::NoWrites;
         out.gauge("pg_replica_outage", "1 while the verdict is NO WRITES.", is_outage);
         let forecast = forecast(&view).unwrap_or_default();
-        let help = "1 if writes would go on within seconds if the primary failed now; see /status.";
+        let help = "1 if writes would resume within seconds of a primary failure; see /status.";
         out.gauge("pg_replica_failover_ready", help, forecast.writes_continue);
-        let help = "After about how many seconds writes would go on if the primary failed now.";
+        let help = "Estimated time until writes would resume if the primary failed now.";
         out.optional_gauge(
             "pg_replica_failover_expected_seconds",
             help,
@@ -244,7 +246,7 @@ impl MetricsPage<'_> {
     }
 
     fn lag(&self, out: &mut MetricSet) {
-        let help = "How many bytes of WAL this standby has yet to replay.";
+        let help = "Bytes of WAL that this standby has not replayed yet.";
         out.optional_gauge(
             "pg_replica_replay_lag_bytes",
             help,
@@ -258,7 +260,7 @@ impl MetricsPage<'_> {
             return;
         };
         let name = "pg_replica_standby_flush_lag_bytes";
-        let help = "How many bytes of WAL a standby has yet to confirm.";
+        let help = "Bytes of WAL that each standby has not confirmed yet.";
         let names = self.snapshot.control.names();
         for attached in &observed.attached_standbys {
             let standby = names.of(attached.node);
@@ -276,7 +278,7 @@ impl MetricsPage<'_> {
         out.gauge("pg_replica_raft_term", "The Raft term.", raft.term.0);
         out.gauge("pg_replica_raft_is_leader", "1 if this member is the Raft leader.", raft.leads);
         let is_current = self.reports.why_outdated(self.snapshot, self.now).is_none();
-        let help = "1 if this member reaches a Raft leader that has a majority.";
+        let help = "1 if this member can reach a Raft leader that has a majority.";
         out.gauge("pg_replica_raft_leader_known", help, raft.leader.is_some() && is_current);
         out.gauge("pg_replica_raft_voters", "The number of Raft voters.", raft.voters.len());
         let applied = self.counters.applied_index;
@@ -284,7 +286,7 @@ impl MetricsPage<'_> {
         out.gauge("pg_replica_raft_applied_index", help, applied);
         if raft.leads && !raft.behind.is_empty() {
             let name = "pg_replica_raft_member_lag_entries";
-            let help = "How many Raft log entries a member has yet to receive.";
+            let help = "Number of Raft log entries that each member has not received yet.";
             let names = self.snapshot.control.names();
             for (node, entries) in &raft.behind {
                 out.gauge_series(name, help, &[("member", &names.of(*node))], *entries);
@@ -299,28 +301,32 @@ impl MetricsPage<'_> {
     fn counters(&self, out: &mut MetricSet) {
         let counters = self.counters;
         let name = "pg_replica_role_changes_total";
-        let help = "Role changes of this node, by the new role.";
+        let help = "Number of role changes on this member, by new role.";
         for &role in Role::VARIANTS {
             let count = counters.role_changes.get(&role).copied().unwrap_or_default();
             out.counter_series(name, help, &[("role", &role.to_string())], count);
         }
-        let help = "How often this node killed PostgreSQL because it had to stop writing.";
+        let help = "Number of times pg_replica fenced this member by killing PostgreSQL.";
         out.counter("pg_replica_fences_total", help, counters.fences);
-        out.counter("pg_replica_elections_total", "Elections of a primary.", counters.elections);
-        let help = "Promotions that the cluster recorded.";
+        out.counter(
+            "pg_replica_elections_total",
+            "Number of primary elections.",
+            counters.elections,
+        );
+        let help = "Number of promotions recorded by the cluster.";
         out.counter("pg_replica_promotions_total", help, counters.promotions);
         let name = "pg_replica_epochs_ended_total";
-        let help = "Epochs that ended, by reason.";
+        let help = "Number of epochs that have ended, by reason.";
         for (reason, count) in &counters.epochs_ended {
             out.counter_series(name, help, &[("reason", reason)], *count);
         }
-        let help = "Periods in which no client could commit, and that are over.";
+        let help = "Number of past outages, meaning periods in which no client could commit.";
         out.counter("pg_replica_outages_total", help, counters.outages);
-        let help = "The total duration of these periods.";
+        let help = "Total duration of past outages.";
         out.counter("pg_replica_outage_seconds_total", help, seconds(counters.outage_ms));
-        let help = "The duration of the last of these periods.";
+        let help = "Duration of the most recent outage that has ended.";
         out.gauge("pg_replica_last_outage_seconds", help, seconds(counters.last_outage_ms));
-        let help = "Lease renewals of this node.";
+        let help = "Number of lease renewals on this member.";
         out.counter("pg_replica_lease_renewals_total", help, counters.renewals);
         let name = "pg_replica_lease_renewals_failed_total";
         let help = "Lease renewals that failed because the guard did not respond.";
@@ -330,22 +336,22 @@ impl MetricsPage<'_> {
     fn operation_counters(&self, out: &mut MetricSet) {
         let counters = self.counters;
         let details = self.observed().map(|seen| seen.details.clone()).unwrap_or_default();
-        let help =
-            "Commits whose clients cancelled the wait for a standby. A failover can lose them.";
+        let help = "Commits whose clients cancelled the wait for synchronous replication. These \
+                    can be lost in a failover.";
         out.counter("pg_replica_cancelled_waits_total", help, details.cancelled_waits);
-        let help = "The size of the data directories and WAL that were retained.";
+        let help = "Total size of retained data directories and WAL.";
         out.gauge("pg_replica_retained_bytes", help, details.retained_bytes);
         let archive = details.archive.as_ref();
-        let help = "How many WAL files the primary has yet to archive.";
+        let help = "Number of WAL files waiting to be archived on the primary.";
         let waiting = archive.map(|archive| archive.waiting_files);
         out.optional_gauge("pg_replica_archive_waiting_files", help, waiting);
-        let help = "For how long the oldest of these files has been waiting.";
+        let help = "How long the oldest unarchived WAL file has been waiting.";
         let waiting = archive.map(|archive| seconds(archive.waiting_ms));
         out.optional_gauge("pg_replica_archive_waiting_seconds", help, waiting);
         let help = "1 if archiving failed and has not succeeded since then.";
         let failing = archive.map(|archive| archive.failed_file.is_some());
         out.optional_gauge("pg_replica_archive_failing", help, failing);
-        let help = "Heartbeats of this node that got no answer from the Raft leader.";
+        let help = "Heartbeats from this member that the Raft leader did not respond to.";
         out.counter("pg_replica_heartbeats_unanswered_total", help, counters.unanswered);
         let name = "pg_replica_postgres_operations_total";
         let help = "Operations on PostgreSQL, by name and outcome.";
@@ -358,12 +364,12 @@ impl MetricsPage<'_> {
             );
         }
         let name = "pg_replica_requests_total";
-        let help = "Requests sent through this node, by outcome.";
+        let help = "Requests submitted through this member, by outcome.";
         for (outcome, count) in &counters.requests {
             out.counter_series(name, help, &[("outcome", outcome)], *count);
         }
-        let help = "Raft snapshots that this node installed.";
+        let help = "Number of Raft snapshots installed on this member.";
         out.counter("pg_replica_raft_snapshots_total", help, counters.snapshots);
-        out.counter("pg_replica_steps_total", "Steps of the node's main loop.", counters.steps);
+        out.counter("pg_replica_steps_total", "Number of main loop iterations.", counters.steps);
     }
 }

@@ -129,10 +129,10 @@ impl Probe {
 fn takes_queries(snapshot: &Snapshot) -> ProbeResult {
     let member = snapshot.control.members.get(&snapshot.node);
     if member.is_some_and(|member| member.tags.no_load_balance) {
-        bail!("{} has the tag no_load_balance", snapshot.node);
+        bail!("{} is tagged no_load_balance", snapshot.node);
     }
     if member.is_some_and(|member| member.tags.delay_seconds > 0) {
-        bail!("{} delays its replay on purpose", snapshot.node);
+        bail!("{} is a delayed standby", snapshot.node);
     }
     Ok(())
 }
@@ -166,10 +166,10 @@ pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let epoch = snapshot.control.elected.epoch;
     let timeline_epoch = observed.history.last().map(|origin| origin.epoch);
     if observed.side != Side::Primary || timeline_epoch != Some(epoch) {
-        bail!("PostgreSQL is not promoted for epoch {} yet", epoch.0);
+        bail!("PostgreSQL has not been promoted for epoch {} yet", epoch.0);
     }
     if !observed.accepts_clients {
-        bail!("PostgreSQL does not accept clients until standbys have caught up");
+        bail!("PostgreSQL will not accept clients until the standbys have caught up");
     }
     Ok(())
 }
@@ -197,10 +197,13 @@ fn not_primary(snapshot: &Snapshot) -> anyhow::Error {
     let epoch = control.elected.epoch.0;
     match control.elected.primary {
         Some(primary) if primary == *node => {
-            anyhow!("{node} is elected for epoch {epoch}, but its role is still {role}")
+            anyhow!("{node} has been elected for epoch {epoch}, but its role is still {role}")
         }
         Some(primary) => {
-            anyhow!("{node} is not the primary (role {role}); epoch {epoch} belongs to {primary}")
+            anyhow!(
+                "{node} is not the primary (role {role}); the primary for epoch {epoch} is \
+                 {primary}"
+            )
         }
         None => anyhow!("{node} is not the primary (role {role}); the cluster has no primary"),
     }
@@ -209,22 +212,22 @@ fn not_primary(snapshot: &Snapshot) -> anyhow::Error {
 /// The last observation of a PostgreSQL that runs.
 fn running(snapshot: &Snapshot, now: Moment) -> anyhow::Result<&Observation> {
     let Some((observed, at)) = &snapshot.observed else {
-        bail!("the node has not checked PostgreSQL yet");
+        bail!("pg_replica has not checked PostgreSQL yet");
     };
     let age = now.since(*at);
     if age > OBSERVATION_MAX_AGE {
         let age = duration_text(millis(age));
-        bail!("the node last checked PostgreSQL {age} ago");
+        bail!("pg_replica last checked PostgreSQL {age} ago");
     }
     match observed.process {
         Process::Up if observed.side == Side::Standby && !observed.accepts_clients => {
-            Err(anyhow!("this standby accepts clients only after it has contacted the primary"))
+            Err(anyhow!("this standby will not accept clients until it has contacted the primary"))
         }
         Process::Up => Ok(observed),
         Process::Down { .. } => Err(anyhow!("PostgreSQL is down")),
         Process::Starting => Err(anyhow!("PostgreSQL is starting")),
         Process::Stopping => Err(anyhow!("PostgreSQL is shutting down")),
-        Process::Hung => Err(anyhow!("PostgreSQL does not respond")),
+        Process::Hung => Err(anyhow!("PostgreSQL is not responding")),
     }
 }
 
@@ -239,7 +242,7 @@ fn replica(
     }
     let observed = running(snapshot, now)?;
     if observed.side != Side::Standby {
-        bail!("PostgreSQL does not run as a standby");
+        bail!("PostgreSQL is not running as a standby");
     }
     if filter.streaming && observed.receiver.is_none() {
         bail!("the standby is not streaming");
@@ -263,7 +266,9 @@ fn check_lag(
     match reports.lag(own) {
         Some(lag) if lag <= limit => Ok(()),
         Some(lag) => Err(anyhow!("the standby is {lag} bytes behind; the limit is {limit}")),
-        None => Err(anyhow!("the lag is unknown: no report of the primary was received yet")),
+        None => Err(anyhow!(
+            "the lag is unknown, because no report has been received from the primary yet"
+        )),
     }
 }
 
@@ -279,7 +284,7 @@ fn synchronous(snapshot: &Snapshot) -> ProbeResult {
     if all {
         Ok(())
     } else {
-        Err(anyhow!("commits wait for some synchronous standbys, not for all"))
+        Err(anyhow!("commits wait for only some of the synchronous standbys"))
     }
 }
 
@@ -309,7 +314,7 @@ fn alive(snapshot: &Snapshot, now: Moment) -> ProbeResult {
         Ok(())
     } else {
         let stuck_for = duration_text(millis(stuck_for));
-        Err(anyhow!("the main loop of the node has been stuck for {stuck_for}"))
+        Err(anyhow!("pg_replica's main loop has been stuck for {stuck_for}"))
     }
 }
 
@@ -349,11 +354,11 @@ fn has_contact_with_leader(
     let lease = Duration::from_millis(control.lease_ms());
     let is_answered = snapshot.leader_answered_at.is_some_and(|at| now.since(at) <= lease);
     if !is_answered && !raft.leads {
-        bail!("no Raft leader answers {node}");
+        bail!("no Raft leader is responding to {node}");
     }
     let of_leader = raft.leader.and_then(|leader| reports.latest.get(&leader));
     if raft.leader.is_none() || of_leader.is_some_and(|(it, _)| it.version > control.version) {
-        bail!("the entries of the Raft leader have not reached {node}");
+        bail!("the latest Raft log entries have not reached {node}");
     }
     Ok(())
 }

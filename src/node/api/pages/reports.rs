@@ -128,7 +128,7 @@ impl ClusterReports {
     pub(in crate::api) fn why_outdated(&self, snapshot: &Snapshot, now: Moment) -> Option<String> {
         let Snapshot { node, control, raft, .. } = snapshot;
         if let Some(why) = &self.leader_unreachable {
-            return Some(format!("{node} cannot ask the Raft leader ({why})"));
+            return Some(format!("{node} could not query the Raft leader ({why})"));
         }
         // For example, the disk with this member's Raft store hangs.
         let mut origins =

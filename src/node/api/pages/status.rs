@@ -355,14 +355,14 @@ pub(super) fn forecast(view: &ClusterView<'_>) -> Option<FailoverForecast> {
             writes_continue: true,
             expected_ms: Some(millis(after)),
             summary: format!(
-                "If {primary} failed now, writes would go on in about {:.0} s",
+                "If {primary} failed now, writes would resume in about {:.0} s",
                 after.as_secs_f64().max(1.0)
             ),
         },
         Forecast::Blockers(_) => FailoverForecast {
             writes_continue: false,
             expected_ms: None,
-            summary: format!("If {primary} failed now, writes might not go on"),
+            summary: format!("If {primary} failed now, writes might not resume"),
         },
     })
 }
@@ -375,13 +375,17 @@ fn zones(view: &ClusterView<'_>) -> Vec<ZoneStatus> {
     let names = view.control.names();
     let status = |(zone, members): (&str, BTreeSet<NodeId>)| {
         let (writes_continue, what) = match forecaster.loss_of(&members, view.voters) {
-            ZoneLoss::NothingLost => (true, "nothing would be lost, and writes would go on"),
-            ZoneLoss::LastCommitsLost => (true, "writes would go on without the last commits"),
-            ZoneLoss::WritesWait => (false, "writes would wait for it, or for an operator"),
+            ZoneLoss::NothingLost => (true, "nothing would be lost, and writes would continue"),
+            ZoneLoss::LastCommitsLost => {
+                (true, "writes would continue, but the most recent commits could be lost")
+            }
+            ZoneLoss::WritesWait => {
+                (false, "writes would stop until the zone returned or an operator intervened")
+            }
             ZoneLoss::NeedsForceQuorum => {
                 (false, "the cluster would need `pg_replica force-quorum`")
             }
-            ZoneLoss::EverythingLost => (false, "only a backup would be left"),
+            ZoneLoss::EverythingLost => (false, "the data could only be restored from a backup"),
         };
         let members: Vec<String> = members.iter().map(|node| names.of(*node)).collect();
         let summary = format!("If zone {zone:?} ({}) failed now, {what}", members.join(", "));
@@ -443,7 +447,10 @@ fn member(
         && let Some((observed, _)) = &snapshot.observed
         && let Some(why) = &observed.stream_refusal
     {
-        let refused = format!("new data, because the primary refuses to stream WAL to it: {why}");
+        let refused = format!(
+            "a fresh copy of the data, because the primary refuses to stream WAL to this \
+             standby: {why}"
+        );
         waiting_for.push(refused);
     }
     let role = role(view, node);

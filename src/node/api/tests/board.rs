@@ -41,7 +41,7 @@ fn every_role_change_is_announced_once_with_its_reason() {
     node.step(2_900, Event::Wake);
     let fenced = changes.try_recv().unwrap();
     assert_eq!(fenced.to, Role::Fencing);
-    assert!(fenced.reason.starts_with("n1 kills its PostgreSQL: "), "{}", fenced.reason);
+    assert!(fenced.reason.starts_with("n1 is killing PostgreSQL: "), "{}", fenced.reason);
     assert!(fenced.reason.contains("lease"), "{}", fenced.reason);
     assert!(changes.try_recv().is_err());
     assert_eq!(node.board.counters().fences, 1);

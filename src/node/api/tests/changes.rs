@@ -44,7 +44,7 @@ async fn a_switchover_that_would_lose_a_slot_is_refused() {
     let (status, body) = api.post("/switchover", r#"{"candidate": "n3"}"#).await;
     assert_eq!(status, StatusCode::CONFLICT);
     let error = body["error"].as_str().unwrap();
-    assert!(error.contains("n3 has no copy of the replication slot \"orders\""), "{error}");
+    assert!(error.contains("slot \"orders\" has not been copied to n3"), "{error}");
     for accepted in ["", r#"{"candidate": "n2"}"#, r#"{"candidate": "n3", "lose_slots": true}"#] {
         assert_eq!(api.post("/switchover", accepted).await.0, StatusCode::OK, "{accepted}");
     }
@@ -231,7 +231,10 @@ async fn settings_and_members_are_changed_by_requests() {
     let moved = r#"{"address": "10.0.0.9:7400", "no_load_balance": true}"#;
     let (status, body) = api.request(Method::PATCH, "/members/n3", moved).await;
     assert_eq!(status, StatusCode::CONFLICT);
-    assert!(body["error"].as_str().unwrap().contains("another node than that of n3"), "{body}");
+    assert!(
+        body["error"].as_str().unwrap().contains("does not have the Raft store of n3"),
+        "{body}"
+    );
     let moved = r#"{"address": "10.0.0.9:7400", "no_load_balance": true, "force": true}"#;
     assert_eq!(api.request(Method::PATCH, "/members/n3", moved).await.0, StatusCode::OK);
     let nowhere = r#"{"address": "10.0.0.9"}"#;

@@ -35,7 +35,7 @@ fn the_reference_lists_every_metric() {
     let source =
         include_str!("../../../router/shell/metrics.rs").split_once("fn collect(").unwrap().1;
     let router = list(source.split_once("\n}\n").unwrap().0);
-    let text = format!("## Metrics of the node\n\n{node}\n\n## Metrics of the router\n\n{router}");
+    let text = format!("## Member metrics\n\n{node}\n\n## Router metrics\n\n{router}");
     assert_reference("metrics.md", &text);
 }
 

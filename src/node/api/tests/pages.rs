@@ -239,7 +239,7 @@ async fn the_cluster_page_has_no_witnesses_and_no_lag_without_a_timeline() {
     let empty = Report { origin: None, ..report(3, &standby(250)) };
     node.leads(1_100, vec![report(1, &primary(1_000)), empty]);
     let (_, cluster) = TestApi::new(&node, 1_101).get("/cluster").await;
-    assert_eq!(cluster["members"].as_array().unwrap().len(), 3, "Patroni knows no witnesses");
+    assert_eq!(cluster["members"].as_array().unwrap().len(), 3, "Patroni has no witnesses");
     assert_eq!(cluster["members"][2]["lag"], "unknown", "check_patroni reads the timeline, too");
 }
 
@@ -275,7 +275,7 @@ async fn status_says_why_a_member_cannot_take_over_and_what_it_is_waiting_for() 
     assert_eq!(status.synchronous_standbys, "ANY 1 (n2, n3)");
     assert_eq!(
         status.no_writes_reason.as_deref(),
-        Some("n2 is not the primary (role standby); epoch 1 belongs to n1")
+        Some("n2 is not the primary (role standby); the primary for epoch 1 is n1")
     );
     let [first, second, third] = &status.members[..] else { panic!("three members") };
     assert!(first.is_primary && first.has_lease && first.accepts_clients);
@@ -367,7 +367,7 @@ async fn an_unknown_path_or_method_is_refused_with_a_message() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
     let (status, body) = api.get("/nowhere").await;
     assert_eq!(status, StatusCode::NOT_FOUND);
-    assert_eq!(body["error"], "there is no endpoint /nowhere");
+    assert_eq!(body["error"], "endpoint /nowhere does not exist");
     let (status, body) = api.get("/switchover").await;
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
     assert_eq!(body["error"], "/switchover does not support GET");
@@ -402,7 +402,7 @@ async fn a_standby_is_ready_only_with_contact_in_both_directions_and_after_catch
         api.get("/readiness").await.1["error"].as_str().unwrap_or_default().to_owned()
     };
     assert_eq!(why_not(true, |_| {}).await, "");
-    assert_eq!(why_not(false, |_| {}).await, "no Raft leader answers n2");
+    assert_eq!(why_not(false, |_| {}).await, "no Raft leader is responding to n2");
     assert!(why_not(true, |all| all[2].version = u64::MAX).await.contains("have not reached n2"));
     assert!(why_not(true, |all| all[1].has_caught_up = false).await.contains("not caught up"));
     let has_old_address = |all: &mut [Report; 3]| {
@@ -426,7 +426,7 @@ async fn pages_and_requests_use_the_names_of_the_members() {
     let status: Status = serde_json::from_value(api.get("/status").await.1).unwrap();
     assert_eq!((&*status.member, status.primary.as_deref()), ("db-1", Some("db-0")));
     assert_eq!(status.member("n3").unwrap().member, "db-2");
-    assert!(api.get("/primary").await.1["error"].as_str().unwrap().ends_with("belongs to db-0"));
+    assert!(api.get("/primary").await.1["error"].as_str().unwrap().ends_with("epoch 1 is db-0"));
     let metrics = api.send(Request::get("/metrics").body(Body::empty()).unwrap()).await.1;
     assert!(String::from_utf8(metrics).unwrap().contains("name=\"db-1\""));
     assert!(!api.get("/config").await.1.to_string().contains("db-0"));

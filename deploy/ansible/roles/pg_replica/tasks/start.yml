@@ -124,7 +124,7 @@
   changed_when: true
   # If the address was reused, stale ARP entries can make the new host unreachable for up to a minute.
   register: pg_replica_joined
-  until: "'does not respond at' not in pg_replica_joined.stderr | default('')"
+  until: "'is not responding at' not in pg_replica_joined.stderr | default('')"
   retries: 12
   delay: 5
 
