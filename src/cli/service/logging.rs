@@ -120,12 +120,13 @@ fn layer(
     }
 }
 
-/// Sets level and format of the log. Only the first call has an effect.
+/// Sets the log level and format. Only the first call has any effect.
 pub fn install(log: LogConfig) {
     let (level, raft_level) = match log.level {
         LogLevel::Error => (LevelFilter::ERROR, LevelFilter::ERROR),
         LogLevel::Warn => (LevelFilter::WARN, LevelFilter::ERROR),
-        // The Raft library warns about every lost message; the node logs what matters itself.
+        // Suppress the Raft library's warning about every lost message. The node logs significant
+        // failures itself.
         LogLevel::Info => (LevelFilter::INFO, LevelFilter::ERROR),
         LogLevel::Debug => (LevelFilter::DEBUG, LevelFilter::INFO),
         LogLevel::Trace => (LevelFilter::TRACE, LevelFilter::TRACE),

@@ -1,5 +1,5 @@
-//! Who is calling: from a request's certificate or token to a [`Credential`]. What that may do is
-//! in the control state.
+//! Authentication, which maps a request's certificate or token to a [`Credential`]. The control
+//! state determines what each credential is allowed to do.
 
 use core::net::IpAddr;
 
@@ -11,29 +11,29 @@ use ring::digest::{SHA256, digest};
 
 use super::response::{ApiError, ErrorCode};
 
-/// Longer names are cut.
+/// The name that a client claims to have is truncated to this many characters.
 const CLAIM_LENGTH_MAX: usize = 100;
-/// Nobody can register a public name that ends like this.
+/// Domain suffixes that cannot be registered in public DNS.
 const PRIVATE_DOMAINS: [&str; 5] = [".localhost", ".local", ".internal", ".svc", ".pg-replica"];
 
-/// What the transport knows about the client. It is attached to every request; a request without it
-/// is treated like one from an unknown host.
+/// Connection details that the transport attaches to every request. A request without them is
+/// treated as coming from an unknown remote host.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
-    /// Its IP address.
+    /// The client's IP address, if known.
     pub address: Option<IpAddr>,
     /// Whether the connection comes from the same host.
     pub loopback: bool,
     /// Whether the connection uses TLS.
     pub encrypted: bool,
-    /// The names in its certificate; none without a verified certificate.
+    /// The names in the client certificate; empty unless the certificate was verified.
     pub names: Vec<String>,
 }
 
-/// How the callers of one listener are identified.
+/// How a listener authenticates its clients.
 #[derive(Clone, Debug)]
 pub enum Access {
-    /// By a certificate or a token.
+    /// Clients authenticate with a certificate or a token.
     ForNetwork {
         /// The hash of the token in this host's configuration.
         token_hash: Option<String>,
@@ -42,18 +42,19 @@ pub enum Access {
         /// The DNS names of this host.
         hosts: Vec<String>,
     },
-    /// Only this member's PostgreSQL can connect, and it has checked who may call its functions.
+    /// Only the local PostgreSQL server can connect, and it has already checked the caller's
+    /// function privileges.
     ForDatabase,
 }
 
-/// The form in which a token is kept. Comparing these reveals nothing about a token.
+/// Hashes a token for storage. Comparing hashes also avoids leaking the token through timing.
 #[must_use]
 pub fn token_hash(token: &str) -> String {
     digest(&SHA256, token.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Access {
-    /// Who sends this request, and why a credential that it shows does not count.
+    /// Identifies the request's author. If a credential was rejected, also returns the reason.
     pub(super) fn identify(
         &self,
         control: &ControlState,
@@ -63,8 +64,9 @@ impl Access {
         let Self::ForNetwork { token_hash: host_token_hash, allows_cleartext, .. } = self else {
             return (Credential::DatabaseRole(String::new()).into(), None);
         };
-        // A browser sends its certificate, and a password that it remembers, for every web page,
-        // also for a malicious one.
+        // Browsers automatically send client certificates and saved passwords on behalf of any web
+        // page, including a malicious one. To prevent cross-site request forgery, web pages must
+        // use a bearer token.
         let is_web_page = headers.contains_key(header::ORIGIN);
         let (user, token) = authorization(headers, is_web_page).unzip();
         let credential = match token.as_deref().map(token_hash) {
@@ -91,8 +93,11 @@ impl Access {
         (author, credential.err())
     }
 
-    /// Refuses a request under a foreign name. A web page can give its own name this host's
-    /// address, and would then read the answers (DNS rebinding). With TLS, the browser prevents it.
+    /// Rejects an unrecognized `Host` header, to prevent DNS rebinding.
+    ///
+    /// An attacker who serves a page from `evil.example` can repoint that name at this host's
+    /// address, after which the browser lets the page read our responses. TLS connections need no
+    /// check, because the browser would reject our certificate for that name.
     pub(super) fn check_host(
         &self,
         control: &ControlState,
@@ -130,7 +135,8 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// The user, if there is one, and the token. Tools for Patroni send it as a password.
+/// Extracts the optional user name and the token. Patroni tools send the token as a Basic
+/// authentication password.
 fn authorization(headers: &HeaderMap, is_web_page: bool) -> Option<(Option<String>, String)> {
     let (scheme, rest) = text(headers, header::AUTHORIZATION)?.split_once(' ')?;
     match scheme.to_ascii_lowercase().as_str() {

@@ -1,4 +1,4 @@
-//! The check of every request against the role that its endpoint needs, and `/access`.
+//! Enforces each endpoint's required role, and implements `/access` and `/whoami`.
 
 use std::sync::Arc;
 
@@ -21,14 +21,16 @@ use super::requests::{GrantRole, REDACT_HEADER};
 use super::response::{ApiError, ApiResult, ErrorCode, json_response};
 use super::{ApiState, Shared};
 
-/// What monitoring asks for, under any name of the host. These pages have no events and no
-/// settings.
+/// Monitoring endpoints that are served regardless of the `Host` header. They expose neither events
+/// nor settings.
 const HOST_CHECK_EXEMPT: [&str; 4] = ["/patroni", "/cluster", "/history", "/metrics"];
 
-/// What a node shows before it knows the cluster's rights. It then has only itself to show there.
+/// Endpoints that are served before the node has received the control state, and with it the access
+/// grants. At that point they reveal only local information.
 const WITHOUT_STATE: [&str; 3] = ["/status", "/patroni", "/metrics"];
 
-/// Runs before every handler, and gives it the request's [`Author`] and [`Audience`].
+/// Middleware that authorizes the request and passes its [`Author`] and [`Audience`] to the
+/// handler.
 pub(super) async fn check(
     State((api, needed)): State<(Shared, AccessRole)>,
     mut request: Request,
@@ -53,7 +55,8 @@ pub(super) async fn check(
         let why = "this member has not received the cluster state yet; try another member";
         allowed = allowed.and(Err(ApiError::new(ErrorCode::Unavailable, why)));
     }
-    // Viewers may be strangers, and can be slow on purpose.
+    // Do not protect a viewer's connection slot, because viewers may be anonymous and could hold
+    // connections open deliberately.
     if allowed.is_ok()
         && needed > AccessRole::Viewer
         && let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>()
@@ -66,14 +69,16 @@ pub(super) async fn check(
     request.extensions_mut().insert(author.clone());
     let response = match allowed {
         Ok(()) if is_state_missing => {
-            // The state may have arrived meanwhile, and the page would show it.
+            // Authorize again afterwards. If the control state arrives while the handler is
+            // running, the page may contain data that this caller is not allowed to see.
             let page = next.run(request).await;
             require(&api, needed, &author).map(|()| page).into_response()
         }
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),
     };
-    // A handler refuses, too, if the request needs more than its endpoint.
+    // Inspect the response rather than `allowed`, because a handler also denies access if the
+    // request body requires a higher role than the endpoint does.
     if let Some(ApiError {
         code: ErrorCode::Unauthorized | ErrorCode::Forbidden, message, ..
     }) = response.extensions().get()
@@ -85,8 +90,9 @@ pub(super) async fn check(
 
 /// Decides whether the response may contain private text.
 fn audience(control: &ControlState, credential: &Credential, headers: &HeaderMap) -> Audience {
-    // PostgreSQL counts as an admin because it has checked the caller's privilege on one function.
-    // That caller can be any role, such as the one for monitoring.
+    // Calls from SQL get admin access because PostgreSQL has already checked the caller's privilege
+    // on the function. But the caller could be any database role, such as a monitoring role, so it
+    // must not see private text.
     let is_sql = matches!(credential, Credential::DatabaseRole(_));
     let is_admin = control.role_of(credential) == AccessRole::Admin && !is_sql;
     if is_admin && !headers.contains_key(REDACT_HEADER) {
@@ -96,8 +102,8 @@ fn audience(control: &ControlState, credential: &Credential, headers: &HeaderMap
     }
 }
 
-/// Refuses an author who lacks the role. If this node cannot pass on a request, the error makes
-/// clients try another one.
+/// Checks that the author has the required role. If this member is not allowed to forward changes,
+/// the error code tells the client to try another member.
 pub(super) fn require(api: &ApiState, needed: AccessRole, by: &Author) -> Result<(), ApiError> {
     let snapshot = api.board.snapshot();
     let control = &snapshot.control;

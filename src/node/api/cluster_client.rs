@@ -1,8 +1,9 @@
-//! Sends requests to the Raft leader, and asks other members for what the pages show.
+//! Forwards requests to the Raft leader, and fetches status information from other members.
 //!
-//! I10: a request is executed once, refused, or reported as unknown. Every request has an ID, and
-//! the control state executes an ID only once. So if a response is lost, the request is sent again
-//! under the same ID until its outcome is known. Requests go through the same [`Network`] as Raft.
+//! I10: a request is either executed once, refused, or reported as having an unknown outcome. Every
+//! request has an ID, and the control state executes each ID only once. If a response is lost, the
+//! request can therefore be retried with the same ID until its outcome is known. Requests use the
+//! same [`Network`] as Raft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,32 +31,32 @@ use crate::runtime::wire::{MemberReport, Request, Response};
 use super::HbaRule;
 use super::board::StatusBoard;
 
-/// How long one request to another member may take. Raft commits an entry in far less; there is no
-/// use in waiting for a leader that cannot commit.
+/// Timeout for a single call to another member. A Raft commit normally takes far less, and there is
+/// no point in waiting for a leader that cannot commit.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(2);
-/// How long the leader may take to return the reports. A person waits for the page.
+/// Timeout for fetching reports from the leader. It is short because a user is waiting for the
+/// page.
 const REPORTS_DEADLINE: Duration = Duration::from_millis(400);
 /// How often this member's control state is checked for the outcome of a request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long an accepted request may take to appear in this member's control state before the
-/// request is sent again. Sending it costs a Raft log entry, checking the control state costs
-/// nothing.
+/// How long to poll the local control state for an accepted request's outcome before resending the
+/// request. Polling is free, whereas each resend adds a Raft log entry.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(400);
-/// The same for a request that is known to be in progress.
+/// Replaces [`APPLY_TIMEOUT`] once the request is known to be in progress.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the outcome of a request that may have been accepted: longer than a forced
-/// failover may take, plus the election of a Raft leader.
+/// How long to wait for the outcome of a request that may have been accepted. This allows for a
+/// forced failover plus a Raft leader election.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long a member may take to ask all others before a recovery, also over slow links.
+/// Time allowed for a member to contact all the others before forcing a quorum, even over slow
+/// links.
 const FORCE_QUORUM_DEADLINE: Duration = Duration::from_secs(30);
 /// How long to look for a Raft leader that accepts the request.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The beginning of the message if this member reaches no Raft leader.
+/// Prefix of the error message when this member cannot reach a Raft leader.
 const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the request";
 
-/// How a request ended, for the client that sent it. The name of the variant is a label of a
-/// metric.
+/// The outcome of a request, as seen by the client. Variant names are used as metric label values.
 #[derive(Clone, Debug, PartialEq, Eq, Display, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum RequestEnd {
@@ -65,8 +66,8 @@ pub enum RequestEnd {
     /// The request was not executed and will not be.
     #[display("refused: {_0}")]
     Refused(Refusal),
-    /// The request was not executed, for a reason that is not about the request itself. Another
-    /// member or a later attempt may succeed.
+    /// The request was not executed, for a reason unrelated to its content. It may succeed later or
+    /// on another member.
     #[display("refused: {_0}")]
     #[strum(serialize = "refused")]
     NotAccepted(String),
@@ -78,7 +79,7 @@ pub enum RequestEnd {
     InProgress,
 }
 
-/// For what a client waits after it has sent a request.
+/// How long a client waits after submitting a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitUntil {
     /// The cluster has accepted the request.
@@ -87,24 +88,25 @@ pub enum WaitUntil {
     Ended,
 }
 
-/// What the Raft leader knows about the members.
+/// The Raft leader's view of the members.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderReports {
     /// The last report of each member, with its age.
     pub heard: Vec<MemberReport>,
-    /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+    /// Why the Raft leader cannot elect a primary, or why the primary is not committing.
     pub write_blocker: Option<String>,
 }
 
-/// What the HTTP interface needs from its node. Production uses [`ClusterClient`].
+/// The services that the HTTP API needs from the node. [`ClusterClient`] is the production
+/// implementation.
 pub trait Backend: Send + Sync + 'static {
-    /// The monotonic clock.
+    /// Reads the monotonic clock.
     fn now(&self) -> Moment;
-    /// The wall clock in milliseconds since 1970, for people and for scheduled switchovers.
+    /// Returns Unix time in milliseconds, for display and for scheduled switchovers.
     fn wall_ms(&self) -> u64;
-    /// An ID for a new request.
+    /// Generates an ID for a new request.
     fn new_request_id(&self) -> CommandId;
-    /// Sends a request to the Raft leader. `by`: who gives it.
+    /// Sends a request to the Raft leader on behalf of the author `by`.
     fn send_request(
         &self,
         id: CommandId,
@@ -112,21 +114,21 @@ pub trait Backend: Send + Sync + 'static {
         by: Option<Author>,
         until: WaitUntil,
     ) -> BoxFuture<'_, RequestEnd>;
-    /// Asks the Raft leader for the members' last reports. An error says why it did not respond.
+    /// Fetches the members' latest reports from the Raft leader.
     fn reports(&self) -> BoxFuture<'_, anyhow::Result<LeaderReports>>;
     /// Asks a member to restart, reload or reinitialize its PostgreSQL.
     fn member_request(&self, node: NodeId, request: MemberRequest)
     -> BoxFuture<'_, RequestOutcome>;
-    /// Asks the remaining members to go on without a lost majority.
+    /// Forces a quorum among the surviving members after a majority has been lost.
     fn force_quorum(&self, request: ForceQuorumRequest) -> BoxFuture<'_, RequestOutcome>;
-    /// Whether this host accepts the new settings. An error says why not.
+    /// Validates a settings change on this host.
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>>;
-    /// The cluster's history from the event log of this host's PostgreSQL: the last `limit` events,
-    /// and what is derived from them.
+    /// Reads the last `limit` events, and the tables derived from them, from the event log in the
+    /// local PostgreSQL server.
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, Diagnostic>>;
-    /// The client access rules in force on this member.
+    /// Lists the `pg_hba.conf` rules in effect on this member.
     fn hba_rules(&self) -> BoxFuture<'_, anyhow::Result<Vec<HbaRule>>>;
-    /// The cluster's backups, oldest first.
+    /// Lists the cluster's backups, oldest first.
     fn backups(&self) -> BoxFuture<'_, Result<Value, Diagnostic>>;
     /// Asks the node at `address`, which is about to become a member, for its store ID.
     fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, anyhow::Result<StoreId>>;
@@ -141,10 +143,10 @@ pub struct ClusterClient<N, C, R> {
     host: Option<Arc<dyn DatabaseHost>>,
 }
 
-/// What only a host with PostgreSQL can answer.
-#[allow(missing_docs, reason = "`Backend` describes the questions")]
+/// The [`Backend`] operations that require PostgreSQL, and are therefore unavailable on a witness.
+#[allow(missing_docs, reason = "`Backend` documents these methods")]
 pub trait DatabaseHost: Send + Sync {
-    /// `next` are the settings after the change.
+    /// `next` holds the settings as they would be after the change.
     fn check_settings(
         &self,
         change: SettingsChange,
@@ -159,7 +161,11 @@ pub trait DatabaseHost: Send + Sync {
     fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, Diagnostic>>;
 }
 
-/// How far a request is known to have got. Later attempts cannot take that back.
+/// The furthest stage that any attempt to send a request has reached.
+///
+/// Progress never moves backwards. If the first attempt times out and the second cannot even
+/// connect, the first may still have been executed, so the outcome must be reported as unknown
+/// rather than refused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RequestProgress {
     NotSent,
@@ -175,13 +181,13 @@ impl RequestProgress {
 
 /// The result of sending a request to the Raft leader once.
 enum Attempt {
-    /// The request has ended.
+    /// The outcome is final.
     Ended(RequestEnd),
-    /// The leader has applied the request. The control state will show whether it has ended.
+    /// The leader has applied the request. The outcome will appear in the control state.
     Applied,
-    /// The leader has had the request before, and is still at work on it.
+    /// The leader received the request earlier and is still working on it.
     Pending,
-    /// The leader has not confirmed the request, for this reason.
+    /// The leader did not confirm the request, for the given reason.
     Failed(RequestProgress, String),
 }
 
@@ -191,13 +197,13 @@ where
     C: Clock,
     R: Entropy,
 {
-    /// A client that reads this member's `board` and sends requests through its `network`.
+    /// Creates a client that reads the local state from `board` and sends requests over `network`.
     #[must_use]
     pub fn new(board: Arc<StatusBoard>, network: N, clock: C, entropy: R) -> Self {
         Self { board, network, clock, entropy, host: None }
     }
 
-    /// The same client for a host with PostgreSQL. `None` for a witness.
+    /// Gives the client access to the local PostgreSQL server. Pass `None` on a witness.
     #[must_use]
     pub fn with_host(self, host: Option<Arc<dyn DatabaseHost>>) -> Self {
         Self { host, ..self }
@@ -209,7 +215,7 @@ where
         Some(Peer { node, address: member.address.clone(), store_id: member.store_id })
     }
 
-    /// The Raft leader, as far as this member knows.
+    /// The last known Raft leader.
     fn leader(&self) -> anyhow::Result<Peer> {
         let snapshot = self.board.snapshot();
         let leader = snapshot.raft.leader.and_then(|leader| self.member(leader));
@@ -220,7 +226,7 @@ where
         self.clock.sleep_until(self.clock.now() + span).await;
     }
 
-    /// Sends the request until the client knows what it waits for, or the time is up.
+    /// Retries the request until the `until` condition is met or the timeout expires.
     async fn send_until_settled(
         &self,
         id: CommandId,
@@ -231,7 +237,8 @@ where
         let mut since = self.clock.now();
         let mut last_error = String::from("there is no Raft leader");
         while self.clock.now().since(since) < progress.timeout() {
-            // The leader no longer answers a member that this request has removed.
+            // Check locally first, because the leader stops responding to us if the request removed
+            // this member.
             if progress == RequestProgress::Accepted
                 && let Some(end) = self.end_of(id)
             {
@@ -247,7 +254,8 @@ where
                 }
                 Attempt::Applied => APPLY_TIMEOUT,
                 Attempt::Pending => {
-                    // The leader will end the request, however long that takes.
+                    // The leader always finishes a pending request eventually, so restart the
+                    // timeout.
                     since = self.clock.now();
                     PENDING_TIMEOUT
                 }
@@ -272,7 +280,8 @@ where
         }
     }
 
-    /// Sends the request to the Raft leader once. Other members would refuse it.
+    /// Makes one attempt to send the request to the Raft leader, the only member that can accept
+    /// it.
     async fn send(&self, command: &Command) -> Attempt {
         let leader = match self.leader() {
             Ok(leader) => leader,
@@ -321,7 +330,7 @@ where
         None
     }
 
-    /// How a request ended, as far as this member has applied it.
+    /// Looks up a request's final outcome in the local control state.
     fn end_of(&self, id: CommandId) -> Option<RequestEnd> {
         settled(self.board.snapshot().control.outcome_of(id)?.clone())
     }
@@ -357,7 +366,7 @@ where
     }
 
     fn new_request_id(&self) -> CommandId {
-        // IDs must grow with time, even if the clock of this host is behind that of another one.
+        // IDs must increase over time, even if this host's clock is behind another member's.
         let now = self.board.snapshot().control.latest_time(UnixTime(self.clock.wall_ms()));
         CommandId::fresh(now.0, self.entropy.next_u64())
     }
@@ -380,7 +389,8 @@ where
                     self.board.snapshot().node
                 ))
             } else if let Err(why) = control.check_before_proposal(&command, Rules::ALL_KEPT) {
-                // The Raft leader may run an older release, which would not see what is new.
+                // Check before sending, because a leader on an older release would not notice
+                // fields that were added later.
                 RequestEnd::Refused(why)
             } else {
                 self.send_until_settled(id, &command, until).await
@@ -424,14 +434,16 @@ where
             let Some(peer) = decider.and_then(|node| self.member(node)) else {
                 return RequestOutcome::refused("no data member would remain");
             };
-            // Its store ID has changed if it has just decided the same for somebody else.
+            // Accept any store ID. The member has a new one if it has just forced the quorum for
+            // another caller.
             let peer = Peer { store_id: StoreId::default(), ..peer };
             self.ask_member(&peer, Request::ForceQuorum(request), FORCE_QUORUM_DEADLINE).await
         })
     }
 
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>> {
-        // The Raft leader refuses a change that is wrong on any host.
+        // If the change is invalid regardless of the host, leave it to the Raft leader to refuse
+        // it.
         match (&self.host, self.board.snapshot().control.settings.after(&change)) {
             (Some(host), Ok(next)) => host.check_settings(change, next),
             (None, _) | (_, Err(_)) => Box::pin(async { Ok(()) }),

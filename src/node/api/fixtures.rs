@@ -1,4 +1,5 @@
-//! A cluster of three members, a node in it without PostgreSQL, and a backend with fixed responses.
+//! Test fixtures: a three-member cluster, a node that runs without PostgreSQL, and a backend with
+//! canned responses.
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, reason = "only for tests")]
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
 
@@ -79,7 +80,7 @@ pub fn elect(
     apply(control, &elect);
 }
 
-/// Three data members in mode quorum-sync; n1 is the primary of epoch 1.
+/// Three data members in quorum-sync mode, with n1 as the primary of epoch 1.
 pub fn cluster() -> ControlState {
     let members = (1..=3).map(|n| {
         let member = Member {
@@ -210,7 +211,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
     }
 }
 
-/// The core of a node, driven by hand, and the status board that watches it.
+/// A manually stepped protocol core and the status board that observes it.
 pub struct TestNode {
     pub core: Core,
     pub board: Arc<StatusBoard>,
@@ -231,7 +232,7 @@ impl TestNode {
         node
     }
 
-    /// n1 as primary, with a lease until 3000 ms. The node stops using it 200 ms earlier.
+    /// n1 as the primary. Its lease expires at 3000 ms, and is treated as expired 200 ms earlier.
     pub fn primary() -> Self {
         let mut node = Self::new(1);
         node.renews_lease(1_000);
@@ -258,8 +259,7 @@ impl TestNode {
         self.actions.extend(actions);
     }
 
-    /// The Raft leader grants the last request for a lease renewal, and the guard takes the lease
-    /// over.
+    /// Simulates the Raft leader granting the latest lease renewal, and the guard acknowledging it.
     pub fn renews_lease(&mut self, ms: u64) {
         self.step(ms, Event::Wake);
         let asked = self.actions.iter().rev().find_map(|action| match action {
@@ -288,7 +288,7 @@ impl TestNode {
         self.step(ms, Event::GuardArmed { id, lease, ok: true });
     }
 
-    /// The Raft leader answers a report.
+    /// Simulates a heartbeat response from the Raft leader.
     pub fn is_answered(&mut self, ms: u64) {
         let to = NodeId(3);
         let sent = at(ms);
@@ -296,7 +296,7 @@ impl TestNode {
         self.step(ms, Event::HeartbeatAnswered { to, sent, answer });
     }
 
-    /// The node observes its PostgreSQL.
+    /// Delivers a PostgreSQL observation to the node.
     pub fn observes(&mut self, ms: u64, observation: Observation) {
         self.step(ms, Event::Wake);
         for _ in 0..2 {
@@ -311,7 +311,7 @@ impl TestNode {
         }
     }
 
-    /// The node becomes Raft leader and receives these reports.
+    /// Makes the node the Raft leader and delivers these reports.
     pub fn leads(&mut self, ms: u64, reports: Vec<Report>) {
         let me = self.core.me();
         let voters = BTreeSet::from([1, 2, 3].map(NodeId));
@@ -327,7 +327,7 @@ impl TestNode {
         self.hears(ms, reports);
     }
 
-    /// The node, which is the Raft leader, receives these reports.
+    /// Delivers these reports to the node as heartbeats.
     pub fn hears(&mut self, ms: u64, reports: Vec<Report>) {
         for report in reports {
             let report = Box::new(report);
@@ -336,16 +336,16 @@ impl TestNode {
     }
 }
 
-/// A backend with fixed responses that counts the requests.
+/// A backend that records requests and returns canned responses.
 #[derive(Default)]
 pub struct FakeBackend {
     pub now: Mutex<Moment>,
-    /// The wall clock; `None`: a fixed time in 2023.
+    /// The wall clock. Defaults to a fixed time in 2023.
     pub wall_ms: Mutex<Option<u64>>,
     pub requests: Mutex<Vec<(CommandId, ClusterRequest)>>,
-    /// How every request ends; `None`: it is done.
+    /// The outcome of every request. Defaults to success.
     pub end: Mutex<Option<RequestEnd>>,
-    /// What the Raft leader returns; it does not respond if this is empty.
+    /// The reports returned by the Raft leader. An empty list simulates an unresponsive leader.
     pub reports: Mutex<Vec<MemberReport>>,
     pub report_requests: Mutex<u32>,
     pub member_requests: Mutex<u32>,
@@ -363,7 +363,7 @@ impl FakeBackend {
         *self.now.lock().unwrap() = at(ms);
     }
 
-    /// From now on the Raft leader responds, with the report of a running primary.
+    /// Makes the Raft leader respond with a report from a running primary.
     pub fn report_primary(&self) {
         let report = report(1, &primary(1_000));
         self.reports.lock().unwrap().push(MemberReport { report, age_ms: 0 });
@@ -525,14 +525,14 @@ pub async fn serve_here(router: Router) -> String {
     address
 }
 
-/// A certificate with this name. Those for the same `authority` have the same CA.
+/// Issues a certificate for `name`. Certificates with the same `authority` share a CA.
 pub fn certificates_of(name: &str, authority: &str) -> Certificates {
     let secret = SharedSecret::new("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp").unwrap();
     secret.issue(authority, name, &[]).unwrap()
 }
 
-/// Compares the generated part of a page in `docs/reference` with `expected`. Like a snapshot, the
-/// part is rewritten with `INSTA_UPDATE=always`.
+/// Compares the generated part of a page in `docs/reference` with `expected`. As with snapshots,
+/// set `INSTA_UPDATE=always` to regenerate it.
 pub fn assert_reference(page: &str, expected: &str) {
     let begin = "<!-- generated -->\n";
     let end = "<!-- /generated -->\n";

@@ -1,16 +1,15 @@
-//! The HTTP interface of a node: probes for load balancers, status pages, and the requests of
-//! operators.
+//! The node's HTTP API, which serves load balancer probes, status pages and operator requests.
 //!
-//! It follows Patroni's conventions, so that tools written for Patroni keep working;
+//! The API follows Patroni's conventions so that existing Patroni tools keep working.
 //! `docs/reference/http.md` lists the endpoints and the differences.
 //!
 //! * The [`StatusBoard`] watches the node's main loop and keeps its latest state.
 //! * The `pages` are pure functions of that state and the current time.
-//! * The `requests` go to the Raft leader through the [`Backend`], as commands like any other.
-//! * Every endpoint has a row in one table, with the role that it needs (`authorization`).
+//! * The handlers in `changes` forward requests to the Raft leader through the [`Backend`].
+//! * A single table lists every endpoint and its required role, which `authorization` enforces.
 //! * Clients build their requests with [`requests`], and the node decodes the same structs.
 //!
-//! This module opens no socket: `http` serves the [`router`].
+//! This module does not open any sockets. The [`router`] is served by the `http` module.
 
 mod access;
 mod authorization;
@@ -63,7 +62,7 @@ use pages::reports::{ClusterReports, ReportCache};
 use pages::{browser, probe};
 use response::{ApiError, ErrorCode};
 
-/// What all handlers share.
+/// State shared by all handlers.
 struct ApiState {
     board: Arc<StatusBoard>,
     backend: Arc<dyn Backend>,
@@ -80,13 +79,13 @@ impl ApiState {
         self.board.snapshot().control.clone()
     }
 
-    /// The latest reports of all members.
+    /// Returns each member's latest report, querying the Raft leader if necessary.
     async fn reports(&self) -> ClusterReports {
         self.report_cache.get(&self.board, &*self.backend).await
     }
 }
 
-/// The paths of the probes. One of them is Patroni's older name for the primary.
+/// The probe endpoints, including the aliases that Patroni supports.
 const PROBES: [(&str, Probe); 19] = [
     ("/", Probe::Primary),
     ("/primary", Probe::Primary),
@@ -109,16 +108,15 @@ const PROBES: [(&str, Probe); 19] = [
     ("/readiness", Probe::Readiness),
 ];
 
-/// A row of the table of endpoints.
 struct EndpointRow {
     method: Method,
     path: &'static str,
-    /// The lowest role that may send any request there. A request may need a higher one.
+    /// The minimum role for this endpoint. Some request bodies require a higher role.
     needs: AccessRole,
     handler: MethodRouter<Shared>,
 }
 
-/// All endpoints. The transport adds a [`Caller`] to every request.
+/// Builds the router for all endpoints. The transport must attach a [`Caller`] to each request.
 pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access) -> Router {
     let api = Arc::new(ApiState {
         board,
@@ -137,7 +135,7 @@ pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access
     router.fallback(not_found).method_not_allowed_fallback(method_not_allowed).with_state(api)
 }
 
-/// The method and the path of every endpoint.
+/// Lists the method and path of every endpoint.
 #[must_use]
 pub fn endpoints() -> Vec<(Method, &'static str)> {
     routes().into_iter().map(|route| (route.method, route.path)).collect()
@@ -207,7 +205,7 @@ async fn method_not_allowed(request: Request) -> ApiError {
     ApiError::new(ErrorCode::MethodNotAllowed, message)
 }
 
-/// `HEAD` and `OPTIONS` get the status code of `GET`, without a body.
+/// `HEAD` and `OPTIONS` return the same status code as `GET`, but no body.
 fn probe_routes((path, check): (&'static str, Probe)) -> [EndpointRow; 2] {
     let with_body = move |State(api): State<Shared>, headers: HeaderMap, uri: Uri| async move {
         let answer = probe(&api, check, &uri).await;

@@ -1,5 +1,5 @@
-//! Watches the cluster's health in the background, so that the log and the web page's chart have
-//! something to show about the time before anybody asked.
+//! Monitors cluster health in the background, so that the log and the web page's chart also cover
+//! periods in which no client requested the status.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -16,10 +16,10 @@ use crate::env::Clock;
 
 /// Each round costs one request to the Raft leader.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Five minutes.
+/// Enough samples for five minutes.
 const SAMPLES_MAX: usize = 150;
 
-/// Runs the health checks regularly, for as long as the node runs.
+/// Background task that runs the health checks periodically.
 pub async fn monitor_health(
     board: &StatusBoard,
     backend: &dyn Backend,
@@ -41,7 +41,7 @@ pub async fn monitor_health(
         for check in log.newly_failing(&health) {
             log_failure(node, check, health.verdict);
         }
-        // Many checks cannot run without a primary, which does not mean that they pass.
+        // Many checks are skipped while there is no primary, and must not be logged as passing.
         if view.running_primary().is_some() {
             for code in log.newly_passing() {
                 tracing::info!(
@@ -69,7 +69,7 @@ fn log_failure(node: NodeId, check: &HealthCheck, verdict: Verdict) {
 /// A check, and the members for which it fails.
 type CheckKey = (HealthCode, Vec<String>);
 
-/// Logs each failure once, however long it lasts.
+/// Tracks failing checks so that each failure is logged only once, however long it lasts.
 #[derive(Debug, Default)]
 struct HealthLog {
     last_round: BTreeSet<CheckKey>,
@@ -77,7 +77,8 @@ struct HealthLog {
 }
 
 impl HealthLog {
-    /// A check has to fail in two consecutive rounds, or every switchover would log an error.
+    /// A check must fail in two consecutive rounds to be logged. Otherwise, every switchover would
+    /// log an error.
     fn newly_failing<'a>(&mut self, health: &'a Health) -> Vec<&'a HealthCheck> {
         let previous_round = std::mem::take(&mut self.last_round);
         let mut failing = Vec::new();
@@ -99,7 +100,7 @@ impl HealthLog {
     }
 }
 
-/// How much WAL the cluster has written lately.
+/// The cluster's recent WAL write rate, for the chart on the web page.
 #[derive(Debug, Default)]
 pub(super) struct WalChart {
     /// Oldest first.
@@ -107,7 +108,7 @@ pub(super) struct WalChart {
     last: Option<(Lsn, Moment)>,
 }
 
-/// One round of the monitor.
+/// The measurements from one monitoring round.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct WalSample {
     wal_bytes_per_second: u64,

@@ -1,7 +1,8 @@
-//! The requests that change a cluster, as clients send them, and what their responses mean.
+//! The client side of the API: types for change requests, and the interpretation of responses.
 //!
-//! The command line, the demo, the simulator and `chaos` send these, and the node decodes them
-//! (`changes`). Members are named by text, such as `n2`, because the node checks the names.
+//! The CLI, the demo, the simulator and `chaos` serialize these types, and the `changes` module
+//! decodes them. Members are given as strings, such as `db2` or `n2`, which the receiving node
+//! resolves.
 
 use axum::http::{Method, StatusCode};
 use pg_replica_protocol::control::{AccessRole, Member, MemberChange, MemberKind, MemberTags};
@@ -13,38 +14,39 @@ use serde_json::{Map, Value, json};
 use super::cluster_client::RequestEnd;
 use super::response::ErrorCode;
 
-/// With this header, an admin gets a response without private text, which is safe to log.
+/// Request header that lets an admin ask for a redacted response, which is safe to log.
 pub const REDACT_HEADER: &str = "pg-replica-redact";
 
-/// A request that is ready to be sent. Each struct of this module converts into one.
+/// An HTTP request that is ready to send. Every request type in this module converts into it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiRequest {
-    /// The method.
+    /// The endpoint's HTTP method.
     pub method: Method,
-    /// The path.
+    /// The URL path, including any member or grant name.
     pub path: String,
-    /// Whether it may be sent again if its outcome is unknown. A request may: the cluster executes
-    /// each ID once. A [`DirectRequest`] is executed every time that it arrives.
+    /// Whether the request is safe to retry when its outcome is unknown. Most requests are, because
+    /// the cluster executes each ID only once, but a [`DirectRequest`] is executed every time it is
+    /// received.
     pub may_repeat: bool,
     fields: Map<String, Value>,
 }
 
-/// Makes a standby the primary without losing data, now or at a set time.
+/// Promotes a standby without data loss, either immediately or at a scheduled time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Switchover {
-    /// The request is refused unless this member is the primary. `None`: whichever member is.
+    /// If set, the request is refused unless this member is the current primary.
     pub leader: Option<String>,
-    /// The new primary. `None`: the standby with the most WAL.
+    /// The new primary. Defaults to the standby with the most WAL.
     #[serde(alias = "to")]
     pub candidate: Option<String>,
-    /// A time with its time zone. `None`: now.
+    /// When to switch over, as a timestamp with time zone. Defaults to immediately.
     pub scheduled_at: Option<String>,
-    /// Switch over even if that ends a base backup.
+    /// Switch over even if doing so interrupts a base backup.
     pub interrupt_backups: bool,
-    /// Switch over even if the new primary has no copy of a replication slot.
+    /// Switch over even if a replication slot has not been copied to the new primary.
     pub lose_slots: bool,
-    /// `Some(false)`: the node responds as soon as the cluster has accepted the request.
+    /// If false, the node responds as soon as the cluster has accepted the request.
     pub wait: Option<bool>,
 }
 
@@ -52,65 +54,65 @@ pub struct Switchover {
 #[derive(Clone, Copy, Debug)]
 pub struct CancelSwitchover;
 
-/// Changes to another major version of PostgreSQL.
+/// Upgrades the cluster to a new PostgreSQL major version.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MajorUpgrade {
     /// The new major version.
     pub version: u32,
-    /// Only check it.
+    /// Run the checks without upgrading.
     pub check: bool,
-    /// After so many seconds without a primary, the old version serves again. `None`: 25.
+    /// Roll back to the old version after this many seconds without a primary. Defaults to 25.
     pub max_pause_seconds: Option<u64>,
     /// The standby that keeps its old data directory.
     pub keep: Option<String>,
-    /// Upgrade even if that loses replication slots.
+    /// Upgrade even if replication slots would be lost.
     pub lose_slots: bool,
     /// The user's own `archive_command` for the new version.
     pub archive_command: Option<String>,
-    /// Whether `pg_upgrade` may run functions of ordinary roles as a superuser.
+    /// Whether `pg_upgrade` may run functions owned by ordinary roles with superuser privileges.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_functions: bool,
 }
 
-/// Ends the upgrade in progress, and keeps the old version.
+/// Cancels the upgrade in progress and stays on the old version.
 #[derive(Clone, Copy, Debug)]
 pub struct CancelUpgrade;
 
-/// Finishes an update of pg_replica.
+/// Finalizes a new pg_replica release once all members are running it.
 #[derive(Clone, Copy, Debug)]
 pub struct FinalizeRelease;
 
-/// Replaces the primary, although it may be alive.
+/// Replaces the primary, even if it is still running.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Failover {
     /// The new primary.
     #[serde(alias = "to")]
     pub candidate: String,
-    /// Elect it even if it lacks acknowledged commits.
+    /// Elect the candidate even if it is missing acknowledged commits.
     pub accept_data_loss: bool,
 }
 
-/// Lets the remaining members go on without a majority that is lost.
+/// Lets the surviving members continue after a majority has been permanently lost.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ForceQuorum {
-    /// The members that are gone for good.
+    /// The members that are permanently lost.
     pub lost: Vec<String>,
-    /// Change nothing, and say what would be kept.
+    /// Report what would be kept, without changing anything.
     pub dry_run: bool,
 }
 
-/// Switches automatic failover off (`true`) or on again.
+/// Pauses (`true`) or resumes (`false`) automatic failover.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause(pub bool);
 
-/// Changes settings. The JSON object has the keys of `GET /config` that are to change.
+/// Changes the settings in this JSON object, which uses the same keys as `GET /config`.
 #[derive(Clone, Debug)]
 pub struct Configure(pub Value);
 
-/// Makes the settings equal to this JSON object. The settings that it lacks get their defaults.
+/// Replaces all settings with this JSON object. Omitted settings are reset to their defaults.
 #[derive(Clone, Debug)]
 pub struct ApplySettings(pub Value);
 
@@ -118,29 +120,29 @@ pub struct ApplySettings(pub Value);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AddMember {
-    /// Its number, such as `n4`.
+    /// The new member's ID, such as `n4`.
     pub member: String,
-    /// Its name. `None`: the host name in its address.
+    /// The member's name. Defaults to the host name in `address`.
     pub name: Option<String>,
-    /// The address of its node.
+    /// The address at which other members connect to the new node.
     pub address: String,
-    /// The address of its PostgreSQL. `None` for a witness.
+    /// The member's PostgreSQL address; `None` for a witness.
     pub postgres: Option<String>,
-    /// It votes and stores no data.
+    /// Add a witness, which votes but stores no data.
     #[serde(default)]
     pub witness: bool,
-    /// `None`: the default priority.
+    /// The failover priority. Defaults to [`Member::DEFAULT_PRIORITY`].
     pub priority: Option<u32>,
-    /// It must not become primary.
+    /// Never promote this member.
     #[serde(default)]
     pub no_failover: bool,
-    /// It does not vote.
+    /// Exclude this member from Raft voting.
     #[serde(default)]
     pub no_vote: bool,
 }
 
 impl AddMember {
-    /// The new member, whose node has this store ID.
+    /// Builds the control state entry, given the store ID that the new node reported.
     #[must_use]
     pub fn member(self, store_id: StoreId) -> Member {
         Member {
@@ -160,48 +162,48 @@ impl AddMember {
 /// Changes a member's tags or addresses.
 #[derive(Clone, Debug, Serialize)]
 pub struct ChangeMember {
-    /// Its name, which becomes a part of the path.
+    /// The member's current name, which is sent in the URL path.
     #[serde(skip)]
     pub member: String,
-    /// What changes.
+    /// The attributes to update.
     #[serde(flatten)]
     pub change: MemberChange,
-    /// Change the address even if the member's node does not respond there.
+    /// Change the address even if the member is not responding at the new address.
     pub force: bool,
 }
 
-/// Removes the member with this name, which becomes a part of the path.
+/// Removes the named member from the cluster.
 #[derive(Clone, Debug)]
 pub struct RemoveMember(pub String);
 
-/// Gives a role to a certificate's name, to a token, or to `anonymous`.
+/// Grants a role to a certificate name, a token or `anonymous`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GrantRole {
-    /// The name.
+    /// The certificate name, a label for the token, or `anonymous`.
     pub name: String,
-    /// The role.
+    /// The role to grant, which cannot be `none`.
     #[serde(deserialize_with = "grantable_role")]
     pub role: AccessRole,
     /// The hash of the token; `None` for a certificate.
     pub token_sha256: Option<String>,
 }
 
-/// Any role but `none`.
+/// Accepts any role except `none`.
 fn grantable_role<'de, D: Deserializer<'de>>(field: D) -> Result<AccessRole, D::Error> {
     String::deserialize(field)?.parse().map_err(serde::de::Error::custom)
 }
 
-/// Takes the role away from this name, which becomes a part of the path.
+/// Revokes the grant with this name.
 #[derive(Clone, Debug)]
 pub struct RevokeRole(pub String);
 
-/// Asks one member to restart PostgreSQL, for example. This does not go through Raft.
+/// A request to a single member, such as restarting PostgreSQL. It bypasses Raft.
 #[derive(Clone, Debug)]
 pub struct DirectRequest {
-    /// The member's name.
+    /// The name of the target member.
     pub member: String,
-    /// What it is to do.
+    /// The operation to perform.
     pub request: MemberRequest,
 }
 
@@ -308,7 +310,7 @@ impl ApiRequest {
         Self { method, path: path.to_owned(), may_repeat: true, fields }
     }
 
-    /// The body. Every repetition of a request must have the same `id`.
+    /// Serializes the JSON body. Every retry of a request must use the same `id`.
     #[must_use]
     pub fn body(&self, id: CommandId) -> Vec<u8> {
         let mut fields = self.fields.clone();
@@ -317,7 +319,7 @@ impl ApiRequest {
     }
 }
 
-/// How a request ended, according to the status and the body of its response.
+/// Determines a request's outcome from the response status and body.
 #[must_use]
 pub fn request_end(status: u16, body: &[u8]) -> RequestEnd {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
@@ -338,7 +340,7 @@ pub fn request_end(status: u16, body: &[u8]) -> RequestEnd {
     );
     match serde_json::from_value(body["code"].clone()) {
         Ok(ErrorCode::NoRaftLeader | ErrorCode::MemberUnreachable) => RequestEnd::NotAccepted(why),
-        // By the status, because a proxy that gives up waiting sends no code.
+        // Check the HTTP status, because a proxy that times out does not send our error code.
         _ if status == StatusCode::GATEWAY_TIMEOUT => RequestEnd::Unknown(why),
         _ => RequestEnd::Refused(why.into()),
     }

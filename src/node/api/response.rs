@@ -1,4 +1,4 @@
-//! HTTP responses: JSON, and for every error a code for programs and a message for people.
+//! JSON responses and errors. Every error has a machine-readable code and a human-readable message.
 
 use std::fmt::Display;
 
@@ -11,10 +11,9 @@ use serde_json::json;
 
 use super::Shared;
 
-/// What a handler returns.
 pub(super) type ApiResult = Result<axum::response::Response, ApiError>;
 
-/// The field `code` of an error. Clients act on it, and never on the words of the message.
+/// The `code` field of an error. Clients must rely on the code, never on the message text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ErrorCode {
@@ -24,18 +23,18 @@ pub(super) enum ErrorCode {
     NotFound,
     MethodNotAllowed,
     TooLarge,
-    /// The cluster or the member refuses the request itself.
+    /// The request is well-formed, but the cluster or the member refused it.
     Refused,
-    /// This member reaches no Raft leader; another member may.
+    /// This member cannot reach a Raft leader. The request may succeed on another member.
     NoRaftLeader,
-    /// The member that the request names as the primary is not the primary.
+    /// The request expected a different member to be the primary.
     NotPrimary,
-    /// The request disables a protection, and has to be repeated with `"confirm": true`.
+    /// The request would disable a safeguard, so it must be resent with `"confirm": true`.
     ConfirmationRequired,
     NotSupported,
-    /// The node of a new member does not respond yet.
+    /// The member being added is not responding yet.
     MemberUnreachable,
-    /// A condition of the request is not met, or this member lacks what was asked for.
+    /// A precondition is not met, or the requested data is not available on this member.
     Unavailable,
     OutcomeUnknown,
 }
@@ -60,12 +59,12 @@ impl ErrorCode {
     }
 }
 
-/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ApiError {
     pub(super) code: ErrorCode,
     pub(super) message: String,
-    /// The ID of the request, if one was sent: the caller can repeat the request under it.
+    /// Set if the request was forwarded to the cluster, so that the caller can retry with the same
+    /// ID.
     pub(super) id: Option<u64>,
 }
 
@@ -117,12 +116,12 @@ pub(super) async fn name_members_in_error(
 pub(super) fn json_response(status: StatusCode, body: &impl Serialize) -> axum::response::Response {
     match serde_json::to_vec(body) {
         Ok(bytes) => response(status, "application/json", bytes),
-        // No page has keys that JSON cannot represent, so this does not happen.
+        // This should not happen, because all map keys in our responses are representable in JSON.
         Err(_) => response(StatusCode::INTERNAL_SERVER_ERROR, "application/json", b"{}".to_vec()),
     }
 }
 
-/// A response that must not be cached: the state may change at any moment.
+/// Builds a response with caching disabled, because the cluster state can change at any moment.
 pub(super) fn response(
     status: StatusCode,
     content_type: &'static str,

@@ -1,8 +1,8 @@
 //! The cluster's history as events in PostgreSQL, and the tables that are derived from them.
 //!
-//! The primary's node appends every entry of the history (each a [`HistoryEntry`]) to a
-//! database of its own, in which no publication, dump or search path of a user finds it. Everything
-//! here is pure; `src/host/postgres` and the simulator do the writing.
+//! The node on the primary appends every [`HistoryEntry`] to a dedicated database, which keeps the
+//! log out of users' publications, dumps and search paths. This module performs no I/O; the events
+//! are written by `src/host/postgres` or by the simulator.
 
 mod projection;
 
@@ -15,19 +15,20 @@ use uuid::Uuid;
 
 pub use projection::{ClusterHistory, OUTAGES, PRIMARIES, REQUESTS};
 
-/// The database of the event log.
+/// The name of the database that holds the event log.
 pub const DATABASE: &str = "pg_replica";
 
-/// The scripts that create the tables of [`ClusterHistory`]. A later version only adds to them.
+/// The migrations that create the [`ClusterHistory`] tables. Later releases may only append to this
+/// list.
 pub const SCRIPTS: [&str; 1] = [include_str!("schema.sql")];
 
-/// The actor of an event that no operator requested.
+/// The actor recorded for events that were not requested by an operator.
 const ACTOR: &str = "pg_replica";
 
-/// The version of the events that this program writes, and the newest that it reads.
+/// The event format version that this build writes, which is also the newest it can read.
 const VERSION: u32 = 1;
 
-/// The part of the history that the control state has, for the event log.
+/// The history entries still held in the control state, ready to be copied to the event log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecentHistory {
     /// Distinguishes this cluster from earlier ones whose events are in the same database.
@@ -37,7 +38,7 @@ pub struct RecentHistory {
 }
 
 impl RecentHistory {
-    /// The history of this control state.
+    /// Copies the history out of the control state.
     #[must_use]
     pub fn of(control: &ControlState) -> Self {
         Self { id: control.id.0, entries: control.history.iter().cloned().collect() }
@@ -49,9 +50,10 @@ impl RecentHistory {
         self.entries.last().map_or(0, |last| last.number)
     }
 
-    /// The events that a log lacks whose newest event of this cluster has the number `last`.
+    /// Returns the events to append, given the number of this cluster's newest event in the log.
     ///
-    /// If the control state had to drop entries before they were written, an event says so.
+    /// If the control state discarded entries before they could be written, an `events_missing`
+    /// event marks the gap.
     #[must_use]
     pub fn events_after(&self, last: Option<u64>) -> Vec<NewEvent> {
         let is_new = |entry: &&HistoryEntry| entry.number > last.unwrap_or_default();
@@ -79,7 +81,7 @@ impl RecentHistory {
         })
     }
 
-    /// The event that stands for those between the last one in the log and `next`.
+    /// Builds a placeholder for the events lost between the end of the log and `next`.
     fn missing_events(&self, next: &HistoryEntry) -> NewEvent {
         let message = "events are missing here because the event log was unwritable for too long";
         NewEvent {
@@ -110,13 +112,13 @@ impl RecentHistory {
     }
 }
 
-/// The number of the entry with this event ID.
+/// Extracts the history entry number from an event ID.
 #[must_use]
 pub fn entry_number(event_id: Uuid) -> u64 {
     event_id.as_u64_pair().1
 }
 
-/// PostgreSQL cannot store them.
+/// PostgreSQL cannot store NUL characters in `text` or `jsonb` values.
 fn remove_nul_characters(value: &mut Value) {
     if let Value::String(text) = value {
         text.retain(|letter| letter != '\0');
@@ -215,7 +217,7 @@ mod tests {
         };
         assert_eq!(kinds(Some(2)), ["primary_elected"; 2]);
         assert_eq!(kinds(Some(1)), ["events_missing", "primary_elected", "primary_elected"]);
-        // A new log begins with what is known.
+        // An empty log starts with the available entries, without a gap marker.
         assert_eq!(kinds(None), ["primary_elected"; 2]);
     }
 

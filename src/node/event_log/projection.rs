@@ -1,5 +1,4 @@
-//! Tables that follow from the cluster's events: who was primary, the periods without writes, and
-//! the requests of operators.
+//! Derives the tables of primaries, outages and operator requests from the cluster's events.
 
 use std::time::Duration;
 
@@ -12,17 +11,17 @@ use uuid::Uuid;
 
 use super::VERSION;
 
-/// Who was elected primary, from when to when.
+/// One row per elected primary, with the start and end of its epoch.
 pub const PRIMARIES: Table = Table { name: "replica.primaries", key: "id" };
-/// When no client could commit, and why.
+/// One row per period in which no client could commit, with the cause.
 pub const OUTAGES: Table = Table { name: "replica.outages", key: "id" };
-/// What operators requested, and how it ended.
+/// One row per operator request, with its outcome.
 pub const REQUESTS: Table = Table { name: "replica.requests", key: "id" };
-/// The newest primary and outage of each history. A recovery can lose the event that ends such a
-/// row, so the next primary or outage ends it.
+/// Points to each cluster's newest primary and outage rows. Forcing a quorum can lose the event
+/// that would have closed such a row, in which case the next election or outage closes it.
 const NEWEST: Table = Table { name: "replica.newest", key: "id" };
 
-/// The projection.
+/// The projection that maintains [`PRIMARIES`], [`OUTAGES`] and [`REQUESTS`].
 #[derive(Debug)]
 pub struct ClusterHistory;
 
@@ -151,7 +150,8 @@ impl Projection for ClusterHistory {
     }
 }
 
-/// `id` is any ID of the history.
+/// Looks up a cluster's [`NEWEST`] row. Any of its IDs will do, since they share the same upper
+/// half.
 fn newest(rows: &mut Rows, id: Uuid) -> Result<NewestRow, Stop> {
     let id = Uuid::from_u64_pair(id.as_u64_pair().0, 0);
     Ok(rows.get(&NEWEST, id)?.unwrap_or(NewestRow { id, ..NewestRow::default() }))
@@ -179,14 +179,15 @@ fn mark_unplanned(rows: &mut Rows, id: Uuid, reason: String) -> Result<(), Stop>
     rows.put(&OUTAGES, OutageRow { planned: false, reason, ..outage })
 }
 
-/// The times may come from the clocks of two hosts, so the new beginning stays within the outage.
+/// Moves the start of an outage forward. The new start is clamped to the outage, because the
+/// timestamps may come from different hosts' clocks.
 fn shorten_outage(rows: &mut Rows, id: Uuid, began_at: OffsetDateTime) -> Result<(), Stop> {
     let Some(mut outage) = rows.get::<OutageRow>(&OUTAGES, id)? else { return Ok(()) };
     outage.began_at = began_at.min(outage.ended_at.unwrap_or(began_at)).max(outage.began_at);
     rows.put(&OUTAGES, outage)
 }
 
-/// Does nothing if the outage has ended already.
+/// Does nothing if the outage has already ended.
 fn end_outage(
     rows: &mut Rows,
     id: Uuid,
@@ -195,13 +196,13 @@ fn end_outage(
 ) -> Result<(), Stop> {
     let outage = rows.get::<OutageRow>(&OUTAGES, id)?;
     let Some(mut outage) = outage.filter(|outage| outage.ended_at.is_none()) else { return Ok(()) };
-    // The two times may come from the clocks of two hosts.
+    // Clock skew between hosts must not produce a negative duration.
     outage.ended_at = Some(at.max(outage.began_at));
     outage.next_primary = next_primary.map(str::to_owned);
     rows.put(&OUTAGES, outage)
 }
 
-/// An epoch. The log can also have those of an earlier cluster.
+/// An epoch qualified by its cluster, because the log can also contain an earlier cluster's epochs.
 #[derive(Clone, Copy)]
 struct EpochOfHistory {
     history: u64,
@@ -231,7 +232,7 @@ impl PrimaryRow {
 }
 
 impl OutageRow {
-    /// The outage that began `down_ms` before this event. It has the ID of the event.
+    /// Creates an outage that started `down_ms` before this event and shares the event's ID.
     fn begun(
         event: &StoredEvent,
         member: String,
@@ -251,8 +252,8 @@ impl OutageRow {
     }
 }
 
-/// The epoch and the content of a cluster's event; `None` for an event of another kind, also one
-/// that only a later version knows.
+/// Decodes a cluster event and its epoch. Returns `None` for any other event type, including types
+/// added by later releases.
 fn read(event: &StoredEvent) -> Result<Option<(u64, ClusterEvent)>, Error> {
     let mut fields: serde_json::Value = event.data(VERSION)?;
     fields["type"] = event.kind.clone().into();

@@ -1,8 +1,8 @@
-//! The names by which people know the members.
+//! Human-readable member names.
 //!
-//! The protocol knows a member by its number, and writes it as `n2`. A member that loses its disk
-//! gets a new number (I8), and keeps its name. Names are put in at the edges of a node: in its log,
-//! and in what its HTTP interface reads and writes.
+//! The protocol identifies members by number, written as `n2`. A member that loses its disk gets a
+//! new number (I8) but keeps its name. Names are therefore used only at the node's boundaries, in
+//! the log and in HTTP requests and responses.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use crate::ids::NodeId;
 
 use super::state::{ControlState, Member};
 
-/// Long enough for a label of DNS, and for what a replacement appends to it.
+/// Long enough for a DNS label plus the suffix that is added while a member is being replaced.
 const NAME_MAX: usize = 80;
 
 /// Why a member cannot be given a name.
@@ -41,8 +41,8 @@ pub struct UnknownMemberName {
     members: Vec<String>,
 }
 
-/// Whether a member can have this name. A name must not look like a number, so that every word
-/// means one member.
+/// Validates a member name. A name must not look like a member ID, because commands accept both and
+/// the reference would be ambiguous.
 pub fn check_name(name: &str) -> Result<(), MemberNameError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let is_word = name.starts_with(|first: char| first.is_ascii_alphanumeric());
@@ -55,8 +55,8 @@ pub fn check_name(name: &str) -> Result<(), MemberNameError> {
     Ok(())
 }
 
-/// The name of a member that was given none: its host name, without the domain unless that name is
-/// taken. `None` for an IP address.
+/// Derives a default name from the member's address. The short host name is preferred, and the
+/// fully qualified name is used if the short one is taken. Returns `None` for an IP address.
 pub fn default_name(address: &Address, is_taken: impl Fn(&str) -> bool) -> Option<String> {
     if address.is_loopback() {
         return None;
@@ -67,7 +67,7 @@ pub fn default_name(address: &Address, is_taken: impl Fn(&str) -> bool) -> Optio
     [short, host].into_iter().find(is_free).map(str::to_owned)
 }
 
-/// Refuses a name that is invalid, or that two members have.
+/// Rejects invalid and duplicate names.
 pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), MemberNameError> {
     let mut owners = BTreeMap::new();
     for (node, name) in members.iter().filter_map(|(node, it)| Some((node, it.name.as_ref()?))) {
@@ -80,7 +80,8 @@ pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), Memb
 }
 
 impl ControlState {
-    /// The member that has this name. A number, such as `n2` or `2`, need not be a member's.
+    /// Resolves a name to a member ID. An ID such as `n2` or `2` is accepted even if no such member
+    /// exists.
     pub fn node_called(&self, name: &str) -> Result<NodeId, UnknownMemberName> {
         let named = self.members.iter().find(|(_, member)| member.name.as_deref() == Some(name));
         if let Some((node, _)) = named {
@@ -93,7 +94,7 @@ impl ControlState {
         })
     }
 
-    /// The names of the members, and of those that were removed.
+    /// The names of all current and former members.
     #[must_use]
     pub fn names(&self) -> MemberNames {
         let present = self.members.iter().filter_map(|(node, it)| Some((*node, it.name.clone()?)));
@@ -101,12 +102,12 @@ impl ControlState {
     }
 }
 
-/// The members that have a name.
+/// Maps member IDs to names. Unnamed members have no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberNames(pub BTreeMap<NodeId, String>);
 
 impl MemberNames {
-    /// What people call this member.
+    /// Returns the member's name, or an ID such as `n2` if it is unnamed.
     #[must_use]
     pub fn of(&self, node: NodeId) -> String {
         self.0.get(&node).cloned().unwrap_or_else(|| node.to_string())

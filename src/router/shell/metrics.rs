@@ -1,4 +1,4 @@
-//! What the router counts, and what it tells about that: metrics, and a line for each new primary.
+//! The router's Prometheus metrics, and the summary that it logs after each change of primary.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,25 +16,27 @@ use crate::session::{HAS_COMMITTED, MAY_HAVE_COMMITTED};
 
 use super::Shared;
 
-/// The line about a new primary waits so long, because sessions have to move first.
+/// How long to wait before logging a new primary, so that sessions have time to move and be
+/// counted.
 const LOG_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Metrics {
     pub(super) sessions: Gauge,
-    /// Sessions without a server.
+    /// Sessions that currently have no server connection.
     pub(super) detached: Gauge,
-    /// Clients that wait for a primary, or for the login to it.
+    /// Clients waiting for a primary, or for a login to complete.
     pub(super) waiting: Gauge,
-    /// Sessions with an open request.
+    /// Sessions with a request in flight.
     pub(super) busy: Gauge,
     pub(super) copied: Gauge,
     pub(super) moved: AtomicU64,
     pub(super) closed: AtomicU64,
-    /// Pinned sessions by the reason, and the router's own errors by their SQLSTATE.
+    /// Pinned sessions, by reason.
     pub(super) pinned: ByLabel,
+    /// Errors raised by the router itself, by SQLSTATE.
     pub(super) errors: ByLabel,
-    /// Grows whenever the primary sends something.
+    /// Incremented whenever data arrives from the primary.
     pub(super) server_reads: AtomicU64,
     pub(super) standby_turn: AtomicUsize,
 }
@@ -51,7 +53,7 @@ impl ByLabel {
 #[derive(Default)]
 pub(super) struct Gauge(AtomicU64);
 
-/// Counts in a gauge until it is dropped.
+/// Decrements the gauge when dropped.
 pub(super) struct GaugeGuard<'a>(&'a Gauge);
 
 impl Gauge {
@@ -72,7 +74,8 @@ impl Drop for GaugeGuard<'_> {
 }
 
 pub(super) fn pages(shared: Arc<Shared>) -> axum::Router {
-    // Prometheus sees no increase in the first value of a series.
+    // Start these series at zero, because Prometheus does not count a series' first sample as an
+    // increase.
     for code in ["40001", HAS_COMMITTED, MAY_HAVE_COMMITTED, "53300", "57P01", "57P02", "57P03"] {
         shared.counts.errors.add(code, 0);
     }
@@ -120,7 +123,8 @@ pub(super) async fn log_changes(shared: Arc<Shared>) {
         let is_new = |route: &Route| route.is_open && !route.continues(&logged);
         let new = timeout(LOG_DELAY, routes.wait_for(is_new)).await;
         let Some(route) = new.ok().and_then(Result::ok).map(|route| route.clone()) else {
-            // Idle sessions move long after a failover. They do not belong to the next one.
+            // Idle sessions can move long after a failover, and must not be attributed to the next
+            // failover.
             if routes.borrow().is_open && counts.waiting.get() == 0 {
                 moved_before = counts.moved.load(Relaxed);
             }

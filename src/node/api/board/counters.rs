@@ -1,6 +1,6 @@
-//! The counters behind `/metrics`: what an operator may want to see as a graph.
+//! The counters exported by `/metrics`.
 //!
-//! They start at zero with the process and only grow. The status board updates them.
+//! The status board updates the counters. They are not persisted, so a restart resets them to zero.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,40 +10,40 @@ use pg_replica_protocol::ha::{Action, Event, Operation, Role};
 use pg_replica_protocol::ids::{ActionId, Moment};
 use pg_replica_protocol::postgres::{Outcome, StopMode};
 
-/// What happened since the node started, as seen by this member.
+/// Totals since the node started, as seen by this member.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
-    /// Steps of the main loop.
+    /// Main loop iterations.
     pub steps: u64,
     /// Role changes, by the new role.
     pub role_changes: BTreeMap<Role, u64>,
     /// Operations on PostgreSQL, by name and outcome.
     pub operations: BTreeMap<(&'static str, &'static str), u64>,
-    /// How often this node killed its PostgreSQL because it was not allowed to write any longer.
+    /// Number of times this node fenced its PostgreSQL server by killing it.
     pub fences: u64,
-    /// Elections of a primary.
+    /// Primary elections, not counting Raft leader elections.
     pub elections: u64,
     /// Epochs that ended, by reason.
     pub epochs_ended: BTreeMap<&'static str, u64>,
     /// Promotions that were recorded in the control state.
     pub promotions: u64,
-    /// Outages: periods without writes that are over.
+    /// Write outages, not counting one that is still in progress.
     pub outages: u64,
-    /// The duration of all outages together, in milliseconds.
+    /// Total duration of all finished outages, in milliseconds.
     pub outage_ms: u64,
     /// The duration of the last outage, in milliseconds.
     pub last_outage_ms: u64,
-    /// Leases that the guard took over.
+    /// Lease renewals acknowledged by the guard.
     pub renewals: u64,
-    /// Leases that the guard did not take over.
+    /// Lease renewals that the guard failed to acknowledge.
     pub renewals_failed: u64,
-    /// Heartbeats without an answer.
+    /// Heartbeats that received no response.
     pub unanswered: u64,
     /// Requests that were sent through this member, by outcome.
     pub requests: BTreeMap<&'static str, u64>,
     /// The index of the last Raft log entry that this member applied.
     pub applied_index: u64,
-    /// How often this member installed a snapshot of the control state.
+    /// Number of control state snapshots installed on this member.
     pub snapshots: u64,
     operation: Option<(ActionId, &'static str)>,
     outage_since: Option<Moment>,

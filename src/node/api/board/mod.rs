@@ -1,8 +1,8 @@
-//! The status board: the latest state of the node, for everybody who wants to read it.
+//! The status board, which publishes the node's latest state to other tasks.
 //!
-//! It watches the node's main loop without delaying it: a step only copies a few values under a
-//! short lock. It also writes the log line of every role change, feeds the counters, and announces
-//! role changes to the hooks. It judges nothing: the health checks and probes do that.
+//! The board observes the main loop without slowing it down, since each step only copies a few
+//! values under a briefly held lock. It also updates the counters, logs role changes and broadcasts
+//! them to the hooks. Interpreting the state is left to the health checks and probes.
 
 mod counters;
 mod role_change;
@@ -28,73 +28,75 @@ pub use counters::Counters;
 pub use role_change::RoleChange;
 use role_change::reason;
 
-/// How many role changes are kept for a slow listener. A failover changes a role a few times. A
-/// listener that is further behind loses the oldest changes and is told how many.
+/// Number of role changes buffered for a slow listener; a failover produces only a few. A listener
+/// that falls further behind misses the oldest changes and is told how many it missed.
 const ROLE_CHANGES_MAX: usize = 64;
 
-/// The log line for Raft entries whose effect arrived as a snapshot.
+/// Logged in place of the individual Raft entries when a member catches up from a snapshot.
 pub const BY_SNAPSHOT: &str = "installed a snapshot of the control state";
 
 /// The state of the node after the last step of its main loop.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// This member.
+    /// The local member's ID.
     pub node: NodeId,
     /// The name of the cluster in this node's configuration.
     pub cluster: String,
-    /// When the main loop took its last step; before the first one, when the board was created.
+    /// When the main loop last ran a step. Initially, this is when the board was created.
     pub stepped_at: Moment,
-    /// The role.
+    /// The role that the protocol currently assigns to this member.
     pub role: Role,
     /// When the role last changed.
     pub role_since: Moment,
-    /// The control state as this member has applied it.
+    /// The locally applied control state, which may lag behind the Raft leader's.
     pub control: Arc<ControlState>,
-    /// The lease, once the guard knows when it ends.
+    /// The current lease, which appears here only after the guard has been armed with its expiry
+    /// time.
     pub lease: Option<Lease>,
-    /// Raft as this member sees it.
+    /// This member's view of the Raft group.
     pub raft: Arc<RaftView>,
     /// The last observation of PostgreSQL, and when it was made.
     pub observed: Option<(Arc<Observation>, Moment)>,
-    /// When the Raft leader last answered a heartbeat of this member.
+    /// When the Raft leader last responded to one of this member's heartbeats.
     pub leader_answered_at: Option<Moment>,
-    /// Why this member cannot do what the control state requires.
+    /// Problems that prevent this member from doing what the control state requires.
     pub findings: Vec<Finding>,
     /// See [`Core::has_sign_of_primary`].
     pub has_sign_of_primary: bool,
     /// Whether the node is stopping its PostgreSQL.
     pub stopping: bool,
-    /// The last report that this member sent about itself, and when.
+    /// This member's latest report and the time it was sent.
     pub own_report: Option<(Arc<Report>, Moment)>,
     /// The last reports of all members, and when they were sent. `None` unless this member is the
     /// Raft leader.
     pub reports: Option<Arc<BTreeMap<NodeId, (Report, Moment)>>>,
-    /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+    /// Why the Raft leader cannot elect a primary, or why the primary is not committing.
     pub write_blocker: Option<String>,
-    /// What the tasks beside the main loop have found.
+    /// Information collected by background tasks outside the main loop.
     pub host: Arc<HostFacts>,
-    /// How many backups operators have requested from this node, and how many of them full ones.
+    /// Number of backups requested from this node, as a pair of all backups and full backups.
     pub requested_backups: (u64, u64),
-    /// The rules that the health checks follow; only simulations break one.
+    /// The rules applied by the health checks. Only the simulator ever disables a rule.
     pub rules: Rules,
 }
 
-/// What a node knows of its host, and the protocol does not need.
+/// Information about the host that is reported to operators but not needed by the protocol.
 #[derive(Clone, Debug, Default)]
 pub struct HostFacts {
     /// When this member's certificate expires; `None` if that is not known.
     pub certificate_expiry: Option<UnixTime>,
-    /// Why the certificate needs renewal, if it does.
+    /// A warning, set when the certificate is due for renewal.
     pub certificate_expiring: Option<String>,
-    /// Why the certificate files cannot be used, if they cannot.
+    /// An error message, set when the certificate files are unusable.
     pub certificate_invalid: Option<String>,
-    /// Why the node runs with an earlier version of its configuration file, if it does.
+    /// An explanation, set when the node is running with an older version of its configuration
+    /// file.
     pub config_notice: Option<String>,
-    /// Says so if the node's binary has been replaced on disk since it started.
+    /// A notice, set when the binary has been replaced on disk since the node started.
     pub binary_replaced: Option<String>,
-    /// Which members the first start of the cluster is waiting for.
+    /// Describes the members that cluster bootstrap is still waiting for.
     pub bootstrap_wait: Option<String>,
-    /// See [`Report::disks`]. They may all be the same disk.
+    /// See [`Report::disks`]. Several entries may refer to the same physical disk.
     pub disks: BTreeMap<String, DiskSpace>,
 }
 
@@ -116,7 +118,7 @@ struct BoardState {
     counters: Counters,
 }
 
-/// The board. A node has one, and all readers share it.
+/// Holds the latest [`Snapshot`] and [`Counters`]. Each node has one board, shared by all readers.
 #[derive(Debug)]
 pub struct StatusBoard {
     state: Mutex<BoardState>,
@@ -130,7 +132,7 @@ pub struct StatusBoard {
 }
 
 impl StatusBoard {
-    /// The board of a node whose main loop has not started yet.
+    /// Creates the board for a node whose main loop has not started yet.
     #[must_use]
     pub fn new(node: NodeId, cluster: impl Into<String>, now: Moment) -> Self {
         let snapshot = Snapshot {
@@ -169,14 +171,14 @@ impl StatusBoard {
         }
     }
 
-    /// The same board. The reports of this member say that its HTTP interface has this address.
+    /// Sets the HTTP API address that this member advertises in its reports.
     #[must_use]
     pub fn with_api_address(mut self, address: String) -> Self {
         self.api_address = Some(address);
         self
     }
 
-    /// The same board. The reports of this member say that its node was started at this time.
+    /// Sets the process start time that this member includes in its reports.
     #[must_use]
     pub fn with_start(self, started_at: UnixTime) -> Self {
         Self { started_at, ..self }
@@ -187,17 +189,17 @@ impl StatusBoard {
         self.store_accepted.wait().await;
     }
 
-    /// From now on this member reports that its node is about to shut down.
+    /// Makes all subsequent reports announce that this node is about to shut down.
     pub fn announce_leaving(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
     }
 
-    /// Changes what the pages say about this host.
+    /// Updates the host information shown on the status pages.
     pub fn note(&self, change: impl FnOnce(&mut HostFacts)) {
         change(Arc::make_mut(&mut Arc::make_mut(&mut self.state.lock().snapshot).host));
     }
 
-    /// The same board with other rules for its health checks.
+    /// Overrides the health check rules, so that the simulator can test mutants.
     #[cfg(feature = "sim")]
     #[must_use]
     pub fn with_rules(self, rules: Rules) -> Self {
@@ -205,26 +207,26 @@ impl StatusBoard {
         self
     }
 
-    /// The state after the last step.
+    /// Returns the state as of the main loop's last step.
     #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.state.lock().snapshot.clone()
     }
 
-    /// The counters since the node started.
+    /// Returns a copy of the current counters.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.state.lock().counters.clone()
     }
 
-    /// Role changes from now on, in order.
+    /// Subscribes to future role changes, which are delivered in order.
     #[must_use]
     pub fn role_changes(&self) -> broadcast::Receiver<RoleChange> {
         self.changes.subscribe()
     }
 
-    /// Announces that the node has shut down together with its PostgreSQL. A hook that was told
-    /// that this node is the primary learns that it no longer is.
+    /// Announces that the node and its PostgreSQL server have shut down. Without this final role
+    /// change, a hook would continue to treat a stopped primary as the primary.
     pub fn announce_shutdown(&self) {
         let last = self.snapshot();
         if last.role != Role::Idle {
@@ -234,12 +236,13 @@ impl StatusBoard {
         }
     }
 
-    /// Counts a request that was sent through this member, by its outcome.
+    /// Records the outcome of a request submitted through this member.
     pub fn count_request(&self, outcome: &'static str) {
         self.state.lock().counters.request_ended(outcome);
     }
 
-    /// Most failovers are over before a health check is logged, so they get a warning of their own.
+    /// Logs a dedicated warning, because most failovers finish before the health monitor logs
+    /// anything.
     fn warn_of_failover(&self, command: &Command) {
         let (Command::EndEpoch { epoch, why, .. } | Command::StepDown { epoch, why, .. }) = command
         else {
@@ -256,7 +259,7 @@ impl StatusBoard {
         }
     }
 
-    /// Writes the log lines of a step. The core logs a role change without its reason, so the
+    /// Logs the actions of one step. The core announces role changes without a reason, so the
     /// reason is added here.
     fn log(&self, node: NodeId, actions: &[Action], change: Option<&RoleChange>) {
         for action in actions {
@@ -328,7 +331,7 @@ impl Observer for StatusBoard {
     }
 
     fn store_accepted(&self) {
-        // An error means that this is a repeated call.
+        // Fails only if the flag is already set, which is harmless.
         let _ = self.store_accepted.set(());
     }
 

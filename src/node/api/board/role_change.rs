@@ -1,18 +1,18 @@
-//! Changes of a node's role, and their reasons.
+//! Role changes and the explanations that accompany them.
 
 use pg_replica_protocol::ha::{Core, Role};
 use pg_replica_protocol::ids::Epoch;
 
-/// A change of a node's role, as the log and the hooks get it.
+/// A role change, as written to the log and passed to the hooks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoleChange {
     /// The name of the member whose role changed.
     pub name: String,
     /// The cluster's name.
     pub cluster: String,
-    /// The role before.
+    /// The previous role.
     pub from: Role,
-    /// The role now.
+    /// The new role.
     pub to: Role,
     /// The epoch in which the role changed.
     pub epoch: Epoch,
@@ -20,7 +20,7 @@ pub struct RoleChange {
     pub reason: String,
 }
 
-/// Why the role changed and what the node does next. `from` is the role before the change.
+/// Explains why the role changed and what the node will do next. `from` is the previous role.
 pub(super) fn reason(from: Role, core: &Core) -> String {
     let me = core.me();
     let elected = &core.control().elected;

@@ -1,5 +1,8 @@
-//! The handlers of the requests that change the cluster. Each checks what only the node can know,
-//! and turns its request into a request.
+//! Handlers for the endpoints that change the cluster.
+//!
+//! A handler first runs the checks that need more than the control state, such as member reports or
+//! the local PostgreSQL installation. Most handlers then submit a [`ClusterRequest`] to the Raft
+//! leader.
 
 mod received;
 mod schedule;
@@ -30,12 +33,12 @@ pub(super) use received::Received;
 use received::take;
 pub use schedule::begin_scheduled_switchovers;
 
-/// The body of a request whose path says everything.
+/// The body of a request that takes no parameters other than its path.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NoFields {}
 
-/// `GET /requests`: the last requests and how they ended, oldest first.
+/// `GET /requests`: recent requests and their outcomes, oldest first.
 pub(super) fn page(control: &ControlState, audience: Audience) -> Value {
     let names = control.names();
     let requests = control.requests.iter().map(|known| {
@@ -67,7 +70,8 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
     let api = &received.api;
     let control = received.api.control();
     if received.id.is_some_and(|id| control.outcome_of(id).is_some()) {
-        // The checks were made the first time, and the answer is known.
+        // This is a retry of a recorded request. Skip the checks, which could now fail precisely
+        // because the first attempt succeeded.
         return received.execute(request).await;
     }
     let reports = api.reports().await;
@@ -97,16 +101,16 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
     Ok(response)
 }
 
-/// `DELETE /switchover`: cancels the scheduled one.
+/// `DELETE /switchover`: cancels the scheduled switchover.
 pub(super) async fn cancel_switchover(received: Received) -> ApiResult {
     let NoFields {} = received.decode()?;
-    // I10: the Raft leader decides. This member's control state may be outdated, or may already
-    // show the effect of a request that the client now repeats.
+    // I10: let the Raft leader decide whether there is anything to cancel. The local control state
+    // may be stale, or may already reflect the first attempt of a retried request.
     received.execute(ClusterRequest::CancelSwitchover { scheduled: None }).await
 }
 
-/// A base backup ends with a restart or a promotion of the server that it is taken from, and a new
-/// one begins at zero.
+/// Refuses a switchover that would interrupt a base backup. Restarting or promoting the source
+/// server aborts the backup, which then has to start from scratch.
 async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError> {
     let reports = api.reports().await;
     let primary = api.control().elected.primary;
@@ -124,8 +128,9 @@ async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiErro
     Err(ApiError::new(ErrorCode::Refused, why))
 }
 
-/// A standby gets its copy of a new replication slot after some seconds. If it became primary
-/// before that, the slot would be gone, and its subscriber would have to copy all data again.
+/// Refuses a switchover that would lose a replication slot. It takes several seconds for a new slot
+/// to be copied to a standby. Promoting the standby before then loses the slot, and forces the
+/// subscriber to resynchronize all its data.
 async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError> {
     let reports = api.reports().await;
     let control = api.control();
@@ -139,7 +144,7 @@ async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError>
     Err(ApiError::new(ErrorCode::Refused, why))
 }
 
-/// A standby and a slot that it lacks, if every standby that the switchover could choose lacks one.
+/// If every switchover candidate is missing a slot, returns one candidate and its missing slot.
 fn slot_lost_by_switchover<'a>(
     control: &'a ControlState,
     reports: impl Iterator<Item = &'a Report> + Clone,
@@ -151,7 +156,7 @@ fn slot_lost_by_switchover<'a>(
     })
 }
 
-/// Why clients could not use the next primary, whichever standby the switchover chooses.
+/// If none of the switchover candidates could serve clients as the primary, returns the reason.
 fn unfit_successor<'a>(
     control: &ControlState,
     reports: impl Iterator<Item = &'a Report>,
@@ -162,7 +167,7 @@ fn unfit_successor<'a>(
     })
 }
 
-/// The first standby's blocker, if every standby that the switchover could choose has one.
+/// Returns the first switchover candidate's blocker, or `None` if any candidate has no blocker.
 fn blocker_if_all_blocked<'a, T>(
     control: &ControlState,
     reports: impl Iterator<Item = &'a Report>,
@@ -175,7 +180,7 @@ fn blocker_if_all_blocked<'a, T>(
     successors.map(blocker).collect::<Option<Vec<_>>>()?.into_iter().next()
 }
 
-/// `POST /failover`. With `leader` it is a switchover, as in Patroni.
+/// `POST /failover`. As in Patroni, a request that specifies `leader` is treated as a switchover.
 pub(super) async fn failover(received: Received) -> ApiResult {
     if received.fields.get("leader").is_some_and(|leader| !leader.is_null()) {
         return switchover(received).await;
@@ -220,12 +225,12 @@ pub(super) async fn finalize_release(received: Received) -> ApiResult {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RequestedMember {
-    /// `None`: the member that gets the request.
+    /// Defaults to the member that receives the request.
     member: Option<String>,
 }
 
-/// `POST /restart`, `/reload` and the like. They do not go through Raft, so an ID
-/// has no effect. Patroni's `force` is ignored, too.
+/// `POST /restart`, `/reload` and similar endpoints. These requests bypass Raft, so they are not
+/// deduplicated by ID. Patroni's `force` field is accepted but ignored.
 pub(super) async fn member_request(request: MemberRequest, mut received: Received) -> ApiResult {
     take::<bool>(&mut received.fields, "force")?;
     let conditions = (request == MemberRequest::Restart).then(|| restart_conditions(&mut received));
@@ -244,7 +249,8 @@ pub(super) async fn member_request(request: MemberRequest, mut received: Receive
     member_response(api, outcome, received.audience)
 }
 
-/// The member's own control state may still name a primary whose host is long gone.
+/// Refuses a reinit unless the reports show a working primary. The target member cannot check this
+/// itself, because its control state may still list a primary whose host failed long ago.
 async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError> {
     let reports = api.reports().await;
     let snapshot = api.board.snapshot();
@@ -252,7 +258,7 @@ async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError
     if view.has_sound_primary() {
         return Ok(());
     }
-    // With a stale view, another member may know better.
+    // If our view is stale, return a code that makes the client try another member.
     let code = if view.why_stale.is_some() { ErrorCode::NoRaftLeader } else { ErrorCode::Refused };
     let why = format!(
         "refusing to replace the data on {node}, because no primary is known to be working and \
@@ -261,8 +267,9 @@ async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError
     Err(ApiError::new(code, why))
 }
 
-/// Patroni's conditions for a restart: `role`, and `restart_pending`. Its `timeout` has no effect:
-/// a primary that does not come back is replaced after `timing.restart_ms`.
+/// Extracts Patroni's restart conditions, `role` and `restart_pending`. Patroni's `timeout` is
+/// ignored, because `timing.restart_ms` determines when a primary that fails to restart is
+/// replaced.
 fn restart_conditions(received: &mut Received) -> Result<(Option<String>, bool), ApiError> {
     let fields = &mut received.fields;
     fields.remove("timeout");
@@ -294,14 +301,14 @@ async fn check_restart(
     Ok(())
 }
 
-/// `POST /force-quorum`. It does not go through Raft, and may be repeated without an ID.
+/// `POST /force-quorum`. The request bypasses Raft and is safe to retry without an ID.
 pub(super) async fn force_quorum(received: Received) -> ApiResult {
     let ForceQuorum { lost, dry_run: is_preview } = received.decode()?;
     if lost.is_empty() {
         let why = "\"lost\" must be a list of members, such as [\"db1\", \"db2\"]";
         return Err(ApiError::bad_request(why));
     }
-    // If the request is repeated, the names belong to removed members by now.
+    // On a retry, the lost members have already been removed, so also look up former names.
     let control = received.api.control();
     let node = |name: &String| {
         received.node(name).or_else(|error| {
@@ -327,8 +334,8 @@ fn member_response(api: &ApiState, outcome: RequestOutcome, audience: Audience) 
     }
 }
 
-/// Adds a request to the history. Without a Raft leader, only the node's log records it: an
-/// operator must be able to repair a cluster in that state.
+/// Records a member request in the history. If there is no Raft leader, the request is only logged,
+/// because operators must still be able to repair a cluster that has lost its quorum.
 async fn record_member_request(
     api: &ApiState,
     by: Author,
@@ -358,8 +365,10 @@ pub(super) async fn configure(mut received: Received) -> ApiResult {
     let api = &received.api;
     let control = received.api.control();
     let mut current = control.settings.clone();
-    // I10: a patch of `timing` is completed from the settings, which have changed if the client
-    // repeats it. The repetition must become the same request, or it would be refused.
+    // I10: a retry must produce the same request as the first attempt, or it is refused. A `timing`
+    // patch is merged with the current settings, which the first attempt may have changed. For
+    // example, if the first attempt expected version 4, a naive retry would expect version 5. We
+    // therefore reuse the version and timing of the recorded request.
     let first = control.requests.iter().find(|known| Some(known.id) == received.id);
     if let Some(ClusterRequest::Configure(first)) = first.map(|known| &known.request) {
         current.version = first.expected_version.unwrap_or(current.version);
@@ -367,7 +376,7 @@ pub(super) async fn configure(mut received: Received) -> ApiResult {
     }
     let request = settings::request(&received.fields, &current).map_err(ApiError::bad_request)?;
     if let ClusterRequest::Configure(change) = &request {
-        // The check starts PostgreSQL with these values.
+        // Authorize first, because validation runs PostgreSQL with the caller's values.
         authorization::require(api, request.needs(), &received.by)?;
         if let Ok(next) = current.after(change) {
             check_protection(&control, &next, is_confirmed)?;
@@ -377,14 +386,14 @@ pub(super) async fn configure(mut received: Received) -> ApiResult {
     received.execute(request).await
 }
 
-/// Has this host's PostgreSQL and pgBackRest try the new values.
+/// Validates the new values against this host's PostgreSQL and pgBackRest.
 async fn check_on_host(received: &Received, change: &SettingsChange) -> Result<(), ApiError> {
     let checked = received.api.backend.check_settings(change.clone()).await;
     checked.map_err(|why| ApiError::bad_request(why.text(received.audience)))
 }
 
-/// An outdated or incomplete file must not silently disable backups or their encryption, or mix the
-/// WAL of two major versions.
+/// Prevents an outdated or incomplete settings file from silently disabling backups or backup
+/// encryption, or from mixing WAL from two major versions in one archive.
 fn check_protection(
     control: &ControlState,
     next: &Settings,
@@ -408,7 +417,7 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     let is_dry_run: bool = take(&mut received.fields, "dry_run")?.unwrap_or_default();
     let is_confirmed: bool = take(&mut received.fields, "confirm")?.unwrap_or_default();
     if !received.fields.contains_key("mode") {
-        // A forgotten line must not change the mode: that could stop writes.
+        // Do not fall back to the default, because an accidental mode change could block writes.
         return Err(ApiError::bad_request(
             "mode is missing from the settings; set it to \"quorum-sync\" or \"async\"",
         ));
@@ -417,12 +426,12 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     let api = received.api.clone();
     let reports = api.reports().await;
     if let Some(why) = reports.why_outdated(&api.board.snapshot(), api.backend.now()) {
-        // This member's settings may be outdated.
+        // The differences would be computed against settings that may be stale.
         return Err(ApiError::new(ErrorCode::NoRaftLeader, why));
     }
     let current = &api.control().configured_settings();
     if !current.hba.is_empty() && !received.fields.contains_key("hba") {
-        // A forgotten line must not lock out all applications.
+        // Accidentally omitting `hba` must not lock out every application.
         return Err(ApiError::bad_request(
             "hba is missing from the settings, but the cluster has client authentication rules; \
              copy them from `pg_replica config show`, or specify `hba = []` to remove them",
@@ -451,7 +460,7 @@ pub(super) async fn add_member(received: Received) -> ApiResult {
     if node == NodeId::default() {
         return Err(ApiError::bad_request("member numbers start at 1"));
     }
-    // I10: if the request is repeated, the member has that name by now.
+    // I10: on a retry, the new member already has this name, which is not a conflict.
     let is_taken = |name: &str| received.node(name).is_ok_and(|it| it != node);
     new.name = new.name.or_else(|| default_name(&new.address.parse().ok()?, is_taken));
     let why = match received.api.backend.store_id_at(node, new.address.clone()).await {
@@ -466,14 +475,14 @@ pub(super) async fn add_member(received: Received) -> ApiResult {
     Err(ApiError::new(ErrorCode::MemberUnreachable, format!("could not add {node}: {why}")))
 }
 
-/// `DELETE /members/<node>`: the member's number cannot be used again.
+/// `DELETE /members/<member>`. The member's number can never be reused.
 pub(super) async fn remove_member(Path(name): Path<String>, received: Received) -> ApiResult {
     let node = received.node(&name)?;
     let NoFields {} = received.decode()?;
     received.execute(ClusterRequest::RemoveMember { node }).await
 }
 
-/// `PATCH /members/<node>`: changes the member's name, tags and addresses.
+/// `PATCH /members/<member>`: changes the member's name, tags or addresses.
 pub(super) async fn change_member(Path(name): Path<String>, mut received: Received) -> ApiResult {
     let force: bool = take(&mut received.fields, "force")?.unwrap_or_default();
     let node = received.node(&name)?;
@@ -498,7 +507,8 @@ pub(super) async fn change_member(Path(name): Path<String>, mut received: Receiv
     received.execute(ClusterRequest::ChangeMember { node, change }).await
 }
 
-/// From now on the others look for the member there, so its node has to answer.
+/// Verifies that the member responds at its new address, because the other members will stop using
+/// the old one.
 async fn check_address(
     api: &ApiState,
     node: NodeId,

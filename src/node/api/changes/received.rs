@@ -1,5 +1,5 @@
-//! A request that changes something: from its body to a struct of `requests`, and from the end of
-//! its request to the response.
+//! Common handling of change requests: decoding the body, submitting the request to the cluster,
+//! and converting the outcome to an HTTP response.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, Request};
@@ -14,24 +14,25 @@ use crate::api::cluster_client::{RequestEnd, WaitUntil};
 use crate::api::response::{ApiError, ApiResult, ErrorCode, json_response};
 use crate::api::{Shared, authorization};
 
-/// The largest accepted body: enough for settings with a few hundred parameters.
+/// Maximum body size, which leaves room for settings with several hundred parameters.
 const BODY_MAX: usize = 64 << 10;
-/// Request IDs are below this number, which every JSON parser reads without rounding.
+/// Exclusive upper bound for request IDs. Some JSON parsers round larger integers.
 const REQUEST_ID_END: u64 = 1 << 53;
-/// The fields that name a member. They may also be a number, or empty for no member.
+/// Fields that identify a member by name or number. An empty string is the same as omitting the
+/// field.
 const MEMBER_FIELDS: [&str; 4] = ["member", "leader", "candidate", "to"];
-/// The fields with which Patroni schedules a request.
+/// Fields that Patroni clients use to schedule a request.
 const SCHEDULE_FIELDS: [&str; 2] = ["schedule", "scheduled_at"];
 
-/// What a handler gets.
+/// An incoming change request whose common fields have already been parsed.
 pub(in crate::api) struct Received {
     pub(super) api: Shared,
     pub(super) by: Author,
     pub(super) audience: Audience,
-    /// The client's ID, which lets it repeat the request safely. `None`: the node creates one.
+    /// The request ID chosen by the client to make retries safe. If `None`, the node generates one.
     pub(super) id: Option<CommandId>,
     until: WaitUntil,
-    /// The body, without the fields that every request may have.
+    /// The remaining, endpoint-specific fields of the body.
     pub(super) fields: Map<String, Value>,
 }
 
@@ -42,7 +43,8 @@ impl FromRequest<Shared> for Received {
         let mut by = request.extensions().get().cloned().unwrap_or(Author::from(Credential::None));
         let audience = request.extensions().get().copied().unwrap_or(Audience::Public);
         let mut fields = json_object(request.into_body()).await?;
-        // The SQL functions name the role that calls them. For all others the field is unknown.
+        // The SQL functions pass the calling database role in `by`. For any other client, the field
+        // is left in the body and rejected as unknown, so the author cannot be forged.
         if let Credential::DatabaseRole(role) = &mut by.credential {
             *role = take(&mut fields, "by")?.unwrap_or_default();
         }
@@ -59,7 +61,7 @@ impl FromRequest<Shared> for Received {
 }
 
 impl Received {
-    /// Decodes the body. A field that is `null` counts as left out.
+    /// Decodes the body, treating `null` fields as omitted.
     pub(in crate::api) fn decode<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
         let mut fields = Map::new();
         for (key, value) in self.fields.iter().filter(|(_, value)| !value.is_null()) {
@@ -74,7 +76,8 @@ impl Received {
         }
         serde_path_to_error::deserialize(Value::Object(fields)).map_err(|error| {
             let key = error.path().to_string();
-            // The one request that knows such a field accepts any string in it.
+            // A switchover accepts any string in `scheduled_at`, so an error on a string value
+            // means that this endpoint does not support the field.
             if SCHEDULE_FIELDS.contains(&&*key)
                 && self.fields.get(&key).is_some_and(Value::is_string)
             {
@@ -89,12 +92,11 @@ impl Received {
         })
     }
 
-    /// The member with this name or number.
+    /// Resolves a member name or number.
     pub(super) fn node(&self, name: &str) -> Result<NodeId, ApiError> {
         self.api.control().node_called(name).map_err(ApiError::bad_request)
     }
 
-    /// The same for a field that may be left out.
     pub(super) fn optional_node(&self, name: Option<&str>) -> Result<Option<NodeId>, ApiError> {
         name.map(|name| self.node(name)).transpose()
     }
@@ -118,7 +120,7 @@ impl Received {
                 );
                 answer(StatusCode::ACCEPTED, "in progress", message)
             }
-            // Patroni's status for this case.
+            // Patroni returns 404 in this case.
             RequestEnd::Refused(why @ Refusal::NoSwitchoverScheduled) => {
                 error(ErrorCode::NotFound, why.to_string())
             }
@@ -129,7 +131,7 @@ impl Received {
     }
 }
 
-/// Takes a field out of a body, because it is not a part of the request's struct.
+/// Removes and decodes a field that is not part of the request struct.
 pub(super) fn take<T: DeserializeOwned>(
     fields: &mut Map<String, Value>,
     key: &str,
@@ -137,14 +139,15 @@ pub(super) fn take<T: DeserializeOwned>(
     serde_json::from_value(fields.remove(key).unwrap_or_default()).map_err(|why| invalid(key, why))
 }
 
-/// Names the field. `serde` says what it expects there, but calls numbers by their Rust types.
+/// Builds the error for an invalid field, replacing the Rust integer types in serde's message with
+/// plain descriptions.
 fn invalid(key: &str, why: impl ToString) -> ApiError {
     let why = why.to_string().replace("expected u64", "expected a whole number");
     let why = why.replace("expected u32", "expected a whole number up to 4294967295");
     ApiError::bad_request(format!("{key}: {why}"))
 }
 
-/// Reads a JSON object. An empty body counts as an empty object.
+/// Parses a JSON object, treating an empty body as `{}`.
 async fn json_object(body: Body) -> Result<Map<String, Value>, ApiError> {
     let bytes = to_bytes(body, BODY_MAX).await.map_err(|_| {
         let why = format!("the request body is incomplete or longer than {BODY_MAX} bytes");

@@ -1,5 +1,5 @@
-//! Scheduled switchovers: the node of the Raft leader begins them when they are due, by the clock
-//! of its host.
+//! Scheduled switchovers. The Raft leader starts a switchover when it is due according to the
+//! leader's own wall clock.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,11 +13,12 @@ use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, RequestEnd, WaitUntil};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A switchover that cannot begin within this time is cancelled, so that it surprises nobody hours
-/// later. Either the cluster was down, or it would have ended a base backup or lost a slot.
+/// A switchover that cannot start within this time is cancelled, rather than running unexpectedly
+/// hours later. This can happen if the cluster is down, or if the switchover would interrupt a base
+/// backup or lose a slot.
 const LATE_MAX_MS: u64 = 5 * 60_000;
 
-/// Begins scheduled switchovers, for as long as the node runs.
+/// Background task that starts each scheduled switchover when it is due.
 pub async fn begin_scheduled_switchovers(
     board: &StatusBoard,
     backend: &dyn Backend,

@@ -1,7 +1,7 @@
-//! `/config`: the cluster settings as JSON, and a patch of them as a request.
+//! `/config`: renders the cluster settings as JSON, and converts JSON patches to requests.
 //!
-//! Settings that Patroni has as well appear under Patroni's names, too. Unknown keys are errors: an
-//! operator must not believe in a setting that has no effect.
+//! Settings that have a Patroni equivalent are also available under Patroni's name. Unknown keys
+//! are rejected, so that an operator never relies on a setting that is silently ignored.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ use pg_replica_protocol::control::{
 use pg_replica_protocol::diagnostic::{Audience, HIDDEN};
 use serde_json::{Map, Value, json};
 
-/// The settings as JSON. The value of a parameter may contain a password.
+/// Renders the settings as JSON. Values that could contain a password are hidden unless
+/// `with_values` is set.
 pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
     let Settings { mut parameters, mut hba, mut backup, .. } = settings.clone();
     if !with_values {
@@ -40,7 +41,8 @@ pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
     })
 }
 
-/// The page `/config` with the keys of `pg_replica config set`. Secrets of backups are included.
+/// Flattens a `/config` response into the dotted keys used by `pg_replica config set`. Backup
+/// secrets are not redacted.
 #[must_use]
 pub fn flatten_settings(page: &Value) -> BTreeMap<String, Value> {
     let mut flat = BTreeMap::new();
@@ -61,7 +63,7 @@ pub fn flatten_settings(page: &Value) -> BTreeMap<String, Value> {
     flat
 }
 
-/// The settings of a file. Those that it lacks have their defaults.
+/// Parses the contents of a settings file, using defaults for omitted settings.
 pub fn read_settings(file: &Map<String, Value>) -> anyhow::Result<Settings> {
     let defaults = Settings::default();
     let ClusterRequest::Configure(change) = request(file, &defaults)? else {
@@ -70,7 +72,7 @@ pub fn read_settings(file: &Map<String, Value>) -> anyhow::Result<Settings> {
     Ok(defaults.after(&change)?)
 }
 
-/// The change that makes `current` equal to `wanted`.
+/// Computes the change that turns `current` into `wanted`.
 pub(super) fn change_to(wanted: &Settings, current: &Settings) -> SettingsChange {
     fn changed<T: Clone + PartialEq>(wanted: &T, current: &T) -> Option<T> {
         (wanted != current).then(|| wanted.clone())
@@ -116,7 +118,7 @@ fn changed_entries<T: Clone + PartialEq>(
     keys.map(|key| (key.clone(), wanted.get(key).cloned())).collect()
 }
 
-/// Converts a patch into a request. An error says what is wrong with the patch.
+/// Validates a patch and converts it to a request.
 pub(super) fn request(
     patch: &Map<String, Value>,
     current: &Settings,
@@ -159,8 +161,8 @@ fn read_setting(
         }
         "timing" => {
             change.timing = Some(timing(value, &current.timing)?);
-            // All durations are written together, so somebody else's change must not be
-            // overwritten.
+            // The request replaces all durations at once, so pin the version to avoid overwriting a
+            // concurrent change.
             change.expected_version.get_or_insert(current.version);
         }
         "parameters" => parameters(change, value)?,
@@ -215,7 +217,7 @@ fn bytes_of(key: &str, value: &Value) -> anyhow::Result<u64> {
     parsed.with_context(|| format!("{key} must be a number of bytes, such as 1048576 or \"1MB\""))
 }
 
-/// Reads `10MB`, `64kB` or `1048576`, with the units of PostgreSQL (powers of 1024).
+/// Parses a size such as `10MB`, `64kB` or `1048576`. As in PostgreSQL, units are powers of 1024.
 pub(in crate::api) fn bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
@@ -263,7 +265,8 @@ fn timing(value: &Value, current: &Timing) -> anyhow::Result<Timing> {
 
 fn parameters(change: &mut SettingsChange, value: &Value) -> anyhow::Result<()> {
     for (name, text) in string_values("parameters", value, ["off", "on"])? {
-        // The Raft leader would refuse it, too. But before that, PostgreSQL is asked about it here.
+        // The Raft leader repeats this check, but by then the value would already have been passed
+        // to the local PostgreSQL for validation.
         if let Some(text) = &text {
             check_parameter(&name, text)?;
         }
@@ -272,7 +275,7 @@ fn parameters(change: &mut SettingsChange, value: &Value) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// The values of a group of settings, with these words for `false` and `true`.
+/// Converts a group of settings to strings. `flags` gives the spellings of `false` and `true`.
 fn string_values(
     group: &str,
     value: &Value,

@@ -1,5 +1,5 @@
-//! The page for browsers, at `/`. It is one file that loads nothing else, and it uses the same HTTP
-//! interface as everybody else.
+//! The web page served to browsers at `/`. It is a single self-contained file that uses the same
+//! HTTP API as any other client.
 
 use std::sync::LazyLock;
 
@@ -12,8 +12,8 @@ use crate::api::response::response;
 
 const PAGE: &str = include_str!("page.html");
 
-/// The browser runs only this script and style, and connects only to this node. No other site can
-/// show the page in a frame.
+/// The content security policy allows only the page's inline script and style sheet, restricts
+/// connections to this node, and prevents other sites from framing the page.
 static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |tag: &str| {
         let begin = format!("<{tag}>");
@@ -30,13 +30,14 @@ static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Whether a browser asks, and not a load balancer.
+/// Distinguishes browsers from load balancers, which use `/` as a probe.
 pub(in crate::api) fn accepts_html(headers: &HeaderMap) -> bool {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     accepted.is_some_and(|accepted| accepted.contains("text/html"))
 }
 
-/// The page, with the status code of the health check: some monitoring tools ask like a browser.
+/// Serves the page with the probe's status code, because some monitoring tools send the same
+/// `Accept` header as a browser.
 pub(in crate::api) fn page(status: StatusCode) -> Response {
     let mut response = response(status, "text/html; charset=utf-8", PAGE.as_bytes().to_vec());
     let policy = HeaderValue::from_str(&SECURITY_POLICY).ok();

@@ -1,6 +1,7 @@
-//! Explains a member: what it is waiting for.
+//! Describes what a member is waiting for.
 //!
-//! Waiting is normal. Whatever needs attention is a health check instead.
+//! These waits are part of normal operation. Anything that needs attention is reported as a failing
+//! health check instead.
 
 use pg_replica_protocol::control::{ControlState, Mode};
 use pg_replica_protocol::ha::{Forecaster, Report};
@@ -9,7 +10,7 @@ use pg_replica_protocol::postgres::Process;
 
 use super::status::{is_promoted, is_synchronous};
 
-/// The facts that an explanation is made from.
+/// The inputs needed to explain one member's state.
 pub(super) struct MemberFacts<'a> {
     pub(super) node: NodeId,
     pub(super) control: &'a ControlState,
@@ -19,7 +20,7 @@ pub(super) struct MemberFacts<'a> {
 }
 
 impl MemberFacts<'_> {
-    /// What the member is waiting for.
+    /// Returns phrases that complete the sentence "The member is waiting for ...".
     pub(super) fn waiting_for(&self) -> Vec<String> {
         let mut all = Vec::new();
         if !self.control.keeps_data(self.node) {

@@ -1,6 +1,6 @@
-//! `GET /config/hba`: the client access rules in force on this member.
+//! `GET /config/hba`: the client authentication rules in effect on this member.
 //!
-//! Only admins may read them, because an option such as `ldapbindpasswd` contains a password.
+//! Only admins may read the rules, because options such as `ldapbindpasswd` contain passwords.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::Shared;
 use crate::api::response::{ApiError, ApiResult, ErrorCode, json_response};
 
-/// The client access rules of one member.
+/// One member's client authentication rules.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HbaPage {
     /// The member's name.
@@ -23,7 +23,8 @@ pub struct HbaPage {
 pub struct HbaRule {
     /// The text of the line.
     pub rule: String,
-    /// Where to change it; `None` if it has been removed there, but is still in force.
+    /// Where the rule is defined; `None` if it has been removed from its source but is still in
+    /// effect.
     pub source: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The pages that show the cluster's history, from the event log in PostgreSQL.
+//! `/events` and `/audit`, which serve the cluster's history from the event log in PostgreSQL.
 
 use std::time::Duration;
 
@@ -17,19 +17,19 @@ use crate::api::Shared;
 use crate::api::cluster_client::Backend;
 use crate::api::response::{ApiError, ErrorCode, json_response};
 
-/// How many events, outages and requests a page shows unless it is asked for more.
+/// Default number of events, outages and requests to return.
 const LIMIT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;
 
-/// How long the last answer is used again.
+/// How long a query result is cached.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// So many requests may wait for PostgreSQL. Each keeps a connection of the HTTP server open, and
-/// the health checks need those too.
+/// Maximum number of requests waiting for PostgreSQL. Each one holds an HTTP connection, and enough
+/// connections must remain available for probes.
 const WAITING_MAX: usize = 16;
 
-/// Keeps the last answer of PostgreSQL. Everybody may read the history, and each query needs one of
-/// the few connections that PostgreSQL keeps for the node. So there is one query at a time.
+/// Caches the latest result and allows only one query at a time. By default anyone can read the
+/// history, and each query takes one of the few PostgreSQL connections reserved for the node.
 #[derive(Debug)]
 pub(in crate::api) struct HistoryCache {
     last: Mutex<Option<CachedHistory>>,
@@ -68,8 +68,8 @@ impl HistoryCache {
     }
 }
 
-/// `GET /events`: what happened to the cluster, oldest first. Without an event log, only the latest
-/// events are known.
+/// `GET /events`: the cluster's events, oldest first. If the event log is unavailable, this falls
+/// back to the recent events in the control state.
 pub(in crate::api) async fn events(
     State(api): State<Shared>,
     uri: Uri,
@@ -82,8 +82,8 @@ pub(in crate::api) async fn events(
     Ok(json_response(StatusCode::OK, &events))
 }
 
-/// `GET /audit`: the events, and what follows from them: who was primary, when clients could not
-/// write, what operators requested, and the availability of each month.
+/// `GET /audit`: the events and the tables derived from them, which cover primaries, outages,
+/// operator requests and monthly availability.
 pub(in crate::api) async fn audit(
     State(api): State<Shared>,
     Extension(audience): Extension<Audience>,

@@ -1,4 +1,5 @@
-//! `/metrics` in Prometheus' text format: Patroni's names for what Patroni has, and `pg_replica_*`.
+//! `/metrics` for Prometheus. Metrics that Patroni also exports keep Patroni's names, and the rest
+//! are named `pg_replica_*`.
 
 use itertools::Itertools;
 use pg_replica_protocol::control::Mode;
@@ -16,7 +17,7 @@ use super::status::{forecast, is_synchronous, lease_left};
 use crate::api::MetricSet;
 use crate::api::board::{Counters, Snapshot};
 
-/// The inputs of the page.
+/// The state from which the metrics are computed.
 pub(super) struct MetricsPage<'a> {
     pub(super) snapshot: &'a Snapshot,
     pub(super) counters: &'a Counters,

@@ -1,6 +1,6 @@
-//! What a node shows: probes, the status, Patroni's pages, metrics and the history.
+//! The read-only endpoints: probes, status, Patroni-compatible pages, metrics and history.
 //!
-//! The handlers here read the state and the clock, and the modules turn them into a page.
+//! The handlers in this file read the state and the clock, and the submodules render the pages.
 
 pub(super) mod browser;
 mod explain;
@@ -35,8 +35,8 @@ pub(super) async fn probe(api: &ApiState, check: Probe, uri: &Uri) -> Response {
     };
     let reports =
         if check.needs_reports(&filter) { api.reports().await } else { ClusterReports::default() };
-    // Read the state and the clock after everything that takes time: the answer is true when it is
-    // sent.
+    // Read the state and the clock only after the last await, so that the result is still accurate
+    // when it is sent.
     let snapshot = api.board.snapshot();
     let now = api.backend.now();
     let verdict = check.evaluate(&filter, &snapshot, &reports, now);
@@ -50,8 +50,8 @@ pub(super) async fn probe(api: &ApiState, check: Probe, uri: &Uri) -> Response {
     }
 }
 
-/// `lag=10MB`, `mode=apply|write`, `replication_state=streaming`. Any other filter is an error: a
-/// load balancer must not trust a filter that has no effect.
+/// Parses `lag=10MB`, `mode=apply|write` and `replication_state=streaming`. Other filters are
+/// rejected, so that a load balancer never relies on a filter that is silently ignored.
 fn probe_filter(query: &str) -> anyhow::Result<ProbeFilter> {
     let mut filter = ProbeFilter::default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {

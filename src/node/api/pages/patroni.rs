@@ -1,5 +1,5 @@
-//! `/patroni`, `/cluster` and `/history` in Patroni's format, so that tools for Patroni can read
-//! them. Fields that this node has no value for are left out.
+//! `/patroni`, `/cluster` and `/history`, in the format that Patroni tools expect. Fields whose
+//! value is unknown are omitted.
 
 use itertools::Itertools;
 use pg_replica_protocol::control::{ClusterEvent, ControlState, HistoryEntry, MemberKind};
@@ -14,11 +14,11 @@ use super::reports::ClusterReports;
 use super::status::{is_synchronous, members};
 use crate::api::board::Snapshot;
 
-/// The version of Patroni whose interface this module follows. Tools read it to find out which
-/// fields there are.
+/// The Patroni version whose API this module emulates. Tools use it to determine which fields to
+/// expect.
 pub(super) const PATRONI_VERSION: [u32; 3] = [4, 1, 0];
 
-/// The body of `/patroni` and of the health checks: this member.
+/// Describes the local member, for `/patroni` and for probe responses.
 pub(super) fn member(
     snapshot: &Snapshot,
     reports: &ClusterReports,
@@ -56,7 +56,6 @@ pub(super) fn member(
     }))
 }
 
-/// Leaves out the fields of an object that have no value.
 fn without_nulls(mut object: Value) -> Value {
     if let Value::Object(fields) = &mut object {
         fields.retain(|_, value| !value.is_null());
@@ -64,7 +63,7 @@ fn without_nulls(mut object: Value) -> Value {
     object
 }
 
-/// Patroni leaves out a flag that is not set.
+/// Patroni omits flags that are false.
 fn flag(is_set: bool) -> Option<bool> {
     is_set.then_some(true)
 }
@@ -90,13 +89,13 @@ pub(super) fn own_lag(snapshot: &Snapshot, reports: &ClusterReports) -> Option<u
     if observed.side == Side::Primary { None } else { reports.lag(observed.replay_lsn) }
 }
 
-/// When the Raft leader last answered this node, in seconds since 1970.
+/// The Unix time, in seconds, of the Raft leader's last response to this node.
 pub(super) fn dcs_last_seen(snapshot: &Snapshot, now: Moment, wall_ms: u64) -> Option<u64> {
     let age = now.since(snapshot.leader_answered_at?).as_millis();
     Some(wall_ms.saturating_sub(u64::try_from(age).unwrap_or(u64::MAX)) / 1_000)
 }
 
-/// The state of PostgreSQL in Patroni's words, and Patroni's number for it.
+/// Patroni's name and numeric code for the state of PostgreSQL.
 pub(super) fn state(snapshot: &Snapshot) -> (&'static str, i32) {
     if snapshot.role == Role::Rejoining {
         return ("creating replica", 4);
@@ -111,11 +110,12 @@ pub(super) fn state(snapshot: &Snapshot) -> (&'static str, i32) {
     }
 }
 
-/// This member's role in Patroni's words. It is `primary` only while the member may write.
+/// Patroni's name for this member's role, which is `primary` only while the member may accept
+/// writes.
 fn role(snapshot: &Snapshot, now: Moment) -> &'static str {
     match snapshot.role {
         Role::Primary if probes::primary(snapshot, now).is_ok() => "primary",
-        // It is about to be fenced, so clients must not be sent to it for writes.
+        // The member is about to be fenced, so writes must not be routed to it.
         Role::Primary => "replica",
         Role::Standby | Role::Detached | Role::Rejoining | Role::Preparing | Role::Fencing => {
             "replica"
@@ -152,7 +152,8 @@ fn tags(control: &ControlState, node: NodeId) -> Option<Value> {
     (tags != json!({})).then_some(tags)
 }
 
-/// All members with data. Tools for Patroni would report a witness as a standby that is down.
+/// Lists the data members. Witnesses are omitted because Patroni tools would report them as failed
+/// standbys.
 pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Value {
     let control = &snapshot.control;
     let members =
@@ -161,8 +162,8 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
         .filter(|(_, (_, known))| known.kind == MemberKind::Data)
         .map(|(member, (node, _))| {
             let (host, port) = split_address(&member.postgres);
-            // Tools read the timeline of every standby whose lag is known.
-            let lag = member.replay_lag_bytes.filter(|_| member.timeline.is_some());
+            // Patroni tools expect a timeline for every standby whose lag is known.
+            let lag = if member.timeline.is_some() { member.replay_lag_bytes } else { None };
             let role = if member.is_primary {
                 "leader"
             } else if is_synchronous(control, *node) {
@@ -180,7 +181,7 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
                 "pending_restart": flag(!member.details.pending_restart.is_empty()),
                 "tags": tags(control, *node),
             }));
-            // These are there also if they are null.
+            // These fields are included even if they are null.
             body["port"] = json!(port);
             body["timeline"] = json!(member.timeline);
             body["lsn"] = json!(member.flush_lsn);
@@ -209,8 +210,8 @@ fn split_address(address: &str) -> (String, Option<u16>) {
     }
 }
 
-/// The timelines that ended, in Patroni's format: timeline, LSN, reason, timestamp, new primary.
-/// The timestamp is `null` for a promotion that is not among the latest events.
+/// Lists timeline switches in Patroni's format: timeline, LSN, reason, timestamp and new primary.
+/// The timestamp is `null` if the promotion is no longer in the recent history.
 pub(super) fn history(control: &ControlState) -> Value {
     let names = control.names();
     let switches = control.timeline_history.windows(2).map(|pair| {

@@ -1,7 +1,8 @@
-//! The probes for load balancers and Kubernetes: each answers yes, or no with a reason.
+//! Probes for load balancers and Kubernetes. Each probe either succeeds or fails with a reason.
 //!
-//! They are pure functions of the board and the current time. `200` on `/primary` is a promise:
-//! the lease is checked against the clock at the moment of the response.
+//! Probes are pure functions of the status board and the current time. `/primary` checks the lease
+//! against the clock when the response is built, so it stops returning 200 even if the main loop is
+//! stuck.
 
 use std::time::Duration;
 
@@ -15,14 +16,14 @@ use super::reports::ClusterReports;
 use super::status::{is_synchronous, millis};
 use crate::api::board::Snapshot;
 
-/// How old an observation of PostgreSQL may be. The node observes PostgreSQL several times a
-/// second; without a result for this long, the node or PostgreSQL is stuck.
+/// Maximum age of a PostgreSQL observation. The node observes PostgreSQL several times a second, so
+/// an older observation means that the node or PostgreSQL is stuck.
 const OBSERVATION_MAX_AGE: Duration = Duration::from_secs(5);
 
-/// The probes. The comments say when the response is 200.
+/// The available probes. Each variant documents the condition under which it returns 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::api) enum Probe {
-    /// PostgreSQL accepts writes here.
+    /// The local PostgreSQL server is accepting writes.
     Primary,
     /// This member is the elected primary and has a valid lease.
     Leader,
@@ -32,25 +33,25 @@ pub(in crate::api) enum Probe {
     ReadOnly,
     /// A standby that has every acknowledged commit on disk.
     Sync,
-    /// A standby whose confirmation counts for commits.
+    /// A standby whose confirmations count towards the commit quorum.
     Quorum,
-    /// A standby that no commit waits for.
+    /// A standby that commits never wait for.
     Async,
     /// `Primary` or `Sync`.
     ReadOnlySync,
     /// `Primary` or `Quorum`.
     ReadOnlyQuorum,
-    /// PostgreSQL runs, in any role.
+    /// PostgreSQL is running, in any role.
     Health,
-    /// The main loop of the node runs.
+    /// The node's main loop is not stuck.
     Liveness,
-    /// The member does its part in the cluster.
+    /// The member is fully participating in the cluster.
     Readiness,
-    /// Never: there are no standby clusters.
+    /// Always fails, because standby clusters are not supported.
     StandbyLeader,
 }
 
-/// Which LSN of a standby its lag is measured by.
+/// The LSN used to measure a standby's lag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum LagKind {
     /// The replay LSN: what queries can see.
@@ -60,12 +61,11 @@ pub(super) enum LagKind {
     Flush,
 }
 
-/// Further conditions for standbys, from the query of the request.
+/// Additional conditions for standbys, taken from the query string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ProbeFilter {
-    /// How many bytes the standby may be behind the primary. `None`: any number.
+    /// Maximum lag in bytes; `None` for no limit.
     pub(super) lag_max: Option<u64>,
-    /// How the lag is measured.
     pub(super) lag_kind: LagKind,
     /// Whether the standby must be streaming.
     pub(super) streaming: bool,
@@ -91,7 +91,7 @@ impl Probe {
         }
     }
 
-    /// The verdict as of `now`.
+    /// Runs the probe as of `now`. The error explains why it failed.
     pub(super) fn evaluate(
         self,
         filter: &ProbeFilter,
@@ -137,8 +137,8 @@ fn takes_queries(snapshot: &Snapshot) -> ProbeResult {
     Ok(())
 }
 
-/// Whether this member is the primary, and has room for new rows. A full tablespace does not count
-/// here, because a load balancer would then also cut off the clients of all other tables.
+/// Checks that this member is the primary and is not out of disk space. A full tablespace is
+/// ignored, because failing the probe would also cut off clients that only use other tablespaces.
 pub(super) fn accepts_writes(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     primary(snapshot, now)?;
     match snapshot.own_report.as_ref().and_then(|(report, _)| report.full_volume()) {
@@ -149,7 +149,7 @@ pub(super) fn accepts_writes(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     }
 }
 
-/// Whether PostgreSQL is the primary, is up, accepts clients, and is covered by its lease now.
+/// Checks that PostgreSQL is running as the primary, is accepting clients, and has a valid lease.
 pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let is_elected = snapshot.control.elected.primary == Some(snapshot.node);
     if is_elected && !snapshot.rules.health_check_requires_lease() {
@@ -209,7 +209,7 @@ fn not_primary(snapshot: &Snapshot) -> anyhow::Error {
     }
 }
 
-/// The last observation of a PostgreSQL that runs.
+/// Returns the latest observation, provided that it is recent and shows PostgreSQL running.
 fn running(snapshot: &Snapshot, now: Moment) -> anyhow::Result<&Observation> {
     let Some((observed, at)) = &snapshot.observed else {
         bail!("pg_replica has not checked PostgreSQL yet");
@@ -272,7 +272,9 @@ fn check_lag(
     }
 }
 
-/// Every acknowledged commit is on this standby only if commits wait for all synchronous standbys.
+/// A standby is guaranteed to have every acknowledged commit only if commits wait for all
+/// synchronous standbys. With `ANY 1 (n2, n3)`, for example, n2 may be missing a commit that n3
+/// confirmed.
 fn synchronous(snapshot: &Snapshot) -> ProbeResult {
     quorum(snapshot)?;
     let all = snapshot
@@ -303,8 +305,9 @@ fn asynchronous(snapshot: &Snapshot) -> ProbeResult {
     }
 }
 
-/// The main loop wakes several times a second. On the elected primary it must not be stuck for
-/// longer than a lease: PostgreSQL has been fenced by then. Other members get twice as long.
+/// The main loop normally wakes several times a second. On the elected primary, the probe fails
+/// after one lease period without a step, because PostgreSQL has been fenced by then. Other members
+/// are allowed twice as long.
 fn alive(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let lease = Duration::from_millis(snapshot.control.lease_ms());
     let is_elected = snapshot.control.elected.primary == Some(snapshot.node);
@@ -318,8 +321,9 @@ fn alive(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     }
 }
 
-/// Whether another member may be stopped next, as far as this one is concerned. It has contact with
-/// the Raft leader. A standby also streams, has caught up, and can be reached by the others.
+/// Checks that this member is healthy enough for a rolling restart to move on to the next member.
+/// It must be in contact with the Raft leader. A standby must also be streaming, caught up and
+/// reachable from the other members.
 fn ready(
     snapshot: &Snapshot,
     reports: &ClusterReports,
@@ -344,7 +348,8 @@ fn ready(
     failed.map_or(Ok(()), |why| Err(anyhow!("{node}: {why}")))
 }
 
-/// In both directions: the leader answers this member's reports, and its Raft entries arrive.
+/// Checks both directions: the leader must be responding to this member's reports, and this member
+/// must be receiving Raft log entries.
 fn has_contact_with_leader(
     snapshot: &Snapshot,
     reports: &ClusterReports,

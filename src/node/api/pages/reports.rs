@@ -1,8 +1,8 @@
 //! The latest reports of all members, and the last known flush LSN of the primary.
 //!
-//! Every member reports to the Raft leader. The other members ask the leader for these reports when
-//! they are needed, and keep the response for half a second, so that many readers cause one
-//! request. While the leader cannot be reached, the old reports stay and show their age.
+//! Every member reports to the Raft leader. Other members fetch these reports on demand and cache
+//! them for half a second, so that many readers share a single request. While the leader is
+//! unreachable, the cached reports are kept and shown with their age.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,25 +17,25 @@ use tokio::sync::Mutex;
 use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, LeaderReports};
 
-/// How long the leader's response is used again. The reports in it are as old anyway.
+/// How long the leader's response is cached. The reports can be about this old in any case.
 const MAX_AGE: Duration = Duration::from_millis(500);
 
-/// A report that is older than this says nothing about the present.
+/// The age beyond which a report is considered stale.
 fn report_valid_for(control: &ControlState) -> Duration {
     report_limit(&control.settings.timing) + MAX_AGE
 }
 
-/// What is known of all members.
+/// The most recent information available about all members.
 #[derive(Clone, Debug, Default)]
 pub(in crate::api) struct ClusterReports {
-    /// The last report of each member, and when the member sent it, on this node's clock.
+    /// Each member's latest report and the time it was sent, according to the local clock.
     pub(in crate::api) latest: BTreeMap<NodeId, (Report, Moment)>,
-    /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+    /// Why the Raft leader cannot elect a primary, or why the primary is not committing.
     pub(super) write_blocker: Option<String>,
-    /// The newest WAL position that a primary has reported. While no Raft leader answers, the
-    /// primary sends it to this member, too.
+    /// The newest WAL position reported by a primary. While no Raft leader is responding, the
+    /// primary also sends its position directly to this member.
     pub(super) primary_position: Option<WalPosition>,
-    /// Why the Raft leader could not be asked.
+    /// The error from the last query to the Raft leader, if that query failed.
     leader_unreachable: Option<String>,
 }
 
@@ -45,20 +45,20 @@ struct CachedReports {
     asked_at: Option<Moment>,
 }
 
-/// Gets the reports, and keeps the last ones.
+/// Fetches reports from the Raft leader and caches them.
 #[derive(Debug, Default)]
 pub(in crate::api) struct ReportCache {
     cached: Mutex<CachedReports>,
 }
 
 impl ReportCache {
-    /// The reports, at most [`MAX_AGE`] after the leader sent them.
+    /// Returns the reports, refreshing them first if the cache is older than [`MAX_AGE`].
     pub(in crate::api) async fn get(
         &self,
         board: &StatusBoard,
         backend: &dyn Backend,
     ) -> ClusterReports {
-        // A second caller waits here for the response to the first one, and uses it.
+        // Concurrent callers wait on this lock and then reuse the first caller's result.
         let mut cached = self.cached.lock().await;
         let snapshot = board.snapshot();
         if let Some(reports) = &snapshot.reports {
@@ -93,8 +93,8 @@ impl ClusterReports {
         }
     }
 
-    /// A new Raft leader has not heard from all members yet, so older reports stay. They show their
-    /// age.
+    /// Merges rather than replaces, because a newly elected Raft leader has not received a report
+    /// from every member yet.
     fn keep_newest(&mut self, reports: impl IntoIterator<Item = (NodeId, (Report, Moment))>) {
         for (node, (report, at)) in reports {
             if self.latest.get(&node).is_none_or(|(_, known)| *known <= at) {
@@ -103,7 +103,7 @@ impl ClusterReports {
         }
     }
 
-    /// This member's own report may be newer than what the leader has of it.
+    /// Adds the local report, which may be newer than the leader's copy.
     fn add_own(&mut self, snapshot: &Snapshot) {
         let Some((own, at)) = &snapshot.own_report else { return };
         self.keep_newest([(snapshot.node, (Report::clone(own), *at))]);
@@ -117,7 +117,7 @@ impl ClusterReports {
         self.primary_position = self.primary_position.max(reported).max(told);
     }
 
-    /// The reports that are recent enough.
+    /// The reports that are not stale.
     fn valid(&self, control: &ControlState, now: Moment) -> impl Iterator<Item = &Report> {
         let limit = report_valid_for(control);
         let valid = self.latest.values().filter(move |(_, at)| now.since(*at) <= limit);
@@ -130,7 +130,8 @@ impl ClusterReports {
         if let Some(why) = &self.leader_unreachable {
             return Some(format!("{node} could not query the Raft leader ({why})"));
         }
-        // For example, the disk with this member's Raft store hangs.
+        // A member can keep receiving reports while its control state falls behind, for example if
+        // the disk holding its Raft store hangs.
         let mut origins =
             self.valid(control, now).filter(|it| it.leased).filter_map(|it| it.origin);
         if origins.any(|origin| origin.epoch > control.elected.epoch) {
@@ -139,7 +140,7 @@ impl ClusterReports {
         missing_majority(raft.leader?, &raft.voters, self.valid(control, now))
     }
 
-    /// The input of the health checks.
+    /// Assembles the input for the health checks.
     pub(in crate::api) fn view<'a>(
         &'a self,
         snapshot: &'a Snapshot,
@@ -169,7 +170,7 @@ impl ClusterReports {
         }
     }
 
-    /// What follows from these reports.
+    /// Creates a failover forecaster from the reports that are not stale.
     pub(super) fn forecaster<'a>(
         &'a self,
         control: &'a ControlState,

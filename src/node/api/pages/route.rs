@@ -1,7 +1,8 @@
 //! `GET /route`: where routers send their sessions (`docs/applications/router.md`).
 //!
-//! Routers ask many times a second during a failover, so the answer never waits for another member.
-//! Only `?apis` does, which they ask for every few seconds.
+//! Routers poll many times a second during a failover, so the response is built from local state
+//! only. The exception is `?apis`, which may query the Raft leader and is requested only every few
+//! seconds.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +19,16 @@ use crate::api::Shared;
 use crate::api::board::Snapshot;
 use crate::api::response::json_response;
 
-/// What one member knows about the way to the primary.
+/// One member's view of where client sessions should be routed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutePage {
-    /// The member that answers.
+    /// The ID of the responding member.
     pub member: NodeId,
     /// The cluster's name; empty before the bootstrap.
     pub cluster: String,
-    /// The cluster's identity.
+    /// Distinguishes this cluster from others with the same name.
     pub cluster_id: ClusterId,
-    /// The version of the control state. Of two pages, the one with the higher version is newer.
+    /// The control state version, which lets a router determine which of two responses is newer.
     pub version: u64,
     /// The epoch of the last election.
     pub epoch: Epoch,
@@ -37,23 +38,22 @@ pub struct RoutePage {
     pub last_lossy_epoch: Epoch,
     /// The last epoch that ended because PostgreSQL crashed.
     pub last_crashed_epoch: Epoch,
-    /// For how many seconds the upgrade in progress may pause the cluster; otherwise zero.
+    /// The maximum pause allowed for the upgrade in progress, or zero if there is no upgrade.
     pub pause_seconds: u64,
-    /// The address of the PostgreSQL of each member with data.
+    /// Each data member's PostgreSQL address.
     pub postgres: BTreeMap<NodeId, String>,
-    /// Whether the answering member takes clients: as the primary, or else as a standby.
+    /// Whether the responding member is accepting clients in its current role, primary or standby.
     pub is_open: bool,
-    /// The flush LSN of the answering member; `None` unless it is the primary and open.
+    /// The responding member's flush LSN; `None` unless it is a primary that is accepting clients.
     pub flush_lsn: Option<Lsn>,
-    /// Its replay LSN; `None` unless it is a standby.
+    /// The responding member's replay LSN; `None` unless it is a standby.
     pub replay_lsn: Option<Lsn>,
-    /// The address of the HTTP interface of each member with data, as far as it is known. Empty
-    /// unless the request has `?apis`.
+    /// Each data member's HTTP API address, where known. Empty unless the request includes `?apis`.
     pub apis: BTreeMap<NodeId, String>,
 }
 
 impl RoutePage {
-    /// The part that follows from a member's control state.
+    /// Fills in the fields that depend only on the control state.
     #[must_use]
     pub fn of(node: NodeId, control: &ControlState) -> Self {
         let with_data = control.members.iter().filter(|(_, it)| it.kind == MemberKind::Data);

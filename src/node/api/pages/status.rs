@@ -1,6 +1,6 @@
-//! `/status`: the state of the cluster in one document, from any member.
+//! `/status`: the state of the whole cluster in a single document, which any member can serve.
 //!
-//! The command line reads the same types that are written here.
+//! The CLI deserializes the response into these same types.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,23 +20,23 @@ use super::probes;
 use super::reports::ClusterReports;
 use crate::api::board::Snapshot;
 
-/// The document.
+/// The response to `GET /status`. Members are identified by name throughout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The verdict, and the failing checks.
     #[serde(flatten)]
     pub health: Health,
-    /// The version of the node that responds.
+    /// The pg_replica version of the responding member.
     pub version: String,
-    /// The cluster's level, and the release with which it got there.
+    /// The cluster's compatibility level, and the release that raised the cluster to that level.
     pub needs: Release,
     /// The cluster's name.
     pub cluster: String,
-    /// The node that responds.
+    /// The name of the responding member.
     pub member: String,
-    /// The role of this node.
+    /// The responding member's role.
     pub role: String,
-    /// For how long this node has had that role.
+    /// How long the responding member has been in its current role.
     pub role_for_ms: u64,
     /// The current epoch; 0 before the first election.
     pub epoch: u64,
@@ -44,63 +44,64 @@ pub struct Status {
     pub primary: Option<String>,
     /// Why the epoch has ended; `None` if it has not.
     pub epoch_end_reason: Option<String>,
-    /// How much of this node's lease is left; `None` if it has no valid lease.
+    /// Time remaining on the responding member's lease; `None` if it holds no valid lease.
     pub lease_left_ms: Option<u64>,
-    /// Whether the guard of this node will kill PostgreSQL when the lease expires.
+    /// Whether the local guard will kill PostgreSQL when the lease expires.
     pub guard_armed: bool,
-    /// Whether `/primary` returns 200 on this node now.
+    /// Whether `/primary` currently returns 200 on the responding member.
     pub accepts_writes: bool,
-    /// Why this node does not accept writes; `None` if it does.
+    /// Why the responding member is not accepting writes; `None` if it is.
     pub no_writes_reason: Option<String>,
-    /// The Raft leader, as far as this node knows.
+    /// The last Raft leader known to the responding member.
     pub raft_leader: Option<String>,
-    /// The Raft term.
+    /// The responding member's current Raft term.
     pub raft_term: u64,
-    /// The Raft voters.
+    /// The members that currently vote in Raft.
     pub raft_voters: Vec<String>,
     /// Whether commits wait for standbys.
     pub mode: Mode,
-    /// The mode changes to quorum-sync as soon as one standby has a copy of the database.
+    /// Whether the mode will change to quorum-sync once the first standby has a copy of the
+    /// database.
     pub quorum_sync_after_copy: bool,
     /// The standbys that a commit waits for, such as `ANY 1 (n2, n3)`, or `none`.
     pub synchronous_standbys: String,
-    /// Whether automatic failover is switched off.
+    /// Whether automatic failover is paused.
     pub paused: bool,
-    /// The switchover or failover that an operator requested and that is still in progress.
+    /// Describes the switchover, manual failover or major upgrade in progress.
     pub switchover: Option<String>,
-    /// The switchover that begins at a set time, such as `to n2 at 2026-12-24 02:00:00+00:00`.
+    /// Describes the scheduled switchover, such as `to db2 at 2026-12-24 02:00:00+00:00`.
     pub scheduled_switchover: Option<String>,
-    /// What would happen if the primary failed now; `None` unless one is known to be running.
+    /// What would happen if the primary failed now; `None` unless a primary is known to be running.
     pub failover: Option<FailoverForecast>,
-    /// What the loss of each zone would mean. Empty while there is no primary.
+    /// The impact of losing each zone. Empty while there is no primary.
     pub zones: Vec<ZoneStatus>,
-    /// How long ago the newest backup ended; `None` if no member knows of one.
+    /// Time since the latest backup finished; `None` if no member reports a backup.
     pub backup_age_ms: Option<u64>,
     /// Whether `backup.repository` is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backups_configured: bool,
-    /// The times to which the database can be restored; `None` unless the primary has verified any.
+    /// The range available for point-in-time recovery; `None` until the primary has verified it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_window: Option<RecoveryWindow>,
-    /// How often a majority was declared lost.
+    /// Number of times a quorum has been forced.
     pub forced_quorums: u64,
-    /// Why this node reaches no Raft leader that has a majority. If it is set, the data about other
-    /// members may be outdated.
+    /// Why the responding member cannot reach a Raft leader that has a majority. If set, the
+    /// information about other members may be stale.
     pub raft_leader_unreachable: Option<String>,
-    /// The members.
+    /// All members, ordered by number.
     pub members: Vec<MemberStatus>,
-    /// The lowest number that no member has or ever had, and so have all numbers above it.
+    /// The number for the next new member, which is one more than the highest number ever used.
     pub next_number: u64,
 }
 
 impl Status {
-    /// Whether the verdict is that clients can write.
+    /// Whether clients can write, according to the health verdict.
     #[must_use]
     pub fn is_writable(&self) -> bool {
         matches!(self.health.verdict, Verdict::Ok | Verdict::Degraded)
     }
 
-    /// The member with this name, or with this number, such as `n2` or `2`.
+    /// Looks up a member by name or by number, such as `n2` or `2`.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<&MemberStatus> {
         self.members.iter().find(|it| it.member == name || name.parse() == Ok(it.number))
@@ -110,11 +111,11 @@ impl Status {
 /// What would happen if the primary's host failed now.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverForecast {
-    /// Whether writes would go on by themselves, within seconds.
+    /// Whether writes would resume automatically within seconds.
     pub writes_continue: bool,
-    /// After about how long; `None` if they might not go on.
+    /// Estimated time until writes resume; `None` if they might not resume.
     pub expected_ms: Option<u64>,
-    /// The answer as one sentence.
+    /// The forecast as a human-readable sentence.
     pub summary: String,
 }
 
@@ -123,80 +124,83 @@ pub struct FailoverForecast {
 pub struct ZoneStatus {
     /// The zone's name.
     pub zone: String,
-    /// Its members.
+    /// The names of the members in this zone.
     pub members: Vec<String>,
-    /// Whether writes would go on by themselves.
+    /// Whether writes would continue without operator intervention.
     pub writes_continue: bool,
-    /// The answer as one sentence.
+    /// The forecast as a human-readable sentence.
     pub summary: String,
 }
 
-/// One member.
+/// The status of one member, based on the control state and the member's latest report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// The member's name; if it has none, its number as `n2`.
+    /// The member's name, or an ID such as `n2` if it is unnamed.
     pub member: String,
-    /// Its number, which its certificate and its configuration file have.
+    /// The member's number, as used in its certificate and configuration file.
     pub number: NodeId,
-    /// Its role.
+    /// The member's role, as seen by the responding member.
     pub role: MemberRole,
-    /// The state of its PostgreSQL.
+    /// The state of the member's PostgreSQL server.
     pub state: PostgresState,
-    /// The timeline of its data.
+    /// The timeline that the member's data is on.
     pub timeline: Option<u32>,
-    /// The epoch in which that timeline began.
+    /// The epoch in which the member's timeline was created.
     pub timeline_epoch: Option<u64>,
-    /// The end of the WAL on its disk.
+    /// The last WAL position flushed to the member's disk.
     pub flush_lsn: Option<String>,
-    /// How many bytes its flush LSN is behind the primary's.
+    /// How far the member's flush LSN is behind the primary's.
     pub flush_lag_bytes: Option<u64>,
-    /// How many bytes its replay LSN is behind the primary's flush LSN.
+    /// How far the member's replay LSN is behind the primary's flush LSN.
     pub replay_lag_bytes: Option<u64>,
-    /// Whether it has a valid lease.
+    /// Whether the member holds a valid lease.
     pub has_lease: bool,
-    /// How much of its lease is left; known only for the node that responds.
+    /// Time remaining on the lease; available only for the responding member.
     pub lease_left_ms: Option<u64>,
-    /// Whether it is the primary.
+    /// Whether the member has been both elected and promoted.
     pub is_primary: bool,
-    /// Whether it was added, and has not caught up with the primary yet.
+    /// Whether the member was recently added and is still catching up with the primary.
     pub is_joining: bool,
-    /// Whether clients can connect to its PostgreSQL.
+    /// Whether PostgreSQL is accepting client connections.
     pub accepts_clients: bool,
-    /// Whether it could replace the primary now; `None` for the primary, and if that is unknown.
+    /// Whether the member could replace the primary now; `None` for the primary itself, or if
+    /// unknown.
     pub can_take_over: Option<bool>,
-    /// Why writes would stop if its node stopped now; `None` if they would go on.
+    /// Why stopping this member now would block writes; `None` if it is safe to stop.
     pub stop_blocker: Option<String>,
-    /// What it is waiting for.
+    /// What the member is waiting for, as phrases that follow "waiting for".
     pub waiting_for: Vec<String>,
-    /// The space on its disks. Empty if it is down.
+    /// Free and total space per disk. Empty if the member is down.
     pub disks: BTreeMap<String, DiskSpace>,
-    /// What its node does to PostgreSQL, and how far it is, such as
-    /// `taking a base backup (412.0 GB of 980.0 GB, about 40 min left)`.
+    /// The current PostgreSQL operation and its progress, such as `taking a base backup (412.0 GB
+    /// of 980.0 GB, about 40 min left)`.
     pub in_progress: Option<String>,
-    /// More about its PostgreSQL. An outdated report shows no backup, archive or extension.
+    /// Further PostgreSQL details. Backup, archive and extension information is omitted if the
+    /// report is stale.
     #[serde(flatten)]
     pub details: Details,
-    /// The age of its last report; `None` if it has not reported yet.
+    /// The age of the member's latest report; `None` if it has not reported yet.
     pub report_age_ms: Option<u64>,
-    /// The address of its node.
+    /// The address at which other members connect to this member's node.
     pub address: String,
-    /// The address of its HTTP interface, such as `https://10.0.0.1:8008`; `None` before it has
+    /// The member's HTTP API address, such as `https://10.0.0.1:8008`; `None` until it has
     /// reported.
     pub api: Option<String>,
-    /// The address of its PostgreSQL; empty for a witness.
+    /// The member's PostgreSQL address; empty for a witness.
     pub postgres: String,
     /// If several standbys have the same WAL, the one with the highest priority is elected.
     pub priority: u32,
-    /// Whether it must not become primary.
+    /// Whether the member is excluded from promotion.
     pub no_failover: bool,
-    /// Its further tags.
+    /// The remaining tags, such as `no_vote`.
     #[serde(flatten)]
     pub tags: MemberTags,
-    /// Its program; `None` if it does not report.
+    /// The pg_replica release that the member is running; `None` if it is not reporting.
     pub release: Option<Release>,
-    /// Its zone.
+    /// The member's zone, if one is configured.
     pub zone: Option<String>,
-    /// The standby from which it streams; `None` if it streams from the primary.
+    /// The upstream standby in cascading replication; `None` if the member streams from the
+    /// primary.
     pub streams_from: Option<String>,
 }
 
@@ -205,29 +209,29 @@ pub struct MemberStatus {
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum MemberRole {
-    /// It was elected, and its PostgreSQL runs as the primary of this epoch.
+    /// Elected, and running as the primary of the current epoch.
     Primary,
-    /// It was elected, and is not promoted yet.
+    /// Elected, but not promoted yet.
     Preparing,
-    /// No commit waits for it.
+    /// An asynchronous standby, which commits never wait for.
     Standby,
-    /// Its confirmation counts for commits.
+    /// A standby whose confirmations count towards the commit quorum.
     #[serde(rename = "synchronous standby")]
     #[strum(to_string = "synchronous standby")]
     SynchronousStandby,
-    /// It votes and keeps no data.
+    /// A member that votes but stores no data.
     Witness,
-    /// It does not report, and either it was elected or the view is stale.
+    /// The member is not reporting, and either it is the elected primary or our view is stale.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
-/// The state of a member's PostgreSQL, in Patroni's words where Patroni has one.
+/// The state of a member's PostgreSQL server, using Patroni's terms where they exist.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub enum PostgresState {
     Streaming,
     Running,
@@ -243,14 +247,14 @@ pub enum PostgresState {
     Unknown,
 }
 
-/// Whether the member was elected, and its PostgreSQL runs as the primary of this epoch.
+/// Whether the member has been elected and is running as the primary of the current epoch.
 pub(super) fn is_promoted(control: &ControlState, report: &Report) -> bool {
     control.elected.primary == Some(report.node)
         && report.origin.is_some_and(|origin| origin.epoch == control.elected.epoch)
         && report.runs_as_primary()
 }
 
-/// What a node does to PostgreSQL, with everything that is known of its progress.
+/// Describes a running PostgreSQL operation, including its progress if known.
 fn activity_text(activity: &Activity) -> String {
     let Activity { what, for_ms, progress } = activity;
     let details = match progress {
@@ -266,14 +270,14 @@ fn activity_text(activity: &Activity) -> String {
     format!("{what} ({details})")
 }
 
-/// How much of the lease is left, if it is a lease of the current epoch.
+/// Milliseconds remaining on the lease, provided that it belongs to the current epoch.
 pub(super) fn lease_left(snapshot: &Snapshot, now: Moment) -> Option<u64> {
     let lease = snapshot.lease.filter(|lease| lease.epoch == snapshot.control.elected.epoch)?;
     let left = lease.until.since(now);
     (!left.is_zero()).then(|| millis(left))
 }
 
-/// The document as of `now`.
+/// Builds the status document as of `now`.
 pub(super) fn status(
     snapshot: &Snapshot,
     reports: &ClusterReports,
@@ -347,7 +351,8 @@ fn recovery_window(members: &[MemberStatus]) -> Option<RecoveryWindow> {
     primary.details.backup.as_ref()?.recovery_window.clone()
 }
 
-/// What would happen if the primary failed now; `None` unless one is known to be running.
+/// Predicts what would happen if the primary failed now; `None` unless a primary is known to be
+/// running.
 pub(super) fn forecast(view: &ClusterView<'_>) -> Option<FailoverForecast> {
     let primary = view.control.names().of(view.running_primary()?.node);
     Some(match view.forecaster().forecast(view.voters) {
@@ -413,7 +418,7 @@ fn switchover(control: &ControlState) -> Option<String> {
     Some(format!("{} to {to} (request {})", switchover.kind, switchover.id.0))
 }
 
-/// All members, in the order of their numbers.
+/// Builds the status of every member, ordered by number.
 pub(super) fn members(
     snapshot: &Snapshot,
     reports: &ClusterReports,
@@ -543,7 +548,7 @@ fn role(view: &ClusterView<'_>, node: NodeId) -> MemberRole {
     }
 }
 
-/// Whether the confirmation of this member counts for a commit.
+/// Whether this member's confirmations count towards the commit quorum.
 pub(super) fn is_synchronous(control: &ControlState, node: NodeId) -> bool {
     let target = control.sync.target().filter(|sync| sync.epoch == control.elected.epoch);
     target.is_some_and(|sync| sync.confirmations > 0 && sync.standbys.contains(&node))

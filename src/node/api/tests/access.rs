@@ -1,4 +1,4 @@
-//! Every request with every kind of caller, against the roles in `docs/reference/http.md`.
+//! Checks every combination of endpoint and caller against the roles in `docs/reference/http.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::api::{Access, Caller, PROBES, endpoints, routes, token_hash};
 
 const DOCUMENT: &str = include_str!("../../../../docs/reference/http.md");
 
-/// The rows of the document's table: each request, the body that it names, and its role.
+/// Parses the documented table into endpoints, example bodies and required roles.
 fn documented() -> Vec<(String, String, AccessRole)> {
     let table = DOCUMENT.split_once("\n| role | requests |\n").unwrap().1.lines().skip(1);
     let mut rows = Vec::new();
@@ -80,7 +80,7 @@ fn api(anonymous: AccessRole) -> (TestApi, String) {
 
 type Headers = Vec<(&'static str, String)>;
 
-/// Every kind of caller, and the role that it has of its own.
+/// Every kind of caller, with the role it has when anonymous access is disabled.
 fn callers(cluster: &str) -> Vec<(Caller, Headers, AccessRole)> {
     let encrypted = Caller { encrypted: true, ..Caller::default() };
     let local = Caller { loopback: true, ..Caller::default() };

@@ -1,4 +1,4 @@
-//! What the status board keeps, counts and announces.
+//! Tests of the status board's snapshots, counters and role change notifications.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ fn every_role_change_is_announced_once_with_its_reason() {
     let became = changes.try_recv().unwrap();
     assert_eq!((became.from, became.to), (Role::Preparing, Role::Primary));
     assert_eq!((became.cluster.as_str(), became.epoch), ("test", Epoch(1)));
-    // Its lease expires without a renewal, so PostgreSQL is killed.
+    // The lease expires without being renewed, so PostgreSQL is killed.
     node.step(2_900, Event::Wake);
     let fenced = changes.try_recv().unwrap();
     assert_eq!(fenced.to, Role::Fencing);

@@ -1,4 +1,4 @@
-//! Requests over HTTP: what is accepted, and the responses.
+//! Tests of how change requests are validated, forwarded and answered.
 
 use std::sync::Arc;
 
@@ -177,7 +177,7 @@ async fn a_restart_is_for_the_named_member_or_else_for_the_member_that_gets_the_
         let (code, _) = api.post("/restart", &format!("{{\"member\": {node}}}")).await;
         assert_eq!(code, status, "n{node}");
     }
-    // The history gets each request, also those that have failed.
+    // Every request is recorded in the history, even if it failed.
     let recorded = api.backend.requested().into_iter().map(|request| {
         let ClusterRequest::RecordMemberRequest { node, .. } = request else {
             panic!("{request:?}")

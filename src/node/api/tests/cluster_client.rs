@@ -1,4 +1,4 @@
-//! Requests over a network that loses requests, repeats them or refuses them.
+//! Tests of request forwarding when messages are lost, repeated or refused.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -51,7 +51,7 @@ impl Entropy for FixedEntropy {
 
 type Script = dyn Fn(usize, &Peer, &Request) -> Answer + Send + Sync;
 
-/// A network whose responses a script determines. It records which members got a request.
+/// A network with scripted responses, which records the members that were contacted.
 #[derive(Clone)]
 struct ScriptedNetwork {
     script: Arc<Script>,

@@ -1,4 +1,4 @@
-//! Routers and command lines read the answers of earlier and of later releases.
+//! Routers and the CLI must be able to parse responses from both older and newer releases.
 
 use pg_replica_protocol::ids::NodeId;
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ fn a_later_release_can_add_fields_roles_and_states() {
     let route: RoutePage = serde_json::from_str(&ROUTE.replacen('{', later, 1)).unwrap();
     assert_eq!(route.primary, Some(NodeId(1)));
     let mut page: Value = STATUS.replace('{', later).parse().unwrap();
-    // This object maps names to disks, so what a later release can add is another disk.
+    // This object maps names to disks, so any key added by a later release must also be a disk.
     let disks = &mut page["members"][0]["disks"];
     disks["later"] = disks["data"].clone();
     page["members"][0]["role"] = json!("later");

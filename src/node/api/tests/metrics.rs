@@ -1,5 +1,7 @@
-//! The lists in `docs/reference/metrics.md`. They come from the string literals of the source code,
-//! because no single response has all metrics: a node leaves out those whose value is unknown.
+//! Tests of the metrics encoding and of `docs/reference/metrics.md`.
+//!
+//! The reference is generated from string literals in the source code. No single response contains
+//! every metric, because metrics with unknown values are omitted.
 
 use axum::body::to_bytes;
 use axum::response::IntoResponse;

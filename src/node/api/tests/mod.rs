@@ -1,4 +1,4 @@
-//! Tests of the HTTP interface, on a node that is driven by hand.
+//! Tests of the HTTP API against a manually stepped node.
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
 
 mod access;

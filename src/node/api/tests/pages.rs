@@ -1,4 +1,4 @@
-//! The pages, and the health checks for load balancers.
+//! Tests of the status pages and load balancer probes.
 
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ async fn primary_is_200_only_while_the_lease_is_valid() {
     for path in ["/replica", "/async", "/sync", "/quorum", "/standby-leader"] {
         assert_eq!(api.code(path).await, 503, "{path}");
     }
-    // The lease ends at 3000, and the node stops using it 200 ms earlier. The board got no event.
+    // The lease expires at 3000 ms, less a 200 ms margin. The probe must notice without any new
+    // event.
     api.backend.set_time(2_799);
     assert_eq!(api.code("/primary").await, 200);
     api.backend.set_time(2_800);
@@ -35,7 +36,7 @@ async fn primary_is_200_only_while_the_lease_is_valid() {
     assert_eq!(body["error"], "the lease of n1 for epoch 1 has expired");
     assert_eq!(body["role"], "replica", "clients must not be sent here for writes");
     assert_eq!(api.code("/leader").await, 503);
-    // After a renewal it is the primary again.
+    // The probe succeeds again after a renewal.
     node.renews_lease(2_790);
     assert_eq!(api.code("/primary").await, 200);
 }
@@ -93,7 +94,7 @@ async fn the_lag_of_a_standby_is_measured_by_its_replay_lsn() {
     assert_eq!(api.code("/replica").await, 200);
     assert_eq!(api.code("/read-only").await, 200);
     assert_eq!(api.code("/primary").await, 503);
-    // Without a report of the primary the lag is unknown, so a limit cannot be checked.
+    // Without a report from the primary, the lag is unknown and the limit cannot be checked.
     let (status, body) = api.get("/replica?lag=10MB").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(body["error"].as_str().unwrap().contains("unknown"), "{body}");
@@ -103,7 +104,7 @@ async fn the_lag_of_a_standby_is_measured_by_its_replay_lsn() {
     assert_eq!(api.code("/replica?lag=600").await, 200);
     assert_eq!(api.code("/replica?lag=599").await, 503);
     assert_eq!(api.code("/replica?lag=100&mode=write").await, 200);
-    // The Raft leader stops responding: the last known LSN of the primary stays valid.
+    // If the Raft leader stops responding, the primary's last known LSN is still used.
     api.backend.reports.lock().unwrap().clear();
     api.backend.set_time(4_000);
     assert_eq!(api.code("/replica?lag=599").await, 503);

@@ -1,4 +1,4 @@
-//! The node understands the requests that clients build, and they understand its responses.
+//! Round-trip tests between the client's request types and the node's handlers.
 
 use pg_replica_protocol::control::{ClusterRequest, MemberChange, Mode, SettingsChange};
 use pg_replica_protocol::ha::MemberRequest;
