@@ -1,7 +1,8 @@
-//! The Linux account under which the node, its guard and PostgreSQL run.
+//! The Linux account that the node, its guard and PostgreSQL run as.
 //!
-//! A superuser of the database can write every file of that account, and replace any of them by a
-//! link. So nothing here runs as root: a program that was started as root gives that up first.
+//! A database superuser can overwrite any file owned by that account, or replace it with a symbolic
+//! link. Nothing here may therefore run as root, and a process started as root drops its privileges
+//! first.
 
 use std::fs::File;
 use std::io;
@@ -11,25 +12,25 @@ use std::process::Command;
 use rustix::process::{DumpableBehavior, Gid, Uid, getpid, getsid, set_dumpable_behavior};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-/// Variables that the node may have been started with, and that no program inherits from it.
+/// Environment variables that may hold secrets, and that child processes must not inherit.
 pub const SECRET_VARIABLES: [&str; 3] =
     ["CLUSTER_SECRET", "POSTGRES_PASSWORD", "REPLICATION_PASSWORD"];
 
-/// An account of the operating system.
+/// An operating system account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
-    /// Its name.
+    /// The login name.
     pub name: String,
-    /// The user ID.
+    /// The numeric user ID.
     pub user: u32,
-    /// The ID of the user's own group.
+    /// The primary group ID.
     pub group: u32,
     groups: Vec<u32>,
 }
 
 impl Account {
-    /// Looks up the account with this name or user ID. It asks the program `id`, which also knows
-    /// the accounts of a directory service.
+    /// Looks up an account by name or user ID. This runs `id`, so that accounts from a directory
+    /// service are found as well.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let ask = |option: &str| {
@@ -45,8 +46,9 @@ impl Account {
         Some(Self { name, user, group: *groups.first()?, groups })
     }
 
-    /// Makes the calling thread, and all that it starts, run under this account for good. Needs
-    /// root. Linux keeps the account for each thread, so a program calls this while it has one.
+    /// Permanently switches the calling thread, and everything it spawns, to this account. Requires
+    /// root. Linux keeps credentials per thread, so call this while the process is still
+    /// single-threaded.
     pub fn assume(&self) -> io::Result<()> {
         leave_terminal();
         let user = Uid::from_raw(self.user);
@@ -58,10 +60,10 @@ impl Account {
     }
 }
 
-/// Gives up the controlling terminal, also for all programs that this one starts. Otherwise they
-/// could type commands into the shell of root. Input, output and Ctrl-C still work.
+/// Detaches this process and its future children from the controlling terminal, through which they
+/// could otherwise inject commands into root's shell. Input, output and Ctrl-C still work.
 fn leave_terminal() {
-    // The leader of a session has no shell behind it, and would hang up the terminal.
+    // A session leader has no parent shell to protect, and detaching it would hang up the terminal.
     if let Ok(terminal) = File::open("/dev/tty")
         && getsid(None) != Ok(getpid())
     {
@@ -70,8 +72,8 @@ fn leave_terminal() {
     }
 }
 
-/// Hides the memory and the environment of this process from other processes of its account.
+/// Hides this process's memory and environment from other processes running as the same user.
 pub fn hide_memory() {
-    // It fails only for an invalid argument.
+    // The call can only fail if its argument is invalid.
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
 }

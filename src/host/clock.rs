@@ -10,12 +10,12 @@ use rustix::time::{ClockId, clock_gettime};
 /// does not. A long sleep is therefore split, and the clock is checked after each part.
 const SLEEP_MAX: Duration = Duration::from_millis(200);
 
-/// The host's clocks. The monotonic one is `CLOCK_BOOTTIME`: it also runs during a suspend, and it
-/// cannot be set.
+/// The host's clocks. Monotonic time comes from `CLOCK_BOOTTIME`, which keeps running while the
+/// host is suspended and cannot be set.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsClock;
 
-/// Reads the monotonic clock. For the guard, which has no [`Clock`].
+/// Reads the monotonic clock directly, because the guard does not use a [`Clock`].
 pub(super) fn boottime() -> Moment {
     let time = clock_gettime(ClockId::Boottime);
     // The values are never negative.
@@ -25,8 +25,8 @@ pub(super) fn boottime() -> Moment {
 }
 
 impl OsClock {
-    /// Sleeps until the next multiple of `period`. Periodic tasks then run together with the
-    /// heartbeat, and an idle node does not wake up for each of them.
+    /// Sleeps until the next multiple of `period`. This aligns periodic tasks with the heartbeat,
+    /// so that an idle node does not wake up separately for each task.
     pub async fn tick(self, period: Duration) {
         self.sleep_until(self.now().next_tick(period)).await;
     }

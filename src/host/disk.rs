@@ -14,7 +14,7 @@ use rustix::io::Errno;
 /// Several times the usual size of the Raft store.
 const RESERVE_BYTES: u64 = 8 << 20;
 
-/// The directory with the node's files. A lock makes sure that only one node uses it.
+/// The node's state directory, locked so that only one node can use it.
 #[derive(Clone, Debug)]
 pub struct OsDisk {
     directory: Arc<PathBuf>,
@@ -22,13 +22,13 @@ pub struct OsDisk {
     _lock: Arc<File>,
 }
 
-/// A file with room reserved beyond its end, so that a member can still vote on a full disk.
+/// A file with space preallocated beyond its end, so that a member can still vote when its disk is
+/// full.
 #[derive(Debug)]
 pub struct ReservedFile(File);
 
 impl OsDisk {
-    /// Opens the directory `directory`, and creates it if it does not exist. Fails if another node
-    /// uses it.
+    /// Opens the directory, creating it if necessary. Fails if another node is using it.
     pub fn new(directory: &Path) -> io::Result<Self> {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let lock = OpenOptions::new()
@@ -72,7 +72,7 @@ impl Disk for OsDisk {
     fn boot_mark(&self, name: &str) -> Option<String> {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let file = std::fs::metadata(self.directory.join(name)).ok()?;
-        // A new file may get the inode of the one that it replaces.
+        // Include the creation time, because a replacement file may reuse the inode number.
         Some(format!("{} {} {} {:?}", boot.trim(), file.dev(), file.ino(), file.created().ok()))
     }
 
@@ -93,7 +93,8 @@ impl Disk for OsDisk {
 }
 
 impl ReservedFile {
-    /// Some file systems cannot reserve, and a disk may be full already. Writes may still succeed.
+    /// Errors are ignored: writes may still succeed on a file system that does not support
+    /// preallocation, or that is already full.
     fn reserve(&self) {
         let bytes = self.len().unwrap_or_default() + RESERVE_BYTES;
         let _ = fallocate(&self.0, FallocateFlags::KEEP_SIZE, 0, bytes);
@@ -109,7 +110,7 @@ impl StorageBackend for ReservedFile {
         self.0.read_exact_at(out, offset)
     }
 
-    /// A file that shrinks loses its reserve.
+    /// Truncating a file releases its preallocated space, so reserve the space again.
     fn set_len(&self, length: u64) -> io::Result<()> {
         self.0.set_len(length).map(|()| self.reserve())
     }

@@ -8,7 +8,7 @@ pub struct OsEntropy;
 
 impl Entropy for OsEntropy {
     fn next_u64(&self) -> u64 {
-        // It fails only on a system without any generator, where no secret would be safe.
+        // This can only fail on a system with no entropy source, where no secret would be safe.
         getrandom::u64().expect("the operating system has a random number generator")
     }
 }

@@ -8,7 +8,7 @@ use super::guard::OsGuard;
 use super::postgres::OsPostgres;
 use super::{OsClock, OsDisk, OsEntropy};
 
-/// The environment of a node on a real host.
+/// The production implementation of [`Env`].
 #[derive(Clone, Debug)]
 pub struct OsEnv {
     clock: OsClock,

@@ -1,9 +1,8 @@
-//! Hooks: the operator's commands that run when a member's role changes.
+//! Hooks: operator-defined commands that run when a member's role changes.
 //!
-//! Hooks run one after the other, in the order of the role changes. A hook that exceeds its time
-//! limit is killed together with the processes that it started. Later role changes wait in a queue
-//! meanwhile. Failover, fencing and the rest of the node never wait for a hook, and its result
-//! changes nothing.
+//! Hooks run one at a time, in the order of the role changes, while later changes wait in a queue.
+//! A hook that exceeds its timeout is killed together with its child processes. Nothing else waits
+//! for a hook or depends on its result, so a hook cannot delay failover or fencing.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -21,26 +20,26 @@ use tokio::time::timeout;
 use super::account::SECRET_VARIABLES;
 use super::priority::make_program_usual;
 
-/// How long a hook may take to exit after SIGTERM. Then it gets SIGKILL.
+/// The grace period between SIGTERM and SIGKILL.
 const KILL_GRACE: Duration = Duration::from_millis(500);
 /// How much of a failed hook's standard error is logged.
 const STDERR_BYTES_MAX: usize = 512;
-/// Environment variables of the node whose names contain one of these words are not passed to
-/// hooks.
+/// The node's own environment variables are withheld from hooks if their names contain one of these
+/// words.
 const SECRET_WORDS: [&str; 3] = ["TOKEN", "PASSWORD", "SECRET"];
 
-/// A command that runs after every change of the role.
+/// A command that runs after every role change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hook {
-    /// The program and its first arguments. `on_role_change`, the role, the cluster and the reason
-    /// follow.
+    /// The executable and its leading arguments. The node appends `on_role_change`, the role, the
+    /// cluster name and the reason.
     pub command: Vec<String>,
-    /// The time limit.
+    /// How long the hook may run before it is killed.
     pub limit: Duration,
 }
 
 impl Hook {
-    /// A command line for `/bin/sh`. It finds the arguments in `$1` to `$4`.
+    /// Wraps a `/bin/sh` command line, which receives the hook arguments as `$1` to `$4`.
     #[must_use]
     pub fn shell(line: &str, limit: Duration) -> Self {
         let command = ["/bin/sh", "-c", line, "hook"].map(str::to_owned).to_vec();
@@ -48,8 +47,8 @@ impl Hook {
     }
 }
 
-/// Runs all hooks for every role change. Returns when `ended` is done and no change is left in the
-/// queue, or when the sender of `changes` is dropped.
+/// Runs all hooks for every role change. Returns once `ended` has completed and the queue is empty,
+/// or when the sender of `changes` is dropped.
 pub async fn run(
     mut changes: Receiver<RoleChange>,
     hooks: Vec<Hook>,
@@ -76,7 +75,7 @@ pub async fn run(
     }
 }
 
-/// Runs one hook for one role change, and logs a failure.
+/// Runs one hook for one role change, and logs any failure.
 async fn run_hook(hook: &Hook, change: &RoleChange) {
     // For a shell command, log the command line instead of `/bin/sh`.
     let Some(name) = hook.command.get(2).or(hook.command.first()) else { return };
@@ -102,8 +101,8 @@ async fn run_hook(hook: &Hook, change: &RoleChange) {
     }
 }
 
-/// Runs a hook and returns its exit status and the beginning of its standard error; `None` if it
-/// was killed at its time limit.
+/// Runs a hook and returns its exit status and the start of its standard error, or `None` if it
+/// timed out.
 async fn run_with_limit(
     hook: &Hook,
     change: &RoleChange,
@@ -157,7 +156,7 @@ fn command_for(hook: &Hook, change: &RoleChange) -> Option<Command> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
-        // A process group of its own, so that all processes of the hook can be killed together.
+        // Use a separate process group, so that the hook can be killed together with its children.
         .process_group(0)
         .kill_on_drop(true);
     for (key, _) in std::env::vars_os() {
@@ -170,11 +169,11 @@ fn command_for(hook: &Hook, change: &RoleChange) -> Option<Command> {
     Some(command)
 }
 
-/// Ends a hook and all processes that it started: first with SIGTERM, then with SIGKILL.
+/// Terminates a hook and its children, first with SIGTERM and then with SIGKILL.
 async fn kill_group(child: &mut Child) {
     let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
     let send = |signal| {
-        // An error means that no process of the group is left.
+        // An error means that the whole group has already exited.
         let _ = group.map(|group| kill_process_group(group, signal));
     };
     send(Signal::TERM);
@@ -183,7 +182,8 @@ async fn kill_group(child: &mut Child) {
     let _ = timeout(KILL_GRACE, child.wait()).await;
 }
 
-/// Reads everything and returns the beginning. If the rest stayed unread, the hook would block.
+/// Returns the start of the output. The rest is drained, because the hook would block on a full
+/// pipe.
 async fn read_stderr(mut pipe: impl AsyncRead + Unpin) -> String {
     let mut kept = Vec::new();
     let mut piece = [0; 1_024];
@@ -238,7 +238,7 @@ mod tests {
             sender.send(change(role)).unwrap();
         }
         let hook = Hook::shell(&script, Duration::from_secs(10));
-        // Changes that were sent before the end are still handled.
+        // Changes queued before shutdown are still handled.
         run(receiver, vec![hook], std::future::ready(())).await;
         let said = written(&path);
         assert_eq!(

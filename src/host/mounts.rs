@@ -1,7 +1,7 @@
-//! Which disks a node's directories are on.
+//! Verifies that the node's disks are mounted.
 //!
-//! If a disk is not mounted, its mount point is an empty directory. A node would take that for a
-//! lost database, and copy the primary's to the root disk.
+//! If a disk is not mounted, its mount point is an empty directory. The node would mistake that for
+//! a lost database, and copy the primary's data onto the root file system.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use crate::postgres::replace_file;
 
-/// The file in the state directory that lists the mount points of the last start.
+/// The file in the state directory that lists the mount points seen at the last startup.
 pub const RECORD: &str = "mounts";
 const FSTAB: &str = "/etc/fstab";
 
@@ -23,22 +23,22 @@ pub fn is_mount_point(path: &Path) -> bool {
     if own.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) {
         return own.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
     }
-    // Linux before 5.8 does not say it.
+    // Linux before 5.8 does not report this attribute, so compare device numbers.
     let number = |it: &rustix::fs::Statx| (it.stx_dev_major, it.stx_dev_minor);
     device(&path.join("..")).is_some_and(|parent| number(&parent) != number(&own))
 }
 
-/// The mount points above this path and at it, without `/`.
+/// The mount points at or above this path, excluding `/`.
 pub fn mount_points_of(path: &Path) -> impl Iterator<Item = &Path> {
     path.ancestors().filter(|directory| directory.parent().is_some() && is_mount_point(directory))
 }
 
-/// The directories of a node, and the record of their mount points.
+/// The directories whose disks must be mounted.
 #[derive(Clone, Debug, Default)]
 pub struct Disks {
-    /// The directories, without links.
+    /// The paths, with symbolic links resolved.
     pub directories: Vec<PathBuf>,
-    /// The file [`RECORD`].
+    /// The path of the [`RECORD`] file.
     pub record: PathBuf,
 }
 
@@ -78,9 +78,10 @@ impl Disks {
         Ok(())
     }
 
-    /// Notes the present mount points, for [`Self::check`].
+    /// Saves the current mount points for later calls to [`Self::check`].
     pub fn record(&self) -> io::Result<()> {
-        // A sandbox of systemd adds mounts, such as that of the state directory. They are no disks.
+        // Ignore the bind mounts that systemd's sandboxing adds, for example on the state
+        // directory.
         let device = |path: &Path| rustix::fs::stat(path).map(|it| it.st_dev).ok();
         let points = self.directories.iter().flat_map(|directory| mount_points_of(directory));
         let disks: BTreeSet<_> = points.filter(|it| device(it) != device(&it.join(".."))).collect();

@@ -1,9 +1,9 @@
-//! Free ports for servers that run only for a short time, in tests and in the demo.
+//! Free ports for short-lived servers in tests and the demo.
 //!
-//! Asking the kernel for a free port and releasing it again is not safe. The kernel may give the
-//! same port to the next outgoing connection, even to a client of the server that was about to
-//! listen there. This module therefore picks ports below the kernel's range for outgoing
-//! connections, and a process never gets the same port twice.
+//! It is not safe to ask the kernel for a free port and then release it. The kernel may assign that
+//! port to the next outgoing connection, even to a client of the server that was about to listen on
+//! it. This module therefore picks ports below the ephemeral range, and never gives a process the
+//! same port twice.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
@@ -16,16 +16,15 @@ use super::OsEntropy;
 
 /// Lower ports belong to well-known services.
 const PORT_MIN: u16 = 10_000;
-/// Where the kernel's range for outgoing connections usually starts. Used if the kernel does not
-/// say.
+/// The usual start of the ephemeral port range, used if the actual range cannot be read.
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
 
-/// Returns `count` different ports on which no process listens.
+/// Returns `count` distinct ports that no process is listening on.
 pub fn free(count: usize) -> io::Result<Vec<u16>> {
     static NEXT: Mutex<Option<u16>> = Mutex::new(None);
     let usable = usable_ports(&std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range"));
     let mut next = NEXT.lock();
-    // A random start, so that two processes that start together get different ports.
+    // Start at a random port, so that processes launched together get different ports.
     let first = next.unwrap_or_else(|| random_port(&usable));
     let found = find_free(&usable, first, count)?;
     *next = found.last().map(|last| next_port(&usable, *last));

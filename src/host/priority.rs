@@ -1,6 +1,6 @@
-//! The priority of the node's and the guard's threads. On a host whose processors are busy, they
-//! still have to renew the lease in time. PostgreSQL and the programs that the node starts keep the
-//! priority that the node was started with.
+//! CPU scheduling priorities. The node and the guard run at a raised priority, because the lease
+//! must be renewed on time even when the CPUs are saturated. PostgreSQL and other child processes
+//! run at the priority that the node was started with.
 
 use std::panic::resume_unwind;
 use std::sync::OnceLock;
@@ -8,31 +8,31 @@ use std::{io, thread};
 
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 
-/// The nice value of the node's threads. Its own work takes less than one hundredth of a processor.
+/// The nice value for the node's threads, which need less than 1% of a CPU.
 const RAISED: i32 = -10;
 
-/// The nice value of programs: usually the one with which this process was started.
+/// The nice value for child processes, normally the one that this process was started with.
 static USUAL: OnceLock<i32> = OnceLock::new();
 
-/// Raises the priority of the calling thread, if the system grants that. The threads that it starts
-/// inherit the priority, and so does the guard. Returns whether the thread now has a higher
-/// priority than PostgreSQL will have.
+/// Raises the calling thread's priority, if permitted. Threads spawned later inherit the priority,
+/// as does the guard. Returns whether the thread now has a higher priority than PostgreSQL will
+/// have.
 pub fn raise() -> bool {
     let usual = *USUAL.get_or_init(|| getpriority_process(None).unwrap_or_default());
-    // Without the permission, the thread keeps its priority.
+    // Without the required privilege, the priority stays unchanged.
     let _ = setpriority_process(None, RAISED);
     getpriority_process(None).is_ok_and(|now| now < usual)
 }
 
-/// Gives PostgreSQL and the other programs a lower priority than the node, which needs no
-/// permission. This is for containers: there, priorities only compare the container's own
-/// processes. Call it before [`raise`].
+/// Runs PostgreSQL and other child processes at a lower priority than the node, which requires no
+/// privileges. This is meant for containers, where priorities only matter relative to other
+/// processes in the same container. Call it before [`raise`].
 pub fn lower_programs() {
     USUAL.get_or_init(|| getpriority_process(None).unwrap_or_default() - RAISED);
 }
 
-/// Does work at the usual priority. That takes a new thread, because a thread may not be allowed to
-/// raise its priority again.
+/// Runs `work` at normal priority. This needs a new thread, because the current thread might not be
+/// permitted to raise its priority again afterwards.
 pub(super) fn at_usual_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let lowered = || {
         reset_priority(None);
@@ -44,7 +44,7 @@ pub(super) fn at_usual_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io:
     })
 }
 
-/// Gives a program that was just started the usual priority.
+/// Resets a newly spawned child process to normal priority.
 pub(super) fn make_program_usual(id: Option<u32>) {
     let pid = id.and_then(|id| Pid::from_raw(id.cast_signed()));
     if pid.is_some() {
@@ -54,7 +54,7 @@ pub(super) fn make_program_usual(id: Option<u32>) {
 
 fn reset_priority(process: Option<Pid>) {
     if let Some(usual) = USUAL.get() {
-        // An error means that the program has ended already.
+        // An error means that the process has already exited.
         let _ = setpriority_process(process, *usual);
     }
 }

@@ -1,14 +1,18 @@
-//! Kills all processes of a PostgreSQL server, or of a tool that fills a data directory.
+//! Kills all processes of a PostgreSQL server, or of a tool that writes a data directory.
 //!
-//! There are two independent ways to find them, so that no single fault leaves a server running:
+//! The processes are found in two independent ways, so that no single fault leaves a server
+//! running:
 //!
-//! - **By parentage** ([`KnownServer`]). It reads nothing about other processes of the host,
-//!   and works even if the data directory was renamed or deleted.
-//! - **By a search** of `/proc`. Every process of a server has its data directory as working
-//!   directory, so this also finds those whose postmaster has ended.
+//! - **By parentage** ([`KnownServer`]). This does not inspect unrelated processes, and works even
+//!   if the data directory has been renamed or deleted.
+//! - **By scanning** `/proc`. Every server process has the data directory as its working directory,
+//!   so this also finds processes whose postmaster has exited.
 //!
-//! The postmaster is first stopped with SIGSTOP, so that it cannot start new processes. Then its
-//! children are killed, and the postmaster last.
+//! The postmaster is first suspended with SIGSTOP, so that it cannot fork. Its children are killed
+//! next, and the postmaster last.
+//!
+//! The guard calls this module directly. The node has to go through `postgres/process/kill.rs`,
+//! which logs the reason for each kill.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -28,27 +32,26 @@ use rustix::process::{
 
 use crate::postgres::KillPermit;
 
-/// The names of a server's processes.
 const SERVER_PROGRAMS: &[&str] = &["postgres", "postmaster"];
 
-/// The tools that fill a data directory. `pg_basebackup` consists of two processes; the one that
-/// receives WAL continues if only the other is killed.
+/// The tools that write a data directory. `pg_basebackup` runs as two processes, and its WAL
+/// streamer keeps running if only the parent is killed.
 const COPY_PROGRAMS: &[&str] = &["pg_basebackup", "pg_rewind", "initdb"];
 
-/// The pause before the next search for processes that are still running.
+/// The delay between scans for surviving processes.
 const SCAN_INTERVAL: Duration = Duration::from_millis(1);
-/// If a killed process still exists after this many searches, it waits for a disk, maybe for hours.
+/// A killed process that survives this many scans is blocked on disk I/O, possibly for hours.
 const QUICK_SCANS_MAX: u64 = 100;
-/// The next search then comes when that process ends, or after this time.
+/// After [`QUICK_SCANS_MAX`], the next scan waits up to this long for the blocked process to exit.
 const SLOW_SCAN_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
-/// A process that was found in `/proc`.
 struct FoundProcess {
     pid: Pid,
     parent: i32,
 }
 
-/// A postmaster. Its pidfd never refers to another process, even if that gets the same ID.
+/// A handle on a postmaster. The pidfd keeps referring to the same process even if its PID is
+/// reused.
 #[derive(Debug)]
 pub(crate) struct KnownServer {
     pid: Pid,
@@ -57,7 +60,7 @@ pub(crate) struct KnownServer {
 }
 
 impl KnownServer {
-    /// The postmaster that runs on this data directory, according to `postmaster.pid`.
+    /// Finds the postmaster running in this data directory, according to `postmaster.pid`.
     pub(crate) fn of(data: &Path) -> Option<Self> {
         let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
         let pid = Pid::from_raw(text.lines().next()?.parse().ok().filter(|it| *it > 0)?)?;
@@ -74,8 +77,8 @@ impl KnownServer {
         poll(&mut pidfd, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
     }
 
-    /// Whether its data directory is no longer at `data`, because it was renamed or its disk was
-    /// detached. If that cannot be found out, the answer is no.
+    /// Whether the server's data directory is no longer at `data`, because it was renamed or its
+    /// disk was detached. Returns `false` if this cannot be determined.
     pub(super) fn has_left(&self, data: &Path) -> bool {
         let identity = |path: &Path| fs::metadata(path).map(|it| (it.dev(), it.ino()));
         let own = identity(Path::new(&format!("/proc/{}/cwd", self.pid.as_raw_nonzero())));
@@ -100,7 +103,7 @@ impl KnownServer {
 
     /// Sends SIGKILL to the postmaster and its children, and returns their process IDs.
     pub(super) fn kill(&self) -> BTreeSet<i32> {
-        // A stopped postmaster does not wait for its children, so their IDs cannot be used again.
+        // A suspended postmaster does not reap its children, so their PIDs cannot be reused.
         if self.has_ended() || pidfd_send_signal(&self.pidfd, Signal::STOP).is_err() {
             return BTreeSet::new();
         }
@@ -149,12 +152,12 @@ fn listed_children(parent: Pid) -> io::Result<Vec<Pid>> {
     Ok(list.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)).collect())
 }
 
-/// Kills every PostgreSQL process of the data directory `data`, and returns their number. When it
-/// returns, none is left.
+/// Kills the `known` server and every other PostgreSQL process in `data`, waits until those in
+/// `data` have exited, and returns how many were killed.
 ///
-/// It never gives up. A process that cannot be killed is waiting for a disk, and acknowledges no
-/// commit while it waits. An error while reading `/proc` does not count as "no process": on a host
-/// without free memory or file descriptors, a running server could be overlooked.
+/// There is no timeout. A process that survives SIGKILL is blocked on disk I/O, and cannot
+/// acknowledge commits in the meantime. Errors reading `/proc` are retried, because a host that is
+/// out of memory or file descriptors could otherwise overlook a running server.
 pub(super) fn kill_known_postgres(data: &Path, known: Option<&KnownServer>) -> usize {
     let mut ended = known.map(KnownServer::kill).unwrap_or_default();
     ended.extend(KnownServer::of(data).iter().flat_map(KnownServer::kill));
@@ -171,14 +174,15 @@ pub(crate) fn kill_remaining_processes(
     kill_all(data, SERVER_PROGRAMS, signalled)
 }
 
-/// Kills every `pg_basebackup`, `pg_rewind` and `initdb` that works in `directory`, in the same
-/// way. Such a tool can survive the node that started it. It would continue to write to its paths,
-/// whatever directory is there by then.
+/// Kills every `pg_basebackup`, `pg_rewind` and `initdb` running in `directory`. These tools can
+/// outlive the node that started them, and would keep writing to the same paths even after the
+/// directory has been replaced.
 pub fn kill_copy_tools(directory: &Path) -> usize {
     kill_all(directory, COPY_PROGRAMS, BTreeSet::new())
 }
 
-/// The same for `pg_upgrade` and the programs that it runs. Its servers work in other directories.
+/// Kills `pg_upgrade` and its helper processes, but not its servers, which run in other
+/// directories.
 pub(crate) fn kill_upgrade_tools(directory: &Path) -> usize {
     let of_postgres = ["initdb", "pg_upgrade", "pg_ctl", "pg_resetwal", "postgres"];
     kill_all(directory, &[&of_postgres[..], &["sh", "cp"]].concat(), BTreeSet::new())
@@ -214,14 +218,15 @@ fn kill_all(directory: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize
             && let Some(stuck) = doomed.first()
             && let Ok(pidfd) = pidfd_open(stuck.pid, PidfdFlags::empty())
         {
-            // Wake up as soon as it ends. A late search could find a new server, and kill it.
+            // Wake up as soon as the process exits, because a late scan could kill a newly started
+            // server.
             let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&SLOW_SCAN_INTERVAL));
         }
         thread::sleep(SCAN_INTERVAL);
     }
 }
 
-/// Returns every PostgreSQL process of the data directory `data`.
+/// Returns every PostgreSQL process running in the data directory `data`.
 pub fn server_processes(data: &Path) -> io::Result<Vec<Pid>> {
     Ok(find_processes(data, SERVER_PROGRAMS)?.into_iter().map(|process| process.pid).collect())
 }
@@ -246,8 +251,8 @@ pub fn command_line(process: Pid) -> Vec<u8> {
     line
 }
 
-/// Whether `pid` is a PostgreSQL process of the data directory `data`. Much cheaper than a search
-/// through all processes.
+/// Whether `pid` is a PostgreSQL process running in `data`. This is much cheaper than scanning all
+/// processes.
 #[must_use]
 pub fn is_server_process(pid: Pid, data: &Path) -> bool {
     let process = Path::new("/proc").join(pid.as_raw_nonzero().to_string());
@@ -272,11 +277,11 @@ fn scan_proc(directory: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> 
     Ok(found)
 }
 
-/// Whether a process has one of these names and works in `directory`. The name alone is not enough,
-/// and neither is the directory, which may be that of an operator's shell.
+/// Whether a process has one of these names and has `directory` as its working directory. Both are
+/// required, because an operator's shell may be in the same directory.
 ///
-/// Other users choose the names of their processes, and in a namespace also their paths. So their
-/// processes never count, and nothing about them can make this fail.
+/// Other users can choose any process name and, inside a mount namespace, any path. Their processes
+/// are therefore ignored, and must never be able to make this function fail.
 fn runs_in(process: &Path, directory: &Path, names: &[&str]) -> io::Result<bool> {
     let Some(name) = read_proc_file(process, "comm")? else { return Ok(false) };
     if !names.contains(&name.trim_end()) {
@@ -300,10 +305,11 @@ fn user_of(process: &Path) -> io::Result<Option<u32>> {
     Ok(ids.and_then(|ids| ids.split_whitespace().next()?.parse().ok()))
 }
 
-/// A file about a process; `None` if that has exited. The name of a process can have any bytes.
+/// Reads a file under `/proc/PID`, or returns `None` if the process has exited. Process names need
+/// not be valid UTF-8.
 ///
-/// The fields that matter are at the beginning, so a single `read` is enough. `fs::read` would take
-/// up to eight, because these files report a size of zero.
+/// The relevant fields are at the start, so a single `read` is enough. `fs::read` would take up to
+/// eight, because these files report a size of zero.
 fn read_proc_file(process: &Path, file: &str) -> io::Result<Option<String>> {
     let mut bytes = [0; 512];
     let length = File::open(process.join(file)).and_then(|mut file| file.read(&mut bytes));
@@ -369,15 +375,14 @@ mod tests {
         for hidden in [Errno::NOMEM, Errno::MFILE, Errno::NFILE] {
             assert!(read(hidden).is_err());
         }
-        // No process can work in a directory that does not exist, but one may in an unreadable
-        // directory.
+        // A missing directory cannot be anyone's working directory, but an unreadable one can.
         assert!(
             find_processes(Path::new("/no/such/directory"), SERVER_PROGRAMS).unwrap().is_empty()
         );
         assert!(find_processes(Path::new("/proc/version/data"), SERVER_PROGRAMS).is_err());
     }
 
-    /// Runs `case` in a new directory, and ends the processes that it returns.
+    /// Runs `case` in a new directory, and kills the processes that it returns.
     fn in_directory(name: &str, case: impl FnOnce(&Path) -> (Vec<Child>, bool)) -> bool {
         let directory = std::env::temp_dir().join(format!("guard-{name}-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
@@ -390,7 +395,7 @@ mod tests {
         holds
     }
 
-    /// A new process gets its name only when it executes its program.
+    /// A child process only gets its name when it calls `exec`.
     fn wait_for_name(process: &Child, begin: &[u8]) {
         while !fs::read(format!("/proc/{}/comm", process.id())).unwrap().starts_with(begin) {
             thread::sleep(SCAN_INTERVAL);
@@ -405,7 +410,7 @@ mod tests {
         command
     }
 
-    /// The kernel keeps 15 bytes of a name, which is the middle of a letter here.
+    /// The kernel truncates process names to 15 bytes, which splits a character in this name.
     #[test]
     fn a_process_whose_name_is_not_utf_8_does_not_stop_the_search() {
         assert!(in_directory("name", |directory| {
@@ -463,7 +468,7 @@ mod tests {
             thread::sleep(SCAN_INTERVAL);
         }
         kill_process(Pid::from_child(&doomed[0]), Signal::STOP).unwrap();
-        // A killed child stays in `/proc` until its parent waits for it, so a thread has to wait.
+        // A killed child stays in `/proc` until it is reaped, so another thread has to reap it.
         let reaper = thread::scope(|scope| {
             let reaped = scope.spawn(|| doomed.iter_mut().all(|one| one.wait().is_ok()));
             assert_eq!(kill_server_blocking(&directory, KillReason::Teardown), 2);

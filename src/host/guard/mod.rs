@@ -1,9 +1,10 @@
-//! The guard: a separate process that kills PostgreSQL when its lease ends and the node has not.
+//! The guard, a separate process that kills PostgreSQL if the lease expires and the node has failed
+//! to do so.
 //!
-//! This file is the node's side. It starts the guard if none is running, and talks to it over a
-//! Unix socket in the node's directory. The guard keeps running when the node ends, so a restarted
-//! node finds the deadline still in force. `process` is the guard's main loop, `protocol` what both
-//! sides say, and `kill` how PostgreSQL is killed.
+//! This file is the node's side, which starts the guard on demand and talks to it over a Unix
+//! socket in the node's directory. The guard survives a node crash, so the deadline stays in force
+//! while the node restarts. `process` contains the guard's main loop, `protocol` the messages, and
+//! `kill` the code that finds and signals processes.
 
 mod kill;
 mod process;
@@ -31,11 +32,11 @@ pub use kill::{children, command_line, is_server_process, kill_copy_tools, serve
 pub use process::{GuardPlan, serve};
 use protocol::{GuardReply, GuardRequest};
 
-/// How long to wait for a reply. A healthy guard replies at once.
+/// The reply timeout. A healthy guard replies immediately.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a new guard may take until it listens.
+/// How long to wait for a new guard to start listening.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two attempts to connect to a new guard.
+/// The delay between attempts to connect to a new guard.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(5);
 
 /// This host's guard. Clones share one connection.
@@ -51,7 +52,8 @@ struct GuardConnection {
 }
 
 impl OsGuard {
-    /// The guard with this plan. If none is running, the first request starts `program guard …`.
+    /// Creates the client. If no guard is running, the first request starts one as `program guard
+    /// …`.
     #[must_use]
     pub fn new(program: &Path, plan: GuardPlan) -> Self {
         Self(Arc::new(GuardConnection {
@@ -61,8 +63,8 @@ impl OsGuard {
         }))
     }
 
-    /// Ends the guard, which first kills PostgreSQL if it still runs. For a node that shuts down.
-    /// Does nothing if no guard is running.
+    /// Stops the guard during node shutdown. The guard first kills PostgreSQL if it is still
+    /// running. Does nothing if there is no guard.
     pub async fn shut_down(&self) {
         if UnixStream::connect(&self.0.plan.socket).await.is_ok() {
             let _ = self.request(GuardRequest::Shutdown).await;
@@ -71,7 +73,7 @@ impl OsGuard {
 
     async fn request(&self, request: GuardRequest) -> Result<GuardReply, GuardError> {
         let mut stream = self.0.stream.lock().await;
-        // An open connection may lead to a guard that has ended. In that case, connect again once.
+        // The guard may have exited since the last request, in which case we reconnect once.
         if let Some(mut open) = stream.take()
             && let Ok(reply) = exchange(&mut open, request).await
         {
@@ -104,8 +106,8 @@ impl GuardConnection {
         if let Ok(stream) = UnixStream::connect(&self.plan.socket).await {
             return Ok(BufReader::new(stream));
         }
-        // This is the node's own program, even if an update has replaced its file, or if the
-        // account may not enter its directory.
+        // This path refers to the running binary even if a package update has replaced the file, or
+        // the account has no access to its directory.
         let mut command = Command::new("/proc/self/exe");
         for secret in SECRET_VARIABLES {
             command.env_remove(secret);
@@ -122,15 +124,15 @@ impl GuardConnection {
     }
 }
 
-/// Waits until the guard listens. If it fails first, that is an error at once: the lease is
-/// shorter than [`START_TIMEOUT`], and the next request can start another guard in time. A guard
-/// that exits with code 0 has found another one, which is about to listen.
+/// Waits until the guard is listening. If it fails first, the error is returned immediately,
+/// because the lease is shorter than [`START_TIMEOUT`] and the next request can still start another
+/// guard in time. Exit code 0 means that a concurrently started guard is about to listen instead.
 async fn connect_to_new_guard(
     socket: &Path,
     mut guard: Child,
 ) -> io::Result<BufReader<UnixStream>> {
     let (failed, mut has_failed) = oneshot::channel();
-    // Wait for the process, so that it does not stay behind as a zombie when it exits.
+    // Reap the process, so that it does not become a zombie.
     drop(tokio::spawn(async move {
         if let Ok(status) = guard.wait().await {
             tracing::info!("the guard process exited ({status})");

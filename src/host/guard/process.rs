@@ -1,7 +1,7 @@
-//! The guard's process: one thread that waits for one deadline and then kills PostgreSQL.
+//! The guard process: a single thread that waits for a deadline and then kills PostgreSQL.
 //!
-//! It is small and stays in memory, so that it still works on a host without free memory. It makes
-//! no decisions: the node tells it the deadline.
+//! The process is small and locked into RAM, so that it still works when the host is out of memory.
+//! It makes no decisions of its own, and only enforces the deadline set by the node.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
@@ -23,23 +23,24 @@ use super::super::clock::boottime;
 use super::kill::{KnownServer, kill_known_postgres};
 use super::protocol::{GuardReply, GuardRequest};
 
-/// How many connections it accepts. Usually there is one, or two while a node is being replaced.
+/// The connection limit. There is normally one client, or two while a node process is being
+/// replaced.
 const CLIENTS_MAX: usize = 8;
-/// The longest request.
 const REQUEST_BYTES_MAX: usize = 128;
 /// A guard without a deadline and without a connected node exits after this time.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
-/// The longest wait between two checks. The watchdog is reset at each check.
+/// The maximum interval between iterations of the main loop, each of which resets the watchdog
+/// timer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configuration of a guard process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuardPlan {
-    /// The Unix socket on which it listens.
+    /// The Unix socket to listen on.
     pub socket: PathBuf,
-    /// The data directory whose PostgreSQL it kills.
+    /// The data directory of the server to be fenced.
     pub data: PathBuf,
-    /// The kernel's watchdog device, if the guard is to reset it.
+    /// The kernel watchdog device to keep alive, if any.
     pub watchdog: Option<PathBuf>,
     /// Whether to kill PostgreSQL and exit as soon as no node is connected. Used by the demo.
     pub with_node: bool,
@@ -61,7 +62,7 @@ impl GuardPlan {
     }
 }
 
-/// A connected node, and the part of its next request that has arrived.
+/// A connected node, with any partially received request.
 struct GuardClient {
     stream: UnixStream,
     received: Vec<u8>,
@@ -81,9 +82,9 @@ struct GuardProcess {
 
 /// Runs the guard. Returns when it is no longer needed.
 pub fn serve(plan: GuardPlan) -> io::Result<()> {
-    // A session of its own, so that closing the node's terminal does not end the guard.
+    // Start a new session, so that closing the node's terminal does not terminate the guard.
     let _ = rustix::process::setsid();
-    // Otherwise the list of processes shows `exe`.
+    // Otherwise `ps` would show the name `exe`.
     let _ = rustix::thread::set_name(c"pg_replica");
     protect_from_memory_pressure();
     let lock = fs::OpenOptions::new()
@@ -121,13 +122,13 @@ pub fn serve(plan: GuardPlan) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes to standard error. An error is ignored: the guard has to work without a log.
+/// Writes to standard error. Errors are ignored, because the guard has to work without a log.
 fn log(what: &str) {
     let _ = writeln!(io::stderr(), "guard: {what}");
 }
 
-/// Keeps the guard in memory, and safe from the kernel's out-of-memory killer. A container may
-/// forbid either; the guard works without.
+/// Locks the guard into RAM and exempts it from the OOM killer. Both are best effort, because a
+/// container may forbid them.
 fn protect_from_memory_pressure() {
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     // systemd sets this variable.
@@ -221,7 +222,7 @@ impl GuardProcess {
     fn handle(&mut self, request: GuardRequest) -> GuardReply {
         match request {
             GuardRequest::Arm(wanted) => {
-                // A repeated or late request never moves the deadline back within an epoch.
+                // A duplicate or delayed request must not shorten the deadline within an epoch.
                 let later = self.armed.is_none_or(|held| {
                     held.epoch < wanted.epoch
                         || held.epoch == wanted.epoch && held.deadline < wanted.deadline
@@ -241,7 +242,7 @@ impl GuardProcess {
             }
             GuardRequest::Query => self.armed.map_or(GuardReply::NoDeadline, GuardReply::Deadline),
             GuardRequest::Shutdown => {
-                // Kill it even if the node says that PostgreSQL has ended.
+                // Do not rely on the node having stopped PostgreSQL.
                 self.kill_postgres();
                 self.armed = None;
                 self.shutdown_requested = true;
@@ -250,7 +251,8 @@ impl GuardProcess {
         }
     }
 
-    /// Finds the server while all is well, so that killing it later needs no file and no search.
+    /// Locates the server in advance, so that killing it later requires neither disk access nor a
+    /// process scan.
     fn find_server(&mut self) {
         if self.armed.is_some() && self.server.as_ref().is_none_or(KnownServer::has_ended) {
             self.server = KnownServer::of(&self.plan.data);
@@ -302,8 +304,8 @@ impl GuardProcess {
         done
     }
 
-    /// Tells the kernel that the watchdog device is closed on purpose, so that it does not reset
-    /// the host.
+    /// Tells the kernel that the watchdog device is being closed deliberately, so that it does not
+    /// reset the host.
     fn close_watchdog(&mut self) {
         if let Some(watchdog) = &mut self.watchdog {
             let _ = watchdog.write_all(b"V");

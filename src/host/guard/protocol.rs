@@ -1,7 +1,8 @@
-//! The protocol between a node and its guard: one line of text per request and per reply.
+//! The protocol between a node and its guard: one line of text per request or reply.
 //!
-//! A guard outlives the node that started it, so after an upgrade the new node talks to the old
-//! guard. Existing words must keep their meaning. Further words at the end of a line are ignored.
+//! A guard can outlive the node that started it, so after a package update a new node may talk to
+//! an old guard. Existing keywords must therefore keep their meaning, and extra words at the end of
+//! a line are ignored.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,20 +11,18 @@ use std::time::Duration;
 use pg_replica_protocol::ha::GuardDeadline;
 use pg_replica_protocol::ids::{Epoch, Moment};
 
-/// What a node asks of its guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GuardRequest {
     /// Kill PostgreSQL at this deadline.
     Arm(GuardDeadline),
-    /// Drop the deadline of this epoch.
+    /// Cancel the deadline for this epoch.
     Disarm(Epoch),
     /// Return the current deadline.
     Query,
-    /// Kill PostgreSQL if it still runs, then exit.
+    /// Kill PostgreSQL if it is still running, then exit.
     Shutdown,
 }
 
-/// What the guard replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GuardReply {
     /// The request was carried out.

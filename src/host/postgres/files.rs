@@ -1,4 +1,4 @@
-//! Writing, syncing and removing the files of the data directory and of the node's home.
+//! Writing, syncing and removing files in the data directory and the node's home directory.
 
 use std::fs;
 use std::io::{self, Write};
@@ -12,19 +12,19 @@ use tokio::task::{block_in_place, spawn_blocking};
 
 use crate::priority;
 
-/// Replaces the file at `path`. After a crash it has either the old or the new content.
+/// Atomically replaces a file, so that it has either the old or the new content after a crash.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     run_blocking(|| write_and_rename(path, bytes, true))
 }
 
-/// Does the same, but does not wait for the disk. After a crash, the file may be empty.
+/// Like [`replace_file`], but without fsync. The file may be empty after a crash.
 pub(super) fn replace_file_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     run_blocking(|| write_and_rename(path, bytes, false))
 }
 
 fn write_and_rename(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
     let new = sibling(path, "new");
-    // An interrupted attempt may have left it behind.
+    // An interrupted attempt may have left the temporary file behind.
     ignore_not_found(fs::remove_file(&new))?;
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(bytes)?;
@@ -41,8 +41,8 @@ pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
     run_blocking(|| fs::File::open(directory)?.sync_all())
 }
 
-/// Syncs the whole file system that contains `directory`. That may take minutes, so it does not
-/// block the threads that renew the lease.
+/// Syncs the whole file system containing `directory`. This can take minutes, so it runs on a
+/// separate thread where it cannot delay lease renewal.
 pub(super) async fn sync_file_system(directory: PathBuf) -> io::Result<()> {
     blocking(move || {
         let file = fs::File::open(directory)?;
@@ -51,32 +51,33 @@ pub(super) async fn sync_file_system(directory: PathBuf) -> io::Result<()> {
     .await
 }
 
-/// Does work that may block for long in a thread of its own.
+/// Runs long, blocking work on a separate thread at normal priority.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     briefly_blocking(move || priority::at_usual_priority(work)?).await
 }
 
-/// The same for frequent work that needs little CPU. It keeps the node's priority, because lowering
-/// that takes a new thread each time.
+/// Like [`blocking`], for frequent work that needs little CPU. The work keeps the node's raised
+/// priority, because lowering it would require a new thread for each call.
 pub(super) async fn briefly_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Does work that waits for the disk, which may be busy. Meanwhile another thread goes on with the
-/// node's other tasks: they renew the lease.
+/// Runs disk I/O on the current thread, after handing the thread's other tasks to another worker,
+/// so that a busy disk cannot delay lease renewal.
 pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
-        // Here no other task has to go on: there is no runtime, or it belongs to a short command.
+        // There is either no runtime or only that of a short-lived command, so blocking is
+        // harmless.
         _ => work(),
     }
 }
 
-/// `data` and `new` give `data.new`, in the same directory.
+/// Appends a suffix to the file name: `data` and `new` give `data.new`.
 pub fn sibling(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{suffix}"));
@@ -109,17 +110,17 @@ pub(super) fn is_empty(directory: &Path) -> io::Result<bool> {
     }
 }
 
-/// The operation failed because of this file system error. Trying again may help.
+/// Treats a file system error as retryable.
 pub(super) fn transient(error: io::Error) -> PostgresError {
     PostgresError::Transient(error.to_diagnostic())
 }
 
-/// A file of the data directory has content that it never should have.
+/// Builds the error for a file in the data directory whose content is invalid.
 pub(super) fn damaged(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// Reading a file of the data directory has failed: for good if the file is [`damaged`].
+/// Classifies a read error, which is permanent only if the file is [`damaged`].
 pub(super) fn unreadable(error: io::Error) -> PostgresError {
     if error.kind() == io::ErrorKind::InvalidData {
         PostgresError::Permanent(error.to_diagnostic())

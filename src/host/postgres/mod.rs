@@ -1,18 +1,17 @@
-//! Managing the real PostgreSQL server of this host.
+//! Manages this host's PostgreSQL server.
 //!
-//! [`OsPostgres`] implements the node's `Postgres` trait. The directories, each of which uses only
-//! those before it:
+//! [`OsPostgres`] implements the node's `Postgres` trait. The modules, from the lowest layer up:
 //!
-//! - `configuration`: the instance's paths and programs, and the configuration files that the node
+//! - `configuration`: the instance's paths and binaries, and the configuration files that the node
 //!   writes
 //! - `wal`: the control file, WAL and timelines of a data directory
-//! - `process`: starting and stopping the server, its log, and sessions
+//! - `process`: starting, stopping and killing the server, its log, and sessions
 //! - `replication`: upstreams, synchronous standbys, replication slots
-//! - `data_directory`: `initdb`, base backup, rewind, and taking over an existing database
+//! - `data_directory`: `initdb`, base backup, rewind, and adopting an existing database
 //! - `observe`: the state of the server
-//! - `operations`: everything that changes a running server, and its start
+//! - `operations`: starting and changing the server, and [`OsPostgres`] itself
 //! - `backup`: backups and restores with pgBackRest
-//! - `upgrade`: the change to another major version
+//! - `upgrade`: major version upgrades
 
 mod backup;
 mod configuration;
@@ -48,7 +47,7 @@ pub(crate) use process::kill::KillPermit;
 pub use process::kill::{KillReason, kill_server_blocking};
 pub use wal::records::Timestamp;
 
-/// Gives the bytes to each parser of a file or of a program's output, for `tests/fuzz`.
+/// Feeds the bytes to every parser of files or command output, for `tests/fuzz`.
 #[cfg(fuzzing)]
 pub fn parse_in_every_way(bytes: &[u8]) {
     use wal::timeline_history::TimelineHistory;

@@ -1,4 +1,5 @@
-//! Running PostgreSQL's programs (`initdb`, `pg_rewind`, `pg_waldump`, …) and judging their errors.
+//! Runs PostgreSQL's command-line tools (`initdb`, `pg_rewind`, `pg_waldump`, …) and classifies
+//! their errors.
 
 use std::io;
 use std::pin::pin;
@@ -15,10 +16,11 @@ use tokio::time::timeout;
 
 use crate::priority::make_program_usual;
 
-/// How many lines of a program's output an error message repeats.
+/// The maximum number of output lines quoted in an error message.
 const ERROR_LINES_MAX: usize = 3;
 
-/// How long the output of a program that has failed is read. All of it is in the pipe by then.
+/// How long to keep reading after a command has failed. All of its output is already in the pipe by
+/// then.
 const OUTPUT_LIMIT: Duration = Duration::from_secs(1);
 
 /// The CPU priority of a child process.
@@ -30,13 +32,13 @@ pub(super) enum ChildPriority {
     Inherited,
 }
 
-/// What a program printed before it ended with success.
+/// The output of a successful command.
 pub(super) struct Printed {
     pub(super) stdout: String,
     pub(super) stderr: String,
 }
 
-/// Runs a program to its end. Kills it if the returned future is dropped.
+/// Runs a command to completion, and kills it if the returned future is dropped.
 pub(super) async fn run(command: Command) -> Result<Printed, PostgresError> {
     run_with(command, |_| false).await
 }
@@ -108,8 +110,8 @@ async fn execute(
     )))
 }
 
-/// Waits for the end of the program and of its output. A program that was killed may leave a child
-/// behind that keeps the output open for ever, as `pg_basebackup` does.
+/// Waits for the command to exit and for its output to be read. A killed command such as
+/// `pg_basebackup` can leave behind a child that holds the pipes open indefinitely.
 async fn wait_and_read<T>(
     child: &mut Child,
     reading: impl Future<Output = io::Result<T>>,
@@ -129,8 +131,8 @@ async fn wait_and_read<T>(
     }
 }
 
-/// The last lines that report errors, without the program's progress messages. If no line does, the
-/// last lines.
+/// Extracts the last few error lines, skipping progress messages. If there are no error lines,
+/// returns the last lines of the output.
 pub(super) fn error_lines(output: &str) -> String {
     const SIGNS: [&str; 6] = ["error:", "ERROR:", "FATAL:", "PANIC:", "fatal:", "could not"];
     let lines: Vec<&str> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
@@ -141,7 +143,8 @@ pub(super) fn error_lines(output: &str) -> String {
     chosen[from..].join("; ")
 }
 
-/// Whether trying again can help. An error is permanent only if it is known to come again.
+/// Decides from PostgreSQL's message whether a retry could succeed. Only errors that are known to
+/// recur are treated as permanent.
 pub(super) fn classify(why: Diagnostic) -> PostgresError {
     const PERMANENT: [&str; 11] = [
         "invalid page in block",
@@ -170,7 +173,7 @@ mod tests {
     #[tokio::test]
     async fn a_killed_program_has_failed_although_its_child_keeps_the_output_open() {
         let mut command = Command::new("sh");
-        // The child ends when nobody reads its output any more.
+        // The background child exits once its output pipe is closed.
         command.args(["-c", "echo oops >&2; while echo; do sleep 0.1; done & kill -9 $$"]);
         let ended = timeout(Duration::from_secs(20), run(command)).await.expect("it has ended");
         assert!(ended.is_err_and(|why| why.to_string().contains("oops")));

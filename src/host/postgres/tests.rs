@@ -1,4 +1,4 @@
-//! The frozen files and names of `tests/formats`. See `docs/internals/formats.md`.
+//! Tests against the frozen files and names in `tests/formats`. See `docs/internals/formats.md`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

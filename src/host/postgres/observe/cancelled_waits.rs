@@ -1,18 +1,18 @@
-//! Commits that were acknowledged although no standby had confirmed them: their clients cancelled
-//! the wait. PostgreSQL reports each in the server log only.
+//! Counts commits that were acknowledged without a standby's confirmation because the client
+//! cancelled the wait. PostgreSQL reports these only in the server log.
 
 use parking_lot::Mutex;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::{server_log, server_messages};
 
-/// Counts them since the node started.
+/// The number of cancelled waits since the node started.
 #[derive(Debug, Default)]
 pub(super) struct CancelledWaits(Mutex<Count>);
 
 #[derive(Debug, Default)]
 struct Count {
-    /// How much of the log was read; `None` before the first time.
+    /// The offset up to which the log has been read; `None` before the first update.
     read: Option<u64>,
     total: u64,
 }

@@ -1,13 +1,13 @@
-//! Whether a standby without a WAL receiver has replayed all WAL on its disk.
+//! Determines whether a standby without a WAL receiver has replayed all the WAL on its disk.
 //!
-//! When a receiver ends, the startup process waits for `wal_retrieve_retry_interval` before it
-//! reads what the receiver wrote last. During that time it looks as if it had replayed everything.
-//! So if more was received than replayed, one of two things has to be true:
+//! When a receiver exits, the startup process sleeps for `wal_retrieve_retry_interval` before
+//! reading the last WAL that was received. During that time it appears to have replayed everything.
+//! If the receive LSN is ahead of the replay LSN, we therefore require one of the following:
 //!
 //! - `pg_waldump` finds no complete record after the replay LSN.
-//! - The replay LSN has not changed for longer than that interval, and the startup process has
-//!   polled for WAL in that time. The kernel's count of its waits shows that. Time alone proves
-//!   nothing: the process, or the whole host, may have been frozen.
+//! - The replay LSN has been unchanged for longer than the retry interval, and the startup process
+//!   has polled for WAL in that time, as shown by its context switch count. Elapsed time alone
+//!   proves nothing, because the process or the whole host may have been frozen.
 
 use std::fs;
 use std::time::Duration;
@@ -20,14 +20,14 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::server_state::{ServerState, StandbyState};
 use crate::postgres::wal::waldump::WalReader;
 
-/// More than the startup process needs to read its WAL directory again.
+/// A generous allowance for the startup process to reread `pg_wal`.
 const READ_TIME: Duration = Duration::from_secs(1);
 
-/// So many more waits mean that the startup process has polled again. One of them may have begun
-/// before the count was first read.
+/// This many additional context switches prove that the startup process has polled again. One is
+/// not enough, because that wait may have started before the count was first read.
 const POLLED_WAITS: u64 = 2;
 
-/// Since when the replay LSN of a standby without a receiver has not changed.
+/// Tracks how long the replay LSN has been unchanged on a standby without a WAL receiver.
 #[derive(Debug, Default)]
 pub(super) struct IdleReplay(Mutex<Option<IdleSince>>);
 
@@ -35,7 +35,7 @@ pub(super) struct IdleReplay(Mutex<Option<IdleSince>>);
 struct IdleSince {
     position: ReplayPosition,
     at: Instant,
-    /// How often the startup process had waited by then.
+    /// The startup process's context switch count at that time.
     waits: u64,
 }
 
@@ -47,9 +47,8 @@ struct ReplayPosition {
 }
 
 impl IdleReplay {
-    /// Whether the startup process has polled for WAL since its replay LSN last changed. This has
-    /// to be read before the server is queried, because the answer does not show what happens
-    /// later.
+    /// Whether the startup process has polled for WAL since the replay LSN last changed. Call this
+    /// before querying the server, so that the reply is guaranteed to reflect that poll.
     pub(super) fn has_polled(&self) -> bool {
         let idle = *self.0.lock();
         idle.is_some_and(|idle| {
@@ -79,8 +78,8 @@ impl IdleReplay {
         if !wal.may_have_record(timeline, replay_lsn).await {
             return true;
         }
-        // The record may also be one that this server never replays, because it belongs to a
-        // timeline that ended before it.
+        // The server may never replay this record, if it lies beyond the point where its timeline
+        // was abandoned.
         let startup_pid = standby.startup_pid.unwrap_or_default();
         let position = ReplayPosition { receive_lsn, replay_lsn, startup_pid };
         let retry_interval = Duration::from_millis(standby.retry_interval_ms);
@@ -108,7 +107,7 @@ impl IdleReplay {
     }
 }
 
-/// How often a process has waited for something, according to the kernel.
+/// Returns the number of voluntary context switches of a process.
 fn waits_of(pid: i32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
@@ -132,7 +131,7 @@ mod tests {
         };
         assert!(!is_idle(0x3000, 10, false));
         assert!(!is_idle(0x3000, 200, true));
-        // It replayed more in the meantime.
+        // Replay has advanced in the meantime.
         assert!(!is_idle(0x3080, 220, true));
         assert!(!is_idle(0x3080, 1_300, true));
         assert!(!is_idle(0x3080, 9_000, false), "it may have been frozen");

@@ -1,4 +1,4 @@
-//! What the data directory shows about a server that cannot be queried.
+//! Builds an observation from the data directory when the server cannot be queried.
 
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{
@@ -16,9 +16,10 @@ use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 use crate::postgres::wal::waldump::WalReader;
 
-/// `process` is what is known about the server's process. For `Down`, the control file tells
-/// whether it was shut down cleanly. Damage is an error only while a server runs, of which the node
-/// then cannot tell whether it writes.
+/// `process` is the known state of the server. If it is `Down`, the control file shows whether the
+/// shutdown was clean, and any damage is reported in the observation. While a server is running,
+/// damage is an error instead, because the node cannot tell whether that server is accepting
+/// writes.
 pub(super) async fn from_files(
     instance: &PostgresInstance,
     process: Process,
@@ -56,16 +57,16 @@ async fn read_files(
     let timeline = control.timeline.max(newest_with_wal(&instance.data));
     let history = TimelineHistory::read(&instance.data, timeline).map_err(unreadable)?;
     let epochs = TimelineEpochs::observe(&instance.data, &history, false).map_err(unreadable)?;
-    // A promotion removes standby.signal early and updates the control file last. If it was
-    // interrupted in between, a start without the signal would continue the old timeline as a
-    // primary. Such a directory is a standby's, and has to be promoted again.
+    // A promotion removes standby.signal early and updates the control file last. If it is
+    // interrupted in between, starting without the signal file would continue the old timeline as a
+    // primary. Such a directory is therefore treated as a standby, and has to be promoted again.
     let is_standby = has_signal || epochs.has_requested_promotion() || control.timeline < timeline;
     let flush_lsn = if is_down && control.clean && !control.in_recovery {
-        // The checkpoint of a shutdown is the last record of a primary's WAL.
+        // The shutdown checkpoint is the last record in a primary's WAL.
         let wal = WalReader::new(instance, control.segment_bytes);
         wal.end_of_record(control.timeline, control.checkpoint).await
     } else {
-        // Only a recovery finds the end of the WAL.
+        // The end of WAL is unknown until recovery has run.
         None
     };
     let missing = completeness::missing(&instance.data);
@@ -87,7 +88,7 @@ async fn read_files(
     })
 }
 
-/// Removes the last timelines if the directory has no WAL of them yet.
+/// Drops trailing timelines for which the directory has no WAL yet.
 pub(super) fn without_unreached_timelines(
     mut history: Vec<TimelineOrigin>,
     flush_lsn: Option<Lsn>,

@@ -1,4 +1,4 @@
-//! What the answer of a running server means.
+//! Builds an observation from the state that a running server reports.
 
 use std::io;
 use std::path::Path;
@@ -23,10 +23,10 @@ use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 
 use super::from_files::without_unreached_timelines;
 
-/// Finds the timeline that a primary writes to, or the newest one for which a standby has WAL.
+/// Finds the timeline that a primary is writing, or the newest one for which a standby has WAL.
 ///
-/// The latter takes a listing of `pg_wal`, which may have thousands of files. The result is reused
-/// for as long as the same WAL receiver streams the same timeline.
+/// The latter requires listing `pg_wal`, which may contain thousands of files, so the result is
+/// cached for as long as the same WAL receiver is streaming the same timeline.
 #[derive(Debug, Default)]
 pub(super) struct CurrentTimeline(Mutex<Option<(Stream, Timeline)>>);
 
@@ -49,8 +49,8 @@ impl CurrentTimeline {
     }
 }
 
-/// `at_end_of_wal`: the server is a standby without a receiver and has replayed all WAL on its
-/// disk.
+/// `at_end_of_wal` means that the server is a standby without a WAL receiver that has replayed all
+/// the WAL on its disk.
 pub(super) fn interpret(
     instance: &PostgresInstance,
     state: &ServerState,
@@ -67,7 +67,7 @@ pub(super) fn interpret(
     let history = TimelineHistory::read(&instance.data, timeline)?;
     let epochs = TimelineEpochs::observe(&instance.data, &history, state.in_recovery())?;
     let origins = epochs.origins(&history);
-    // A server that accepts sessions is consistent.
+    // A server that accepts connections has reached consistency.
     let end_at_primary = standby.and_then(|standby| standby.stream()?.upstream_lsn);
     let missing = completeness::note_consistent(&instance.data, flush_lsn, end_at_primary)?;
     Ok(Observation {
@@ -110,13 +110,13 @@ pub(super) fn interpret(
 /// The end of the WAL on a standby's disk; `None` while that is unknown.
 fn end_of_wal(standby: &StandbyState, at_end_of_wal: bool) -> Option<Lsn> {
     if at_end_of_wal {
-        // Not the receive LSN, which may be in the middle of a record.
+        // The receive LSN cannot be used, because it may point into the middle of a record.
         standby.replay_lsn
     } else if standby.waits_for_wal() && standby.connection.is_none() {
         // There may be complete records that the startup process has not read yet.
         None
     } else if standby.receive_lsn.is_some() || standby.waits_for_wal() {
-        // After a restart the receive LSN begins at the start of a WAL file, before the replay LSN.
+        // After a restart, the receive LSN starts at a segment boundary, behind the replay LSN.
         standby.receive_lsn.max(standby.replay_lsn)
     } else {
         // The standby is still replaying the WAL that it had when it started.
@@ -124,7 +124,8 @@ fn end_of_wal(standby: &StandbyState, at_end_of_wal: bool) -> Option<Lsn> {
     }
 }
 
-/// The synchronous standbys, if the setting that the server shows has settled.
+/// Returns the synchronous standbys, provided that every server process is known to be using the
+/// reported setting.
 fn sync_standbys(
     instance: &PostgresInstance,
     state: &ServerState,
@@ -138,20 +139,20 @@ fn sync_standbys(
     if !has_settled && let Some(settled) = settled {
         settled.invalidate(instance);
     }
-    // A value that differs from every valid one, so that the node sets the synchronous standbys
+    // This differs from every valid value, which makes the agent set the synchronous standbys
     // again.
     let unknown = SyncStandbys { confirmations: u32::MAX, ..SyncStandbys::default() };
     if has_settled { shown.parse().unwrap_or(unknown) } else { unknown }
 }
 
 fn wal_receiver(standby: &StandbyState, upstream: &FollowedUpstream) -> Option<WalReceiver> {
-    // After a change of `primary_conninfo`, the old receiver may still run for a moment.
+    // After `primary_conninfo` changes, the old receiver may keep running briefly.
     let conninfo = &standby.connection.as_ref()?.conninfo;
     let (_, epoch) = parse_application_name(value_of(conninfo, "application_name")?)?;
     let node = upstream.member_at(address_in(conninfo)?)?;
     let stream = standby.stream();
     let silent = Duration::from_millis(stream.map_or(0, |stream| stream.silent_ms));
-    // The stream of an idle primary is silent for seconds, but the primary answers queries.
+    // An idle primary sends no WAL for seconds at a time, but still responds to pings.
     let unanswered = upstream.ping.as_ref().and_then(|ping| ping.silent_for());
     let silent_for = unanswered.map_or(silent, |unanswered| silent.min(unanswered));
     Some(WalReceiver {

@@ -1,4 +1,4 @@
-//! Observing the server. If it cannot be queried, its data directory is read.
+//! Observes the server, falling back to its data directory if it cannot be queried.
 
 mod cancelled_waits;
 mod end_of_replay;
@@ -34,11 +34,11 @@ use from_files::{from_files, without_unreached_timelines};
 use from_server::CurrentTimeline;
 use stream_refusal::StreamRefusals;
 
-/// What one observation keeps for the next.
+/// State carried from one observation to the next.
 #[derive(Default)]
 pub(super) struct ServerObserver {
     timeline: CurrentTimeline,
-    /// The server that was seen last.
+    /// The most recently seen postmaster.
     known: parking_lot::Mutex<Option<Arc<KnownServer>>>,
     idle_replay: IdleReplay,
     refusals: StreamRefusals,
@@ -47,21 +47,21 @@ pub(super) struct ServerObserver {
 }
 
 impl ServerObserver {
-    /// Reads in the server log how many clients have cancelled the wait for standbys.
+    /// Scans new log messages for cancelled synchronous replication waits.
     pub(super) fn count_cancelled_waits(&self, instance: &PostgresInstance) {
         self.cancelled_waits.update(instance);
     }
 
-    /// How many clients have cancelled the wait for standbys since the node started.
+    /// The number of synchronous replication waits cancelled since the node started.
     pub(super) fn cancelled_waits(&self) -> u64 {
         self.cancelled_waits.total()
     }
 
     /// Observes the server.
     ///
-    /// A server goes on if its data directory is renamed, or its disk is detached. Nothing at the
-    /// path shows it then. It is killed before it is reported as down, because the cluster elects
-    /// another primary at once on that report (I1).
+    /// A server keeps running if its data directory is renamed or its disk is detached, but can no
+    /// longer be found at the configured path. It must be killed before it is reported as down,
+    /// because that report makes the cluster elect a new primary immediately (I1).
     pub(super) async fn observe(
         &self,
         instance: &PostgresInstance,
@@ -94,8 +94,8 @@ impl ServerObserver {
             return Ok(Observation::of_empty_directory());
         }
         let Some(server) = postmaster(&instance.data) else {
-            // Backends may outlive their postmaster. The node cannot connect to them, but clients
-            // that were connected before are still served.
+            // Backends can outlive their postmaster. New connections fail, but existing clients are
+            // still being served.
             if may_serve_clients(&instance.data) {
                 return from_files(instance, Process::Hung).await;
             }
@@ -108,8 +108,7 @@ impl ServerObserver {
             seen.history = without_unreached_timelines(seen.history, Some(flush_lsn));
             return Ok(stuck_startup::observation(flush_lsn, seen));
         }
-        // Both have to be read before the server is queried. What changes later is then not taken
-        // for a part of the answer.
+        // Read both before querying the server, so that neither can be newer than the reply.
         let settled = SettledSync::read(instance, &server);
         let has_polled = self.idle_replay.has_polled();
         let state = match server.status {
@@ -135,12 +134,12 @@ impl ServerObserver {
     }
 }
 
-/// What the server is doing if its observer has not replied.
+/// Infers the server's state from a failed request to its observer.
 fn process_after(
     error: SessionError,
     instance: &PostgresInstance,
 ) -> Result<Process, PostgresError> {
-    // A shutdown, which ends the observer first, may have begun during the request.
+    // A shutdown may have started during the request, and the observer is among the first to exit.
     let status = postmaster(&instance.data).map(|server| server.status);
     match error {
         _ if matches!(status, None | Some(PostmasterStatus::Stopping)) => Ok(Process::Stopping),
@@ -165,8 +164,8 @@ fn with_pending_promotion(
     Ok(seen)
 }
 
-/// Whether the data directory contains a database that the cluster needs. That it cannot be read
-/// does not mean that it is empty, and neither does a missing file while a server is running on it.
+/// Whether the data directory contains a database that the cluster needs. The directory is never
+/// assumed to be empty if it is unreadable, or if a server is still running in it.
 fn has_database(instance: &PostgresInstance) -> Result<bool, PostgresError> {
     let version = instance.data.join("PG_VERSION");
     let unknown = |why: &dyn Display| {

@@ -1,28 +1,28 @@
-//! Why an upstream will never stream to this standby. PostgreSQL writes that to the server log
-//! only.
+//! Detects that an upstream has permanently refused to stream to this standby. PostgreSQL reports
+//! this only in the server log.
 
 use parking_lot::Mutex;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::{server_log, server_messages};
 
-/// Searches the part of the server log that was written since the standby got its upstream.
+/// Scans the messages logged since the standby was given its current upstream.
 #[derive(Debug, Default)]
 pub(super) struct StreamRefusals(Mutex<Scan>);
 
 #[derive(Debug, Default)]
 struct Scan {
-    /// How long the log was at that time.
+    /// The length of the log when the upstream was set.
     from: u64,
-    /// How much of it was read.
+    /// The offset up to which the log has been read.
     read: u64,
     /// The last permanent refusal.
     last: Option<String>,
 }
 
 impl StreamRefusals {
-    /// The last permanent refusal since the server log was `from` bytes long, or since the standby
-    /// last streamed.
+    /// Returns the latest permanent refusal logged after offset `from`, unless the standby has
+    /// streamed since then.
     pub(super) fn last(
         &self,
         instance: &PostgresInstance,
@@ -44,12 +44,12 @@ impl StreamRefusals {
     }
 }
 
-/// The last error of the WAL receiver that says that its upstream will never stream to it.
+/// Finds the latest WAL receiver error that indicates a permanent refusal.
 fn refusal_in(log: &str) -> Option<String> {
     log.lines().rev().find_map(refusal)
 }
 
-/// The reason, if this line has such an error.
+/// Returns the upstream's message if this line reports a permanent refusal.
 fn refusal(line: &str) -> Option<String> {
     const BY_RECEIVER: [&str; 3] = [
         "could not start WAL streaming: ",
@@ -57,7 +57,7 @@ fn refusal(line: &str) -> Option<String> {
         "could not receive timeline history file from the primary server: ",
     ];
     const PERMANENT: [&str; 5] = [
-        // The upstream was copied after that timeline had ended.
+        // The upstream was created from a base backup taken after that timeline ended.
         ".history\": No such file",
         "requested WAL segment",
         "is not in this server's history",
@@ -97,7 +97,7 @@ mod tests {
         assert!(refusal.ends_with("00000002.history\": No such file"), "{refusal}");
     }
 
-    /// A client chooses the text of its queries.
+    /// Clients control the text of their queries, which can end up in the log.
     #[test]
     fn a_client_cannot_write_a_refusal() {
         let text = format!("walreceiver FATAL:  could not start WAL streaming: {REMOVED}");

@@ -22,7 +22,7 @@ pub struct ServerAccess {
 }
 
 impl ServerAccess {
-    /// Fails if this host cannot use these rules in the cluster's setting `hba`.
+    /// Checks that this host could use these rules as the cluster's `hba` setting.
     pub async fn check_rules(&self, rules: &[String]) -> Result<(), Diagnostic> {
         if self.server.instance().locks_programs && !rules.is_empty() {
             return Err(
@@ -34,14 +34,14 @@ impl ServerAccess {
         user_files::check_rules(self.server.instance(), rules).await
     }
 
-    /// The client access rules that this member's server was last given.
+    /// Returns the client authentication rules most recently written for this server.
     pub async fn hba_rules(&self) -> anyhow::Result<Vec<HbaRule>> {
         let own = self.server.clone();
         let rules = blocking(move || hba::client_rules(own.instance())).await;
         rules.context("could not read the access rules")
     }
 
-    /// Whether these rules differ from those that [`Self::use_hba`] has kept.
+    /// Whether these rules differ from those saved by [`Self::use_hba`].
     pub async fn hba_differs(&self, rules: &[String]) -> bool {
         let own = self.server.clone();
         let kept =
@@ -49,7 +49,8 @@ impl ServerAccess {
         kept.await.is_ok_and(|kept| kept != rules.join("\n"))
     }
 
-    /// Keeps the cluster's setting `hba` for the next start. Returns whether a server has it now.
+    /// Saves the cluster's `hba` setting, and returns whether it was also applied to a running
+    /// server.
     pub async fn use_hba(&self, rules: &[String]) -> Result<bool, PostgresError> {
         let own = self.server.clone();
         let text = rules.join("\n");
@@ -65,8 +66,8 @@ impl ServerAccess {
         Ok(runs)
     }
 
-    /// Gives the server the present certificates, and lets only these members log in. It does not
-    /// wait for other operations, which may be waiting for such a login.
+    /// Installs the current certificates, and allows only these members to log in. This bypasses
+    /// the operation lock, because the running operation may be waiting for one of those logins.
     pub fn update_logins(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
         let instance = self.server.instance();
         let settings = self.server.settings();

@@ -1,4 +1,4 @@
-//! Runs the [steps](UnloggedStep) that keep the unlogged tables of an adopted database.
+//! Runs the [steps](UnloggedStep) that preserve the unlogged tables of an adopted database.
 
 use pg_replica_protocol::postgres::{PostgresError, StartMode};
 

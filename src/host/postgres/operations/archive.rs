@@ -17,7 +17,7 @@ use crate::postgres::wal::{archive, parse_lsn};
 use super::ManagedServer;
 use super::upstream_link::UpstreamLink;
 
-/// The position of the replication slot that retains the WAL that is not archived yet.
+/// Reads the position of the replication slot that retains unarchived WAL.
 const SLOT: &str = "select restart_lsn::text from pg_get_replication_slots() \
      where slot_name = 'pg_replica_archive' and wal_status <> 'lost'";
 const DROP_SLOT: &str = "select pg_drop_replication_slot(slot_name) \
@@ -28,7 +28,7 @@ const STATE: &str = "select current_setting('archive_mode'), \
      case when not pg_is_in_recovery() then pg_current_wal_flush_lsn()::text end, \
      (select last_failed_wal from pg_stat_get_archiver() \
       where last_failed_time > coalesce(last_archived_time, '-infinity'))";
-/// The promotion does not wait for longer until the files are marked.
+/// The longest that a promotion waits for WAL files to be marked for archiving.
 const MARK_LIMIT: Duration = Duration::from_millis(500);
 
 fn lsn(row: &Row, column: usize) -> Option<Lsn> {
@@ -52,7 +52,8 @@ impl ArchiveKeeper {
         self.state.lock().clone()
     }
 
-    /// Looks at what this primary has yet to archive, and has every member retain that WAL.
+    /// Advances the archive slot, so that this member retains all WAL that the primary has yet to
+    /// archive.
     pub(super) async fn maintain(&self, client: &Session) -> Result<(), PostgresError> {
         let row = client.row(STATE, LOCAL_TIMEOUT).await?;
         if row.text(0) == Some("off") {
@@ -69,7 +70,8 @@ impl ArchiveKeeper {
             let upstream = self.upstream.session(address).await?;
             upstream.rows(SLOT, REMOTE_TIMEOUT).await?.first().and_then(|row| lsn(row, 0))
         };
-        // Unknown if the upstream has lost its slot, because too much WAL was waiting.
+        // The position is unknown if the upstream's slot was invalidated because of a large
+        // backlog.
         let Some(archived_to) = archived_to else { return Ok(()) };
         let retained = client.rows(SLOT, LOCAL_TIMEOUT).await?.first().and_then(|row| lsn(row, 0));
         if let Some(retained) = retained {
@@ -81,7 +83,8 @@ impl ArchiveKeeper {
             }
             return Ok(());
         }
-        // A new slot begins at the last checkpoint. It must not hide that older files are missing.
+        // A new slot starts at the last checkpoint. Create it only once archiving has reached that
+        // point, or it would hide a gap in the archive.
         let begins = slots::restart_point(client).await?.0;
         if begins - begins % segment_bytes <= archived_to.0 {
             client.execute(DROP_SLOT, LOCAL_TIMEOUT).await?;
@@ -116,8 +119,8 @@ impl ArchiveKeeper {
         Ok(archived_to)
     }
 
-    /// Called before this standby is promoted: marks the WAL files that the former primary may not
-    /// have archived. A failure must not prevent the promotion.
+    /// Marks for archiving the WAL files that the former primary may have missed. A failure must
+    /// not prevent the promotion.
     pub(super) async fn prepare_for_promotion(&self, seen: &Observation) {
         match self.mark_unarchived(seen).await {
             Ok(0) => {}
@@ -133,7 +136,7 @@ impl ArchiveKeeper {
 
     async fn mark_unarchived(&self, seen: &Observation) -> Result<usize, PostgresError> {
         let state = self.server.observer().state().await?;
-        // With `always`, this standby has archived its WAL itself.
+        // With `archive_mode = always`, the standby has been archiving its own WAL.
         if state.archive_mode != "on" {
             return Ok(0);
         }
@@ -145,7 +148,7 @@ impl ArchiveKeeper {
         let data = self.server.instance().data.clone();
         let mark = move || {
             let history = TimelineHistory::read(&data, last.timeline)?;
-            // If it is not known what was archived, everything on this disk is.
+            // If the archive position is unknown, archive everything on this disk.
             archive::mark_ready(&data, &history, archived_to.unwrap_or_default(), flush_lsn)
         };
         let marked = timeout(MARK_LIMIT, blocking(mark)).await;

@@ -1,4 +1,4 @@
-//! The checks: a sync on the server's disks, and new logins.
+//! Health checks: a test write to each of the server's disks, and test logins.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,18 +29,18 @@ use crate::postgres::replication::slots;
 use super::ManagedServer;
 use super::client_limits;
 
-/// A promotion needs a new WAL file, and its first checkpoint some more.
+/// A promotion needs a new WAL segment, and the first checkpoint needs a few more.
 const FREE_BYTES_MIN: u64 = 48 << 20;
 /// A failover writes only a few small files to the state directory.
 const FREE_STATE_BYTES_MIN: u64 = 2 << 20;
-/// How long a login to another member may take. Shorter than the shortest limit of a check.
+/// The timeout for logging in to another member. It must be shorter than any overall check timeout.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the queries after a login may take. The server has answered by then, so they must not
-/// run into the limit of the whole check, which would count as silence.
+/// The timeout for the queries that follow a login. The server has already responded by then, so
+/// they must not exhaust the overall check timeout, which would mark it as unresponsive.
 const QUERIES_TIMEOUT: Duration = Duration::from_millis(1_200);
 
-/// The check of the disks that is in progress. There is never a second one: each would keep a
-/// thread for as long as the disk hangs.
+/// The disk check in progress. Only one runs at a time, because each would tie up a thread for as
+/// long as the disk hangs.
 #[derive(Debug, Default)]
 struct DiskCheck(tokio::sync::Mutex<Option<JoinHandle<Result<(), CheckFailure>>>>);
 
@@ -65,7 +65,8 @@ impl HealthChecker {
         match check {
             Check::Disk => self.disk_check.run(self.server.instance()).await,
             Check::Login(_, address) => {
-                // As in a failover. Damaged databases show in that member's own login.
+                // Use the same kind of login as a failover. Damaged databases are detected by the
+                // other member's local login check.
                 let login =
                     timeout(LOGIN_TIMEOUT, check_streaming(self.server.instance(), address));
                 match login.await {
@@ -99,7 +100,8 @@ impl HealthChecker {
         if let Some(limits) = client_limits::reached(session).await {
             *self.client_limits.lock() = limits;
         }
-        // Each query is expensive in a new session, so these two run only if there is a suspicion.
+        // Queries are expensive in a new session, so run these two only if there are signs of
+        // trouble.
         if let Ok(state) = self.server.observer().state().await
             && let Some(standby) = state.standby()
         {
@@ -113,8 +115,8 @@ impl HealthChecker {
         check_locales(session).await
     }
 
-    /// Any role can ask for an exclusive lock on `pg_authid`: `CREATE RULE` checks its rights only
-    /// when it has the lock. While it waits, so does every login.
+    /// Any role can request an exclusive lock on `pg_authid`, because `CREATE RULE` checks
+    /// privileges only after acquiring the lock. All logins queue up behind such a request.
     async fn end_waits_for_catalogs(&self) -> Result<(), SessionError> {
         const WAITING: &str = "select pid from pg_lock_status() where not pg_is_in_recovery() \
              and locktype = 'relation' and database = 0 and mode = 'AccessExclusiveLock' \
@@ -142,7 +144,8 @@ impl DiskCheck {
     }
 }
 
-/// A setting that makes no difference on a standby, and would stop all writes after a failover.
+/// Checks for a setting that has no effect on a standby, but would block all writes after a
+/// failover.
 fn check_writable_after_promotion(instance: &PostgresInstance) -> Result<(), CheckFailure> {
     const NAME: &str = "default_transaction_read_only";
     let is_on = |it: String| ["on", "true", "yes", "1"].contains(&&*it.to_lowercase());
@@ -156,7 +159,8 @@ fn check_writable_after_promotion(instance: &PostgresInstance) -> Result<(), Che
     Ok(())
 }
 
-/// Users may take all slots of a new standby before its node has created those of the members.
+/// Users can exhaust a new standby's replication slots before the node has created the members'
+/// slots.
 async fn check_room_for_slots(session: &Session, node: NodeId) -> Result<(), CheckFailure> {
     const IF_FULL: &str = "select count(*) from pg_get_replication_slots() \
          having pg_is_in_recovery() and not bool_or(slot_name ~ '^pg_replica_n') \
@@ -169,8 +173,9 @@ async fn check_room_for_slots(session: &Session, node: NodeId) -> Result<(), Che
     )))
 }
 
-/// A standby replays a database whose locale its host lacks, but refuses every login to it. The
-/// node does not log in there itself, because its session would block `DROP DATABASE`.
+/// A standby can replay a database whose locale is not installed, but rejects every connection to
+/// it. The node tests the locales without connecting to each database, because its session would
+/// block `DROP DATABASE`.
 async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
     const LOAD: &str = "select set_config('lc_time', locale, true) from (select distinct \
          unnest(array[datcollate, datctype])::text from pg_database where datallowconn) it(locale)";
@@ -188,7 +193,8 @@ async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
 }
 
 /// Replaying `DROP DATABASE` makes the startup process wait at a barrier for all other processes,
-/// and a promotion waits behind it. The node can end a client's session, but not the checkpointer.
+/// which also holds up a promotion. The node can terminate a client session that blocks the
+/// barrier, but not the checkpointer.
 async fn check_checkpointer(session: &Session) -> Result<(), CheckFailure> {
     const IF_AT_BARRIER: &str = "select pid from pg_stat_get_activity(null) \
          where backend_type = 'checkpointer' and exists (select from pg_stat_get_activity(null) \
@@ -203,7 +209,7 @@ async fn check_checkpointer(session: &Session) -> Result<(), CheckFailure> {
     )))
 }
 
-/// What a volume holds. If it holds several of these, the first one counts.
+/// What a volume is used for. If it has several uses, the first one listed applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VolumeUse {
     Data,
@@ -212,7 +218,7 @@ enum VolumeUse {
     State,
 }
 
-/// Tests each file system once, and returns the failure that matters most.
+/// Tests each file system once, and returns the most severe failure.
 fn check_volumes(data: &Path, home: &Path) -> Result<(), CheckFailure> {
     let tablespaces = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
     let mut volumes = vec![(data.to_owned(), VolumeUse::Data)];
@@ -263,8 +269,8 @@ fn check_volume(directory: &Path, used_for: VolumeUse) -> Result<(), CheckFailur
     Ok(())
 }
 
-/// Writes and syncs a file, and returns the free space. The file has no name, so no base backup or
-/// rewind meets it, and a crash leaves nothing behind.
+/// Writes and syncs a file, and returns the free space. The file is anonymous, so base backups and
+/// rewinds never see it, and a crash leaves nothing behind.
 fn sync_in(directory: &Path) -> io::Result<u64> {
     let mut file = tempfile::tempfile_in(directory)?;
     file.write_all(b"pg_replica checks this disk\n")?;
@@ -273,13 +279,15 @@ fn sync_in(directory: &Path) -> io::Result<u64> {
     Ok(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
-/// Others can fill a disk or use up the host's open files. That does not show a broken disk.
+/// Running out of space or file descriptors can be caused by other processes, and does not indicate
+/// a failed disk.
 fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::NotFound)
         || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }
 
-/// A lock or a busy host can delay a login. Then the postmaster still answers a greeting.
+/// A lock or a busy host can delay a login, but the postmaster still responds to a new connection
+/// in those cases.
 fn failure_of_slow_login(greeting: Result<(), SessionError>) -> CheckFailure {
     match greeting {
         Ok(()) => CheckFailure::Refused("the server answers, but the login does not end".into()),
@@ -287,7 +295,7 @@ fn failure_of_slow_login(greeting: Result<(), SessionError>) -> CheckFailure {
     }
 }
 
-/// An error message of the server is a sign of life, unless it says that its files are damaged.
+/// An error from the server proves that it is alive, unless the error reports damaged files.
 fn failure_of_login(error: SessionError) -> CheckFailure {
     let is_alive = match &error {
         SessionError::NotListening(_)

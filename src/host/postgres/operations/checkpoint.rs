@@ -1,5 +1,5 @@
-//! What precedes the planned shutdown of a primary: checkpoints, so that the shutdown has little
-//! left to write, and the drain, in which the sessions of routers finish their transactions.
+//! Prepares a primary for a planned shutdown. Checkpoints leave the shutdown little to write, and a
+//! drain then lets router sessions finish their transactions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +13,10 @@ use crate::postgres::process::session::{LentSession, SessionError};
 
 use super::ManagedServer;
 
-/// A checkpoint that took longer is repeated: clients have written a lot in the meantime.
+/// A checkpoint that takes longer than this is repeated, because clients will have dirtied many
+/// more pages in the meantime.
 const SHORT: Duration = Duration::from_millis(500);
-/// If the disk is slower than the clients, more checkpoints would not help.
+/// If the disk cannot keep up with the clients, further checkpoints will not help.
 const CHECKPOINTS_MAX: usize = 3;
 
 /// Owns the background task, which may outlive the operation that started it.
@@ -29,11 +30,13 @@ impl ShutdownCheckpoint {
         Self { server, task: Mutex::default() }
     }
 
-    /// Begins the checkpoints and the drain in the background, and waits for them briefly.
+    /// Starts the checkpoints and the drain in the background, and waits briefly for them to
+    /// finish.
     pub(super) async fn start(&self) -> Result<(), PostgresError> {
         let client = self.server.session().await?;
         let mut task = AbortOnDropHandle::new(tokio::spawn(prepare_shutdown(client)));
-        // After the drain, clients wait. The next observation would show its end up to 100 ms late.
+        // Clients are blocked once the drain finishes, and relying on the next observation to
+        // notice that would add up to 100 ms.
         drop(timeout(SHORT, &mut task).await);
         *self.task.lock() = Some(task);
         Ok(())

@@ -15,10 +15,11 @@ pub(super) async fn allow_clients(server: &ManagedServer) -> Result<(), Postgres
     check_hba(server).await
 }
 
-/// Closes the server to clients before a promotion whose commits will wait for standbys.
-/// Otherwise clients that are connected could read rows that no standby has confirmed.
+/// Closes the server to clients before it is promoted with synchronous replication. Connected
+/// clients could otherwise read rows that no standby has confirmed.
 pub(super) async fn reject_clients(server: &ManagedServer) -> Result<(), PostgresError> {
-    // The change of the synchronous standbys has rejected them already, except after a failure.
+    // Setting the synchronous standbys has normally closed the server already, unless that step
+    // failed.
     let ServerSettings { accepts_clients, reload_id, .. } = *server.settings();
     let reload_id = if accepts_clients {
         server.change_settings(|settings| settings.accepts_clients = false)?
@@ -27,13 +28,14 @@ pub(super) async fn reject_clients(server: &ManagedServer) -> Result<(), Postgre
     };
     server.reloaded(reload_id).await?;
     client_processes::end_backends(&server.instance().data).await?;
-    // The other standbys need slots now. Logins that are ended here cannot begin again.
+    // The other standbys are about to need connection slots. Clients terminated here cannot log in
+    // again.
     make_room(&server.instance().data).await;
     Ok(())
 }
 
-/// PostgreSQL keeps using the previous `hba.conf`, which rejects clients, if a line of the new
-/// one is invalid. The rules were tested before they were written, so this second check is
+/// If the new `hba.conf` has an invalid line, PostgreSQL keeps using the previous version, which
+/// rejects clients. The rules were validated before being written, so this second check can be
 /// skipped if clients have locked the catalogs.
 async fn check_hba(server: &ManagedServer) -> Result<(), PostgresError> {
     const ERRORS: &str =

@@ -1,4 +1,4 @@
-//! Creating the data directory, replacing it by a base backup, and rewinding it.
+//! Creating the data directory, replacing it with a base backup, and rewinding it.
 
 use std::io;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ impl DirectoryBuilder {
         rewind(self.server.instance(), source, seen, queries, &self.progress, &self.attempts).await
     }
 
-    /// Deletes what was retained, in the background: that may be terabytes.
+    /// Deletes all retained data in the background, because there may be terabytes of it.
     pub(super) fn begin_purge(self: &Arc<Self>) {
         self.attempts.note_purge();
         let own = self.clone();

@@ -1,4 +1,4 @@
-//! Copying the replication slots of users to a standby, so that they are on the next primary.
+//! Copies users' replication slots to a standby, so that they exist on the next primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,30 +22,30 @@ use crate::postgres::wal::{archive, parse_lsn};
 use super::upstream_link::UpstreamLink;
 use super::{ManagedServer, OsPostgres};
 
-/// Between two restarts for the same slot. If a copy keeps getting lost, the pause doubles.
+/// The initial backoff between restarts for the same slot. It doubles each time the copy is lost
+/// again.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
-/// The next standby may restart when this one streams again, or after this time.
+/// The longest that a restarting standby keeps the others waiting if it does not resume streaming.
 const RESTART_MAX: Duration = Duration::from_secs(60);
 
-/// The standby that restarts has a session of this name on its upstream. Any role could hold an
-/// advisory lock. If two standbys take the name at once, both try again later.
+/// A standby claims its turn to restart by holding a session with this name on its upstream. An
+/// advisory lock would not do, because any role could take it. If two standbys claim the name at
+/// the same time, both retry later.
 const TAKE_TURN: &str = "set application_name = 'pg_replica restart'";
 const HAS_TURN: &str = "select count(*) = 1 from pg_stat_get_activity(null) \
      where application_name = 'pg_replica restart' and usesysid = to_regrole(current_user)";
 
-/// What the node remembers about the slots of users.
 #[derive(Default)]
 struct UserSlotNotes {
-    /// Those that the log has named.
+    /// The slots that have already been warned about.
     named: BTreeSet<String>,
-    /// When the standby may restart again for a slot, and the pause that began then.
+    /// For each slot, the earliest time of the next restart, and the current backoff.
     next_restart: BTreeMap<String, (Instant, Duration)>,
 }
 
 impl UserSlotNotes {
-    /// Whether the standby may restart for this slot now.
     fn may_restart_for(&self, slot: &str) -> bool {
         self.next_restart.get(slot).is_none_or(|(at, _)| Instant::now() >= *at)
     }
@@ -69,7 +69,7 @@ impl UserSlotCopier {
         Self { server, upstream, notes: Mutex::default() }
     }
 
-    /// Makes the copies on a standby match the slots of its upstream.
+    /// Synchronises a standby's slot copies with the slots on its upstream.
     pub(super) async fn maintain(&self, postgres: &OsPostgres) -> Result<(), PostgresError> {
         const POSITION: &str = "select pg_is_in_recovery(), pg_last_wal_replay_lsn()::text, \
              (select name from pg_ls_waldir() where name ~ '^[0-9A-F]{24}$' \
@@ -118,15 +118,15 @@ impl UserSlotCopier {
         user_slots::remember(instance, timeline, &remembered).map_err(transient)?;
         missing.retain(|name| self.notes.lock().may_restart_for(name));
         if !missing.is_empty() {
-            // A session of its own, because its turn ends with it.
+            // Use a dedicated session, because closing it is what releases the turn.
             let upstream = connect_to_host(instance, address).await?;
             self.load_slots(postgres, &client, upstream, missing).await?;
         }
         failed.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Copies these logical slots and restarts the standby, which reads them only when it starts.
-    /// Standbys restart one after the other.
+    /// Copies these logical slots and restarts the standby, because PostgreSQL only loads slots at
+    /// startup. Standbys restart one at a time.
     async fn load_slots(
         &self,
         postgres: &OsPostgres,
@@ -136,7 +136,7 @@ impl UserSlotCopier {
     ) -> Result<(), PostgresError> {
         const FREE: &str = "select greatest(0, current_setting('max_replication_slots')::int \
              - count(*)) from pg_get_replication_slots()";
-        // With more slots than that, PostgreSQL would not start.
+        // PostgreSQL refuses to start with more slots than `max_replication_slots`.
         let free = client.row(FREE, LOCAL_TIMEOUT).await?.number(0).unwrap_or(0);
         for name in names.split_off(free.min(names.len())) {
             if self.notes.lock().named.insert(name.clone()) {
@@ -151,7 +151,8 @@ impl UserSlotCopier {
             return Ok(());
         }
         match client.execute("checkpoint", LOCAL_TIMEOUT).await {
-            // It goes on, and the next maintenance finds it complete. Then the restart is short.
+            // The checkpoint continues in the background. Waiting for a later maintenance run keeps
+            // the restart short.
             Err(SessionError::TimedOut(_)) => return Ok(()),
             done => done?,
         }
@@ -165,7 +166,8 @@ impl UserSlotCopier {
         Ok(())
     }
 
-    /// Returns the run of the server that ends, if the standby restarts.
+    /// Returns the run ID of the server that is shutting down, or `None` if a restart is not safe
+    /// now.
     async fn restart_with_slots(
         &self,
         postgres: &OsPostgres,
@@ -193,12 +195,13 @@ impl UserSlotCopier {
              the subscriber go on after a switchover",
             names.join(", ")
         );
-        // The node starts it again.
+        // The agent restarts the server after this fast shutdown.
         kill_process(server.pid, Signal::INT).map_err(|error| transient(error.into()))?;
         Ok(Some(server.run_id))
     }
 
-    /// Names the slots on this primary whose subscribers a failover can cost changes, each once.
+    /// Warns once about each logical slot whose subscriber could diverge from the cluster in a
+    /// failover.
     fn warn_of_subscribers(&self, own: &[UserSlot]) {
         let advice = if self.server.instance().installation.major() >= 17 {
             "ALTER SUBSCRIPTION … SET (failover = true) prevents that"
@@ -222,7 +225,7 @@ fn names(slots: &[UserSlot]) -> BTreeSet<String> {
     slots.iter().map(|slot| slot.name.clone()).collect()
 }
 
-/// Keeps the turn on the upstream, which ends with this session.
+/// Holds the session that represents this standby's turn until it is streaming again.
 async fn hold_until_streaming(postgres: &OsPostgres, turn: Session, ended: String) {
     let begun = Instant::now();
     while begun.elapsed() < RESTART_MAX && !turn.is_closed() {

@@ -1,11 +1,13 @@
-//! Giving up the WAL that replication slots keep, before this member's disk is full.
+//! Releases WAL held by replication slots before this member runs out of disk space.
 //!
-//! A slot may keep as much WAL as the disk has left, so it takes at most half of the space that it
-//! could. That needs no setting and fits every disk. Its member then needs a base backup, which is
-//! better than a cluster in which every disk is full.
+//! A slot may retain as much WAL as there is free space left, so it uses at most half of the
+//! available space. For example, if 100 GB are free when `n3` goes down, its slot is released once
+//! it holds 50 GB. This rule needs no configuration and suits any disk size. `n3` then needs a base
+//! backup, which is better than filling every disk in the cluster.
 //!
-//! WAL that commits wait for is never given up. A fixed `max_slot_wal_keep_size` would do that as
-//! soon as one transaction is larger, so the node sets this parameter only for one checkpoint.
+//! WAL that commits are waiting on is never released. A fixed `max_slot_wal_keep_size` would
+//! release it whenever a single transaction exceeded the limit, so the node sets that parameter
+//! only for the duration of one checkpoint.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +24,17 @@ use crate::postgres::wal::parse_lsn;
 
 use super::ManagedServer;
 
-/// How often the free space is read. A fast disk takes a few hundred MB of WAL in this time.
+/// How often free space is checked. A fast disk can absorb a few hundred MB of WAL in this time.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// With more free space than this, a quarter as many checks are enough.
+/// Above this much free space, the check runs a quarter as often.
 const AMPLE_BYTES: u64 = 32 << 30;
-/// How long a standby waits for a checkpoint of its primary. Without one it frees less.
+/// How long a standby waits for a checkpoint on its upstream, without which it can remove less WAL.
 const UPSTREAM_LIMIT: Duration = Duration::from_secs(5);
-/// Giving up less than two WAL files may free none, and would cost a base backup.
+/// Releasing less than two WAL segments might free nothing, and would still cost a base backup.
 const RELEASE_BYTES_MIN: u64 = 32 << 20;
 
-/// Runs for as long as the node does. It asks PostgreSQL only when the free space has shrunk by
-/// an eighth, so it costs an idle member nothing.
+/// Monitors free space until the node exits. PostgreSQL is queried only when free space has shrunk
+/// by an eighth, so this costs almost nothing on an idle member.
 pub(super) async fn watch_disk_space(server: Arc<ManagedServer>) {
     let mut checked_at = u64::MAX;
     let mut free = 0;
@@ -41,7 +43,7 @@ pub(super) async fn watch_disk_space(server: Arc<ManagedServer>) {
         let own = server.clone();
         let read = briefly_blocking(move || Ok(own.instance().free_wal_bytes())).await;
         free = read.unwrap_or(u64::MAX);
-        // PostgreSQL may be down, and then it is asked again.
+        // After a failure, for example while PostgreSQL is down, the next tick retries.
         if free >= checked_at - checked_at / 8 {
             checked_at = checked_at.max(free);
         } else if limit_kept_wal(&server, free).await.is_ok() {
@@ -50,7 +52,7 @@ pub(super) async fn watch_disk_space(server: Arc<ManagedServer>) {
     }
 }
 
-/// Gives up the WAL of every slot that keeps more than `free` bytes beyond what commits need.
+/// Releases every slot that retains more than `free` bytes of WAL beyond what commits need.
 pub(super) async fn limit_kept_wal(server: &ManagedServer, free: u64) -> Result<(), PostgresError> {
     const END: &str = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() \
          else pg_current_wal_lsn() end::text, pg_size_bytes(current_setting('max_wal_size'))";
@@ -60,20 +62,22 @@ pub(super) async fn limit_kept_wal(server: &ManagedServer, free: u64) -> Result<
     let present = slots::read(&client).await?;
     let sync = server.settings().sync.parse().unwrap_or_default();
     let for_commits = slots::kept_for_commits(&present, &sync, end);
-    // The disk is full before the standbys that commits wait for fall behind by so much.
+    // The disk would fill up before the standbys that commits are waiting for could fall this far
+    // behind.
     let limit = for_commits.saturating_add(free.max(RELEASE_BYTES_MIN));
     let mut absent = slots::kept_for_absent(&present, end);
     absent.retain(|(_, bytes)| *bytes > limit);
     replace_slots(server, &client, absent, free).await?;
-    // No base backup repairs a subscriber or the archive. With less than `max_wal_size`, their
-    // slots are not what fills the disk.
+    // A base backup cannot repair a subscriber or the archive, so be more lenient with their slots.
+    // A slot that retains less than `max_wal_size` is not what is filling the disk.
     let limit = limit.max(for_commits.saturating_add(row.number(1).unwrap_or(u64::MAX)));
     let invalidated = invalidate_slots(server, &client, end, limit).await;
     set_slot_limit(server, None).and(invalidated)
 }
 
-/// Has PostgreSQL invalidate all slots that keep more than `limit` bytes, also those in use. A
-/// subscriber would create a dropped slot again, and miss changes without an error.
+/// Makes PostgreSQL invalidate every slot that retains more than `limit` bytes, including active
+/// slots. Dropping them would be unsafe, because a subscriber could recreate its slot and silently
+/// miss changes.
 async fn invalidate_slots(
     server: &ManagedServer,
     client: &Session,
@@ -104,7 +108,8 @@ fn set_slot_limit(server: &ManagedServer, mb: Option<u64>) -> Result<(), Postgre
     server.write_settings_again().inspect_err(|_| server.settings().slot_limit_mb = before)
 }
 
-/// Lets the slots of these absent members, which keep so many bytes, begin again.
+/// Drops and recreates the slots of these absent members, each listed with the number of bytes it
+/// retains.
 async fn replace_slots(
     server: &ManagedServer,
     client: &Session,
@@ -130,13 +135,14 @@ async fn replace_slots(
     Ok(())
 }
 
-/// PostgreSQL removes WAL only in a checkpoint. A standby can make one only where its primary
-/// has made one.
+/// PostgreSQL removes WAL only during a checkpoint, and a standby can perform a restartpoint only
+/// at a checkpoint record from its primary.
 async fn remove_unneeded_wal(
     server: &ManagedServer,
     client: &Session,
 ) -> Result<(), PostgresError> {
-    // `wal_keep_size` follows the free space. A disk that is too full for that goes on.
+    // `wal_keep_size` is derived from the free space, so update it. Continue even if the disk is
+    // too full to write the file.
     drop(server.write_settings_again());
     let settings = server.settings().clone();
     if let Some(address) = settings.upstream()

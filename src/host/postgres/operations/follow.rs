@@ -16,9 +16,9 @@ use crate::postgres::replication::sync_standbys;
 use super::adopted_unlogged::run_unlogged_step;
 use super::{OsPostgres, stale_history};
 
-/// A WAL receiver that was just being started when `primary_conninfo` was cleared appears within
-/// this time. None is being started while the startup process waits before its next attempt,
-/// because it reads the settings again before that attempt.
+/// If a WAL receiver was being launched just as `primary_conninfo` was cleared, it appears within
+/// this time. There is no such race while the startup process is sleeping between attempts, because
+/// it reloads its settings before the next one.
 const RECEIVER_START_TIME: Duration = Duration::from_millis(50);
 
 impl OsPostgres {
@@ -27,8 +27,8 @@ impl OsPostgres {
         let instance = self.instance();
         let info = self.0.upstream.queries().info(instance, upstream).await?;
         if self.server().settings().upstream().is_some() {
-            // The epochs of timelines are about to be replaced by those of the new upstream, so no
-            // more WAL may arrive from the old one.
+            // The timeline epochs are about to be replaced with the new upstream's, so no more WAL
+            // may arrive from the old upstream.
             self.detach_from_upstream().await?;
         }
         let seen = self.observation().await?;
@@ -50,16 +50,16 @@ impl OsPostgres {
             settings.set_upstream(instance, Some(upstream));
             settings.sync = sync;
             settings.skips_wal_zeroing = true;
-            // A promotion that failed may have closed the standby to clients.
+            // A failed promotion may have closed the standby to clients.
             settings.accepts_clients |= in_recovery;
         })?;
         self.server().reloaded(reload_id).await
     }
 
-    /// The standby streams, and accepts sessions once it has received the WAL record that it needs
-    /// for that.
+    /// Sets the upstream of a standby that is stuck in startup. The standby starts streaming, and
+    /// accepts connections once it receives the WAL record that it has been waiting for.
     fn follow_while_stuck(&self, upstream: &Upstream) -> Result<(), PostgresError> {
-        // This comes first, because the stored end of the WAL is wrong as soon as more arrives.
+        // Do this first, because the recorded end of WAL becomes stale as soon as more WAL arrives.
         stuck_startup::remove(self.instance()).map_err(transient)?;
         let change = self.server().change_settings(|settings| {
             settings.set_upstream(self.instance(), Some(upstream));
@@ -68,7 +68,7 @@ impl OsPostgres {
         change.map(drop)
     }
 
-    /// Clears the upstream and waits until the WAL receiver has ended.
+    /// Clears the upstream and waits for the WAL receiver to exit.
     pub(super) async fn detach_from_upstream(&self) -> Result<(), PostgresError> {
         if self.server().is_stuck_in_startup() {
             // By definition, such a server has no upstream.
@@ -83,16 +83,16 @@ impl OsPostgres {
     }
 }
 
-/// PostgreSQL ends the WAL receiver only when it has replayed everything, and until then the
-/// receiver goes on confirming WAL. So the node ends it by a signal. The receiver then flushes what
-/// it has, and PostgreSQL does not start another one.
+/// PostgreSQL stops the WAL receiver only once replay has caught up, and the receiver keeps
+/// confirming WAL until then. The node therefore terminates it with a signal. The receiver flushes
+/// what it has received, and PostgreSQL does not start another one.
 async fn end_receiver(server: &ObserverClient) -> Result<(), PostgresError> {
     let mut absent_since = None;
     let ended = server.wait_until(|state| {
         let Some(standby) = state.standby() else { return true };
         if let Some(receiver) = standby.receiver_pid.and_then(Pid::from_raw) {
             absent_since = None;
-            // An error means that the process has ended already.
+            // An error means that the process has already exited.
             let _ = kill_process(receiver, Signal::TERM);
             return false;
         }

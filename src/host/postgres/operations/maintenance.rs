@@ -1,6 +1,6 @@
-//! What has to be done regularly: updating the replication slots that retain WAL for other members
-//! and for the archive, copying those of users, restoring settings and roles, and counting commits
-//! whose clients did not wait for standbys.
+//! Periodic maintenance: updates the replication slots for other members and for the archive,
+//! copies user slots, restores settings and roles, and counts cancelled synchronous replication
+//! waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ impl OsPostgres {
         members: &BTreeSet<NodeId>,
         cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> Result<(), PostgresError> {
-        // None of these steps may prevent the others.
+        // A failure in one step must not prevent the others from running.
         let parts = self.0.clone();
         let read_files = move || {
             let instance = parts.server.instance();

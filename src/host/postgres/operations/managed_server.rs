@@ -27,7 +27,8 @@ use crate::postgres::process::session::{
 };
 use crate::postgres::process::{server, stuck_startup};
 
-/// How often an operation asks for a reload before it fails. Waiting would get the server killed.
+/// The maximum number of reload attempts. An operation that waited indefinitely would get the
+/// server killed as hung.
 const RELOADS_MAX: u32 = 5;
 
 pub(crate) struct ManagedServer {
@@ -51,8 +52,9 @@ impl ManagedServer {
         open_lease_file(&instance, &lease_file);
         let settings = ServerSettings::read(&instance);
         if lease_file.is_open() {
-            // The last node may have died in the middle of a change, and this one believes the
-            // files. A full disk must not prevent its start.
+            // The previous node process may have died between writing the files and reloading, so
+            // make sure that the server is using them. A full disk must not prevent the node from
+            // starting.
             if let Err(why) = write_and_reload(&instance, &settings) {
                 tracing::warn!("cannot write the settings of the running PostgreSQL: {why}");
             }
@@ -94,14 +96,14 @@ impl ManagedServer {
         self.sessions.renew(&self.instance);
     }
 
-    /// A session with this host's server. It needs no login, so it is there whatever has happened
-    /// to roles, databases and slots.
+    /// Borrows a session on the local server. Pooled sessions need no new login, so they keep
+    /// working after roles or databases have been changed or connection slots exhausted.
     pub(crate) async fn session(&self) -> Result<LentSession, SessionError> {
         self.sessions.lend(self.instance()).await
     }
 
-    /// The lease file. An earlier node process may have started the server just before this one
-    /// began, and then it has not been opened yet.
+    /// Returns the lease file, opening it if necessary. A previous node process may have launched
+    /// the server so recently that it was not yet visible when this process started.
     pub(super) fn lease_file(&self) -> &LeaseFile {
         if !self.lease_file.is_open() {
             open_lease_file(self.instance(), &self.lease_file);
@@ -109,15 +111,15 @@ impl ManagedServer {
         &self.lease_file
     }
 
-    /// Whether the server is a consistent standby that accepts no sessions, so that it cannot be
-    /// queried (see [`stuck_startup`]).
+    /// Whether the server is a consistent standby that is not accepting connections (see
+    /// [`stuck_startup`]).
     pub(super) fn is_stuck_in_startup(&self) -> bool {
         let server = postmaster(&self.instance().data);
         server.is_some_and(|server| stuck_startup::flush_lsn(self.instance(), &server).is_some())
     }
 
-    /// Changes the settings, writes the configuration files and makes a running server read them.
-    /// Returns the ID to wait for with [`Self::reloaded`].
+    /// Changes the settings, writes the configuration files, and signals a running server to
+    /// reload. Returns the reload ID to pass to [`Self::reloaded`].
     pub(super) fn change_settings(
         &self,
         change: impl FnOnce(&mut ServerSettings),
@@ -131,13 +133,14 @@ impl ManagedServer {
         write_and_reload(self.instance(), &settings).map(|()| settings.reload_id)
     }
 
-    /// Keeps the ID: an operation may be waiting until PostgreSQL has read it.
+    /// Rewrites the configuration files and reloads the server. The reload ID stays the same,
+    /// because an operation may be waiting for it.
     pub(crate) fn write_settings_again(&self) -> Result<(), PostgresError> {
         write_and_reload(self.instance(), &self.settings.lock())
     }
 
-    /// Waits until the postmaster has read the configuration files with this ID and has told all
-    /// its processes to read them.
+    /// Waits until the postmaster has loaded the configuration with this ID and signalled its
+    /// children to reload.
     pub(super) async fn reloaded(&self, mut reload_id: u64) -> Result<(), PostgresError> {
         if *self.loaded_id.lock() == Some(reload_id) {
             return Ok(());
@@ -148,7 +151,7 @@ impl ManagedServer {
                 *self.loaded_id.lock() = Some(reload_id);
                 return Ok(());
             }
-            // A file may have been broken since it was last checked.
+            // A user may have broken a configuration file since the last check.
             self.use_good_files().await?;
             reload_id = self.change_settings(|_| {})?;
         }
@@ -156,7 +159,7 @@ impl ManagedServer {
         Err(PostgresError::Transient(why.into()))
     }
 
-    /// A new session with the server that this standby streams from; `None` on a primary.
+    /// Opens a new session on this standby's upstream, or returns `None` if there is no upstream.
     pub(crate) async fn connect_to_upstream(&self) -> Result<Option<Session>, SessionError> {
         let settings = self.settings.lock().clone();
         let Some(address) = settings.upstream() else { return Ok(None) };
@@ -172,17 +175,19 @@ impl ManagedServer {
         Ok(())
     }
 
-    /// While the server is down, a rewind or a base backup may be replacing the files.
+    /// Rechecks the user's configuration files, and describes the first invalid one. The check is
+    /// skipped while the server is down, because a rewind or base backup may be replacing the
+    /// files.
     pub(super) async fn broken_file_now(self: &Arc<Self>) -> Option<Diagnostic> {
         let own = self.clone();
         spawn_blocking(move || own.own_server()).await.ok()??;
         self.check_user_files().await.ok()?.first().map(BrokenFile::sentence)
     }
 
-    /// Makes sure that no file of the user's prevents the next start or reload.
+    /// Ensures that an invalid user configuration file cannot break the next start or reload.
     pub(super) async fn use_good_files(&self) -> Result<(), PostgresError> {
         if self.check_user_files().await?.iter().any(|it| it.file == UserFile::AlterSystem) {
-            // PostgreSQL always reads this file, so the good copy has to take its place.
+            // PostgreSQL always reads this file, so it has to be replaced with the last valid copy.
             let reverted = user_files::revert(self.instance(), UserFile::AlterSystem);
             if let Some(warning) = reverted.map_err(transient)? {
                 tracing::warn!("{warning}");
@@ -209,14 +214,15 @@ impl ManagedServer {
         Ok(broken)
     }
 
-    /// The running server, if a node has started it.
+    /// Returns the running server, provided that it was started by a node.
     pub(super) fn own_server(&self) -> Option<Postmaster> {
         let server = postmaster(&self.instance.data)?;
         self.lease_file.is_open().then_some(server)
     }
 }
 
-/// The server reads the files even if only some were written: observations rely on them.
+/// Reloads even after a partial write, because observations assume that the server is using the
+/// files on disk.
 fn write_and_reload(
     instance: &PostgresInstance,
     settings: &ServerSettings,
@@ -226,8 +232,7 @@ fn write_and_reload(
     written.map_err(transient)
 }
 
-/// Opens the lease file of the running server. If it is gone, the server can never commit again. It
-/// is killed, and the node starts it with a new file.
+/// Opens the running server's lease file, and kills the server if that fails.
 fn open_lease_file(instance: &PostgresInstance, lease_file: &LeaseFile) {
     let Some(server) = postmaster(&instance.data) else { return };
     if let Err(why) = lease_file.open_of_running(&server) {

@@ -71,10 +71,12 @@ impl MemberSlots {
         failed.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// On a primary: the slots of the standbys that stream, or did so when this was last called.
-    /// Standbys also leave for an election, and then subscribers must not get ahead of them.
+    /// On a primary, returns the slots of the standbys that are streaming now or were at the
+    /// previous call. The grace period matters because standbys also disconnect for an election,
+    /// and subscribers must not get ahead of them at that point.
     ///
-    /// On a standby: the slots of those that may stream from it as soon as it is primary.
+    /// On a standby, returns the slots of the members that could stream from it right after a
+    /// promotion.
     fn slots_that_subscribers_wait_for(
         &self,
         present: &slots::Slots,

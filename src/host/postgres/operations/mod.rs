@@ -81,7 +81,7 @@ use upstream_link::UpstreamLink;
 use volume_ages::{CountAt, VolumeCounter};
 use watch_binaries::BinaryWatcher;
 
-/// The PostgreSQL server of this host. Clones share their state.
+/// This host's PostgreSQL server. Clones share their state.
 #[derive(Clone)]
 pub struct OsPostgres(Arc<PostgresParts>);
 
@@ -117,7 +117,7 @@ impl fmt::Debug for OsPostgres {
 impl OsPostgres {
     /// Takes charge of the instance, whose server may already be running.
     pub fn new(instance: PostgresInstance) -> io::Result<Self> {
-        // The server may have filled the disk while no node ran.
+        // The server log may have filled the disk while the node was not running.
         let _ = server_log::cap(&instance, &instance.server_log());
         instance.prepare()?;
         let values = parameters::load(&instance)?;
@@ -194,14 +194,15 @@ impl OsPostgres {
         self.0.backups.archive_before_exit(board).await;
     }
 
-    /// Refuses all further operations except a stop. When a node ends, operations that it began may
-    /// still be on their way here.
+    /// Rejects all further operations except a stop. During node shutdown, operations that were
+    /// dispatched earlier may still arrive.
     pub fn retire(&self) {
         self.0.operations.refuse_new();
     }
 
-    /// Writes the configuration files again, which contain lines of the user's, and makes the
-    /// server read them. Does nothing while no server runs: its start does the same.
+    /// Regenerates the configuration files, which include user-supplied lines, and reloads the
+    /// server. Does nothing if the server is down, because every start regenerates the files
+    /// anyway.
     pub async fn reload(&self) -> Result<(), PostgresError> {
         let operation = async {
             if let Some(why) = self.server().broken_file_now().await {
@@ -213,7 +214,7 @@ impl OsPostgres {
         self.run(operation).await
     }
 
-    /// The instance that it manages.
+    /// The paths, binaries and identity of the managed server.
     #[must_use]
     pub fn instance(&self) -> &PostgresInstance {
         self.0.server.instance()
@@ -223,16 +224,17 @@ impl OsPostgres {
         &self.0.server
     }
 
-    /// Runs an operation when no other one is running. A stop cancels it.
+    /// Runs an operation under the operation lock, where a stop can cancel it.
     fn run<T>(
         &self,
         operation: impl Future<Output = Result<T, PostgresError>>,
     ) -> impl Future<Output = Result<T, PostgresError>> {
-        // An operation is a large future, and each caller would keep copies of it on the stack.
+        // Box the future, because it is large and each caller would otherwise keep copies on the
+        // stack.
         self.0.operations.run(Box::pin(operation))
     }
 
-    /// Cancels the operation that is running, if any, and waits until nothing of it is left.
+    /// Cancels the running operation, if any, and waits until it has been dropped.
     async fn cancel_operation(&self) {
         self.0.operations.cancel().await;
     }
@@ -279,7 +281,8 @@ impl OsPostgres {
             None
         };
         if seen.process == Process::Up && seen.side == Side::Primary {
-            // Not in the promotion itself, which may outlive the node process that requested it.
+            // This cannot be part of the promotion, which may outlive the node process that
+            // requested it.
             run_unlogged_step(self.instance(), UnloggedStep::Finish).await?;
         }
         if seen.server.is_some() {
@@ -408,7 +411,8 @@ impl Postgres for OsPostgres {
                 self.cancel_operation().await;
                 let has_run = postmaster(&self.instance().data).is_some();
                 server::stop_fast(&self.instance().data).await;
-                // No recovery repeats the last checkpoint. The next start reports errors.
+                // Recovery will not redo the shutdown checkpoint, so a volume that is reverted to
+                // before it must be detectable. Any error is reported by the next start.
                 if has_run {
                     drop(self.0.volumes.advance(CountAt::Shutdown).await);
                 }

@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 #[derive(Default)]
 pub(super) struct OperationLock {
-    /// Held until nothing is left of the running operation.
+    /// Held until the running operation has finished or been dropped.
     running: tokio::sync::Mutex<()>,
-    /// Cancels the running operation and those that wait for it.
+    /// Cancels the operation that holds the lock.
     cancellation: Mutex<CancellationToken>,
     refuses_new: AtomicBool,
 }

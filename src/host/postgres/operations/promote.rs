@@ -29,16 +29,17 @@ use super::clients::reject_clients;
 use super::restore_access::restore_access_now;
 use super::{ManagedServer, OsPostgres, stale_history};
 
-/// How often the node checks whether a query delays the promotion.
+/// How often to check whether a query is delaying the promotion.
 const CONFLICT_INTERVAL: Duration = Duration::from_millis(100);
-/// The node requests a checkpoint this long after a promotion. Before that, the clients and the
-/// other standbys need the disk more.
+/// The delay before the post-promotion checkpoint, which gives clients and the other standbys first
+/// use of the disk.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 /// After this time the outcome of a promotion is unknown.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl OsPostgres {
-    /// Promotes the server in `epoch`. If that was done before, returns the same timeline.
+    /// Promotes the server in `epoch`. This is idempotent: a repeated call returns the same
+    /// timeline.
     pub(super) async fn promote_server(
         &self,
         epoch: Epoch,
@@ -67,7 +68,7 @@ impl OsPostgres {
         stale_history::discard_before_promotion(self, seen).await?;
         store_requested_promotion(self.instance(), epoch, seen)?;
         if self.server().settings().sync.blocks_commits() && !self.server().is_stuck_in_startup() {
-            // The synchronous standbys were not set since the start, or that failed.
+            // The synchronous standbys have not been set successfully since the server started.
             let requested = self.0.sync_standbys.requested();
             let sync = requested.unwrap_or(SyncStandbys { epoch, ..SyncStandbys::default() });
             self.0.sync_standbys.change(self, &sync).await?;
@@ -75,7 +76,7 @@ impl OsPostgres {
         let is_async = self.server().settings().sync.is_async();
         let stays_open = is_async && !adopted_unlogged::is_pending(&self.instance().data);
         if self.server().is_stuck_in_startup() {
-            // There are no sessions, and it will have read the files before it accepts any.
+            // No clients are connected, and the server will have reloaded before it accepts any.
             if !stays_open {
                 self.server().change_settings(|settings| settings.accepts_clients = false)?;
             }
@@ -107,7 +108,7 @@ impl OsPostgres {
         })?;
         stuck_startup::remove(self.instance()).map_err(transient)?;
         if !self.server().settings().accepts_clients {
-            // Some clients may have been connecting when they were rejected.
+            // Catch clients that were still logging in when the server was closed to them.
             client_processes::end_backends(&self.instance().data).await?;
         }
         drop(tokio::spawn(prepare_for_rejoins(self.server().clone())));
@@ -119,11 +120,11 @@ impl OsPostgres {
         })
     }
 
-    /// Ends the queries that conflict with the replay, until this is cancelled. The promotion waits
-    /// for the replay, which would wait for such a query as long as `max_standby_streaming_delay`.
+    /// Terminates queries that conflict with recovery, until this future is dropped. Replay, and
+    /// with it the promotion, would otherwise wait for up to `max_standby_streaming_delay`.
     async fn end_conflicting_queries(&self) -> Infallible {
         loop {
-            // Most promotions end before the first check.
+            // Most promotions finish before the first check.
             sleep(CONFLICT_INTERVAL).await;
             let seen = self.observation().await;
             if seen.is_ok_and(|seen| seen.replay_hold == Some(ReplayHold::Query)) {
@@ -136,8 +137,8 @@ impl OsPostgres {
     }
 }
 
-/// The epoch is on disk before the promotion is requested, so that no crash leaves a timeline
-/// without its epoch.
+/// Persists the epoch before the promotion is requested, so that a crash cannot leave a timeline
+/// whose epoch is unknown.
 fn store_requested_promotion(
     instance: &PostgresInstance,
     epoch: Epoch,
@@ -150,8 +151,9 @@ fn store_requested_promotion(
     epochs.write(data).map_err(transient)
 }
 
-/// Makes PostgreSQL choose the timeline of this epoch: it takes the first number after its own
-/// that has no history file.
+/// Makes PostgreSQL choose the timeline ID assigned to this epoch. PostgreSQL takes the first
+/// higher ID that has no history file, so to go from timeline 3 to 6, the node writes placeholder
+/// files for 4 and 5.
 async fn reserve_timeline(
     instance: &PostgresInstance,
     epoch: Epoch,
@@ -196,12 +198,12 @@ async fn wait_for_promotion(server: &ManagedServer) -> Result<(), SessionError> 
     server.observer().wait_until(|state| !state.in_recovery()).await
 }
 
-/// The other members need their roles to log in. `pg_rewind` also needs a checkpoint, because
-/// it reads the new timeline from the control file.
+/// Restores the roles that the other members log in with, and requests a checkpoint, because
+/// `pg_rewind` reads the new timeline from the control file.
 async fn prepare_for_rejoins(server: Arc<ManagedServer>) {
     let Ok(session) = server.session().await else { return };
     restore_access_now(&server, &session).await;
-    // With that role, a member that cannot wait requests the checkpoint itself.
+    // If `pg_checkpoint` exists, a member that needs the checkpoint sooner can request it.
     if server.instance().installation.has_checkpoint_role() {
         sleep(CHECKPOINT_DELAY).await;
     }

@@ -1,8 +1,8 @@
-//! How long a promotion would take after its replay, for the forecast of `status`.
+//! Estimates how long a promotion would take once replay has finished, for the failover forecast in
+//! `status`.
 //!
-//! A promotion reads the directories of all databases, and creates and syncs a file for each
-//! unlogged table and index. So the node counts those, and measures a few such syncs on the same
-//! disk.
+//! A promotion scans every database directory, and creates and syncs a file for each unlogged table
+//! and index. The node therefore counts those relations, and times a few fsyncs on the same disk.
 
 use std::fs;
 use std::io::{self, Write};
@@ -16,9 +16,11 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-/// About so many syncs are a part of every promotion: the timeline's files and the control file.
+/// The approximate number of fsyncs that every promotion needs for the timeline's files and the
+/// control file.
 const OTHER_SYNCS: usize = 10;
-/// The syncs are timed this often, so that a short burst of I/O does not keep the verdict DEGRADED.
+/// How often fsync is timed. The interval is short, so that a brief burst of I/O does not leave the
+/// cluster reported as DEGRADED.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Listing the files of a large database is expensive, so a count is reused for up to this long.
 const COUNT_AGE_MAX: Duration = Duration::from_mins(1);
@@ -27,7 +29,7 @@ const COUNT_AGE_MAX: Duration = Duration::from_mins(1);
 #[derive(Debug, Default)]
 pub(super) struct PromotionTime {
     ms: Arc<AtomicU64>,
-    /// Locked while a measurement runs, so a disk that hangs keeps only one thread.
+    /// Locked while a measurement runs, so that a hung disk blocks only one thread.
     schedule: Arc<Mutex<Schedule>>,
 }
 
@@ -50,7 +52,7 @@ impl PromotionTime {
         self.ms.load(Ordering::Relaxed)
     }
 
-    /// Measures again in the background, if that is due.
+    /// Starts a new measurement in the background if one is due.
     pub(super) fn update(&self, data: &Path) {
         let Ok(mut schedule) = self.schedule.clone().try_lock_owned() else { return };
         if schedule.due > Some(Instant::now()) {
@@ -80,7 +82,7 @@ impl SyncCount {
     }
 
     fn promotion_time(&self) -> Duration {
-        // The check of the disks reports a sync that fails.
+        // A failing fsync is reported by the disk check.
         let sync_times = self.by_directory.iter().filter_map(|(count, directory)| {
             sync_time(directory).ok()?.checked_mul(u32::try_from(*count).ok()?)
         });
@@ -97,7 +99,7 @@ fn unlogged_in(tablespace: &Path) -> usize {
     files.filter(|file| file.as_os_str().as_encoded_bytes().ends_with(b"_init")).count()
 }
 
-/// The median of three, so that one slow sync does not count for thousands.
+/// Takes the median of three samples, so that one outlier is not multiplied by thousands of files.
 fn sync_time(directory: &Path) -> io::Result<Duration> {
     let mut times = [Duration::ZERO; 3];
     for time in &mut times {

@@ -1,5 +1,5 @@
-//! The event log with the cluster's history: a database of the node's own on the primary, and its
-//! copies on the standbys.
+//! Writes and reads the cluster's event log, which lives in a dedicated database on the primary and
+//! is replicated to the standbys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -21,16 +21,16 @@ use crate::postgres::wal::parse_lsn;
 
 use super::{ManagedServer, OsPostgres};
 
-/// How long to wait for the database to be created. PostgreSQL 14 writes a checkpoint for it.
+/// The timeout for `CREATE DATABASE`, which performs a checkpoint on PostgreSQL 14.
 const CREATE_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long to wait for the events to be written.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait until the standbys have confirmed them, and how often to look.
+/// How long to wait for the standbys to confirm the events.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Those who may read the event log can also take the advisory locks of its writers
-/// (`src/events/migrations`), and so stop it. This ends their sessions.
+/// Any role that can read the event log can also take the writers' advisory locks
+/// (`src/events/migrations`) and block all writes. This query terminates such sessions.
 const END_LOCK_HOLDERS: &str = "select pg_terminate_backend(pid) from pg_stat_get_activity(null) \
      where datid = (select oid from pg_database where datname = current_database()) \
      and pid in (select pid from pg_lock_status() \
@@ -39,7 +39,7 @@ const END_LOCK_HOLDERS: &str = "select pg_terminate_backend(pid) from pg_stat_ge
          to_regprocedure('replica.append_events(jsonb, jsonb)'), 'execute'), \
          (select rolsuper from pg_authid where oid = usesysid))";
 
-/// The last events, and the tables that are derived from them, as one JSON object.
+/// Returns the latest events and the tables derived from them as one JSON object.
 const READ: &str = "select jsonb_build_object( \
      'events', (select coalesce(jsonb_agg(e order by position), '[]') from \
          (select position, happened_at, (data ->> 'epoch')::bigint as epoch, type, subject, actor, \
@@ -58,7 +58,8 @@ const READ: &str = "select jsonb_build_object( \
              'ms_without_writes', round(extract(epoch from without_writes) * 1000)) \
              order by month), '[]') from replica.availability as a))";
 
-/// The first query of a new session reads many catalogs, and no decision waits for it.
+/// This can be generous, because no decision depends on the result, and the first query in a new
+/// session has to load many catalogs.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// An event normally reaches the event log of every member within this time.
 const DELAY_MAX: Duration = Duration::from_secs(5);
@@ -100,11 +101,11 @@ pub(super) async fn create_event_log(server: &ManagedServer) -> Result<(), Postg
     Ok(())
 }
 
-/// The cluster's history from the event log of this server: the last `limit` events, and as
-/// many rows of the tables that are derived from them.
+/// Reads the last `limit` events from the local event log, and as many rows from the derived
+/// tables.
 ///
-/// Fails if this member's copy is missing events of `recent`. A standby that has stopped
-/// replaying would otherwise report full availability after an outage.
+/// Fails if the local copy is missing events from `recent`. A standby that has stopped replaying
+/// would otherwise report full availability after an outage.
 pub(super) async fn read_history(
     server: &ManagedServer,
     limit: u32,
@@ -141,8 +142,8 @@ fn is_confirmed(seen: &Observation, end: Lsn) -> bool {
     seen.process == Process::Up && standbys.len() as u64 >= u64::from(sync.confirmations)
 }
 
-/// Whether there is a database for the event log. The node has the rights of a superuser there, so
-/// its owner has to be one, too.
+/// Whether the event log database exists. The node acts as a superuser in it, so a database owned
+/// by an ordinary role is rejected.
 async fn event_log_exists(client: &Session) -> Result<bool, PostgresError> {
     let query = format!(
         "select rolsuper from pg_database join pg_authid on pg_authid.oid = datdba \
@@ -182,7 +183,7 @@ async fn append_history(
     Ok(())
 }
 
-/// The events of `history` that this server's event log does not have yet.
+/// Returns the events in `history` that are not yet in this server's event log.
 async fn missing_events(
     session: &Session,
     history: &RecentHistory,

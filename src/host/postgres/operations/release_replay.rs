@@ -1,6 +1,7 @@
-//! Removing what holds up the replay of a standby.
+//! Unblocks WAL replay on a standby.
 //!
-//! A promotion waits until all WAL is replayed, and so does the start of a WAL receiver.
+//! PostgreSQL neither promotes a standby nor starts a WAL receiver until all local WAL has been
+//! replayed.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::postgres::wal::control_file::ControlFile;
 
 use super::ManagedServer;
 
-/// The startup process needs a moment to notice that it may go on.
+/// The startup process needs a moment to notice that it can continue.
 const RESUME_DELAY: Duration = Duration::from_millis(30);
 
 pub(super) async fn remove_replay_hold(
@@ -32,7 +33,8 @@ pub(super) async fn remove_replay_hold(
             Some("turned recovery_min_apply_delay off".to_owned())
         }
         ReplayHold::Query => {
-            // To cancel a query is not enough: its transaction keeps its snapshot and locks.
+            // Cancelling the query is not enough, because its transaction would keep its snapshot
+            // and locks.
             let ended = client_processes::end_all(&server.instance().data).await;
             (ended > 0).then(|| format!("ended {ended} sessions of clients"))
         }
@@ -48,9 +50,9 @@ pub(super) async fn remove_replay_hold(
     Ok(())
 }
 
-/// A standby pauses its replay for good when its primary has started with higher values of some
-/// parameters. It shuts down when the replay is resumed, and the node starts it with the
-/// primary's values.
+/// A standby pauses replay indefinitely if the primary has restarted with a higher value for a
+/// parameter such as `max_connections`. Resuming replay makes the standby shut down, and the node
+/// then restarts it with the primary's values.
 pub(super) async fn restart_if_parameters_too_low(
     instance: &PostgresInstance,
     session: &Session,
@@ -76,7 +78,7 @@ pub(super) async fn restart_if_parameters_too_low(
 const IS_PAUSED: &str =
     "select case when pg_is_in_recovery() then pg_is_wal_replay_paused() else false end";
 
-/// Returns whether the replay was paused.
+/// Resumes replay, and returns whether it had been paused.
 async fn resume(session: &Session) -> Result<bool, SessionError> {
     let is_paused = session.row(IS_PAUSED, LOCAL_TIMEOUT).await?.is_true(0);
     if is_paused {

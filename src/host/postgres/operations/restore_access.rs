@@ -1,4 +1,4 @@
-//! Taking back changes to the roles and grants that the nodes need.
+//! Reverts changes to the roles and privileges that the nodes depend on.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,11 +16,12 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
 use super::ManagedServer;
 use super::record_history::create_event_log;
 
-/// How long the maintenance may take to restore rights. With a short limit, every attempt on a slow
-/// host would fail.
+/// The timeout for restoring privileges during maintenance. If it were short, every attempt would
+/// fail on a slow host.
 pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Does nothing on a standby, which gets the changes by replication. `limit` is for the grants.
+/// Restores the roles and their privileges on a primary; standbys receive them through replication.
+/// `limit` is the timeout for the grants.
 pub(super) async fn restore_access(
     server: &ManagedServer,
     client: &Session,
@@ -33,8 +34,9 @@ pub(super) async fn restore_access(
     if client.database() == DATABASES[0] {
         return Ok(restore_grants(client, limit).await?);
     }
-    // The first database was gone, and may be back without the grants. A new login finds the
-    // database that the members would find.
+    // The preferred database was unavailable when this session was opened, and may have been
+    // recreated without the grants. Log in again to reach the database that other members would
+    // use.
     let client = connect(server.instance()).await?;
     if client.database() == TEMPLATE {
         return create_event_log(server).await;
@@ -42,17 +44,17 @@ pub(super) async fn restore_access(
     Ok(restore_grants(&client, limit).await?)
 }
 
-/// For a server that has just become a primary: the standbys cannot wait for the next
-/// maintenance. A failure must not keep the server from starting.
+/// Restores access on a new primary, whose standbys cannot wait for the next maintenance run. A
+/// failure is only logged, because it must not prevent the server from starting.
 pub(super) async fn restore_access_now(server: &ManagedServer, client: &Session) {
     if let Err(why) = restore_access(server, client, LOCAL_TIMEOUT).await {
         tracing::warn!("cannot check the roles that the nodes need: {why}; retrying in 10 s");
     }
 }
 
-/// Ends sessions whose certificates could not log in any more. PostgreSQL shows only the first
-/// 63 bytes of a certificate's subject, and nothing certain about its CA. So in doubt a session
-/// is ended, and a member opens it again.
+/// Terminates sessions whose certificates would no longer be accepted. PostgreSQL exposes only the
+/// first 63 bytes of a certificate's subject, and nothing reliable about its CA. Doubtful sessions
+/// are therefore terminated as well, since a legitimate member simply reconnects.
 pub(super) async fn end_distrusted_sessions(
     instance: &PostgresInstance,
     client: &Session,
@@ -72,7 +74,8 @@ pub(super) async fn end_distrusted_sessions(
     for (distrust, doubt) in [(Distrust::Member, &*unnamed), (Distrust::Authority, "true")] {
         let Some(spared_before) = distrust.due(instance) else { continue };
         let doubtful = sessions(doubt);
-        // Commits go on if one synchronous standby stays until the others are back.
+        // Spare one synchronous standby until the others have reconnected, so that commits can
+        // continue.
         let synchronous = "select pid from pg_stat_get_wal_senders() where sync_priority > 0";
         let one = format!("select min(pid) from ({doubtful} intersect {synchronous}) as them");
         let (which, spared) = if let Some(session) = spared_before {
@@ -92,7 +95,7 @@ pub(super) async fn end_distrusted_sessions(
     Ok(())
 }
 
-/// A role with REPLICATION can occupy a member's slot.
+/// Any role with the REPLICATION attribute can occupy a member's slot.
 pub(super) async fn evict_clients_from_member_slots(client: &Session) -> Result<(), PostgresError> {
     let query = format!(
         "select pid from pg_stat_get_activity(null) where backend_type = 'walsender' \

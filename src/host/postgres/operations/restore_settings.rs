@@ -1,5 +1,5 @@
-//! Taking back what others have changed of the settings that only the node may change: by `ALTER
-//! SYSTEM`, by an edited file, or for a role, a database or a subscription.
+//! Reverts changes to settings that the node manages, whether they were made with `ALTER SYSTEM`,
+//! in a configuration file, or for a role, database or subscription.
 
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -9,14 +9,15 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, li
 
 use super::ManagedServer;
 
-/// Restores the settings, and logs what was changed and how to change it instead.
+/// Restores the managed settings, and logs each override with a hint on what to do instead.
 pub(super) async fn restore_settings(
     server: &ManagedServer,
     client: &Session,
 ) -> Result<(), PostgresError> {
     let managed = settings::managed_names(server.instance()).map_err(transient)?;
     let names: Vec<String> = managed.iter().map(|name| literal(name)).collect();
-    // The parameters that a file sets after `pg_replica.conf`, which therefore take precedence.
+    // Find managed parameters that are set again after `pg_replica.conf`, since the last entry
+    // wins.
     let changed = format!(
         "select name, setting, regexp_replace(sourcefile, '.*/', '') \
          from pg_show_all_file_settings() \
@@ -39,7 +40,7 @@ pub(super) async fn restore_settings(
         server.write_settings_again()?;
     }
     if !server.settings().sync.is_async() {
-        // Any user can lock its own role. That must not prevent anything else.
+        // Any user can lock their own role, so a failure here must not block the remaining steps.
         if let Err(why) = remove_overrides(client).await {
             tracing::warn!(
                 "cannot remove synchronous_commit from the settings of a role or a database: \
@@ -52,7 +53,7 @@ pub(super) async fn restore_settings(
     Ok(())
 }
 
-/// How a user can change the parameter, or what it does.
+/// Explains the supported way to change a parameter, or why it must not be changed.
 fn hint_for(name: &str) -> String {
     let way = match name {
         "synchronous_commit" => {
@@ -84,8 +85,8 @@ fn hint_for(name: &str) -> String {
     way.to_owned()
 }
 
-/// Removes values of `synchronous_commit` that were set for roles or databases and with which
-/// commits do not wait for standbys. A standby gets this change by replication.
+/// Removes per-role and per-database `synchronous_commit` settings that stop commits from waiting
+/// for standbys. Standbys receive the change through replication.
 async fn remove_overrides(client: &Session) -> Result<(), SessionError> {
     const OVERRIDES: &str = "select case \
          when setrole = 0 and setdatabase = 0 then 'role all' \
@@ -110,11 +111,13 @@ async fn remove_overrides(client: &Session) -> Result<(), SessionError> {
     Ok(())
 }
 
-/// A subscription commits with a `synchronous_commit` of its own, `off` by default. It then tells
-/// the publisher to forget changes that no standby has, and a failover loses them for good.
+/// A subscription has its own `synchronous_commit` setting, which defaults to `off`. It then
+/// confirms changes to the publisher before any standby has them, so a failover loses them
+/// permanently.
 ///
-/// `ALTER SUBSCRIPTION` changes only this column, but needs a login to the subscription's database,
-/// which its owner can refuse. The catalog is shared, and running workers notice the change.
+/// We update the shared catalog directly, and running workers notice the change. `ALTER
+/// SUBSCRIPTION` would update the same column, but requires a connection to the subscription's
+/// database, which the database owner can block.
 async fn make_subscriptions_wait(client: &Session) -> Result<(), SessionError> {
     const ASYNCHRONOUS: &str = "select oid, subname, subsynccommit, \
          (select datname from pg_database where pg_database.oid = subdbid) \

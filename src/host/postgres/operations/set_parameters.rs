@@ -1,4 +1,4 @@
-//! Setting the server parameters that the cluster has chosen.
+//! Applies the cluster-wide server parameters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,8 +50,8 @@ impl ParameterManager {
         current.refused = Some((refused, why));
     }
 
-    /// Whether PostgreSQL accepts these changes of its parameters (`None`: back to the default). An
-    /// error says why not.
+    /// Checks that PostgreSQL would accept these changes, where `None` resets a parameter to its
+    /// default.
     pub(super) async fn check(
         &self,
         changes: &BTreeMap<String, Option<String>>,
@@ -73,7 +73,8 @@ impl ParameterManager {
         if !rejections.is_empty() {
             return Err(diagnostic!("PostgreSQL rejects {}", Diagnostic::join(rejections, "; ")));
         }
-        // A server that is down cannot tell, and it has to be possible to correct its parameters.
+        // Skip the remaining check if the server is down, so that its parameters can still be
+        // corrected.
         let Ok(client) = self.server.session().await else { return Ok(()) };
         let own = user_slots::read(&client).await.unwrap_or_default();
         let needs_level = self.server.instance().installation.major() < 19;
@@ -89,7 +90,8 @@ impl ParameterManager {
         wanted: &BTreeMap<String, String>,
     ) -> Result<(), PostgresError> {
         let instance = self.server.instance();
-        // It is told once. A second call comes from an operator, who may have repaired the host.
+        // Report a failed start only once. A second call is triggered by an operator, who may have
+        // fixed the host.
         let refused = self.parameters.lock().refused.take();
         if let Some((_, why)) = refused.filter(|(refused, _)| refused == wanted) {
             return Err(PostgresError::Permanent(why));
@@ -112,7 +114,7 @@ impl ParameterManager {
             self.server.reloaded(reload_id).await?;
             let session = self.server.session().await?;
             pending_restart = self.query_pending_restart(&session).await?;
-            // A reload only logs that TLS or a log file cannot be set up, but a start fails.
+            // Unusable TLS or logging settings are merely logged on reload, but make a start fail.
             let risky = ["ssl", "log_destination", "log_directory", "log_filename"];
             let risky = values.keys().filter(|name| risky.iter().any(|it| name.starts_with(it)));
             let unproven: Vec<_> = risky.chain(&pending_restart).cloned().collect();
@@ -124,7 +126,8 @@ impl ParameterManager {
         Ok(())
     }
 
-    /// After the node's start, asks a server that was already running for its pending parameters.
+    /// Rebuilds the list of parameters pending a restart, if the server was already running when
+    /// the node started.
     pub(super) async fn recall_pending_restart(
         &self,
         client: &Session,
@@ -138,8 +141,9 @@ impl ParameterManager {
     }
 
     async fn query_pending_restart(&self, client: &Session) -> Result<Vec<String>, PostgresError> {
-        // The libraries are set on the command line, so PostgreSQL does not notice a change. So
-        // are the socket directories, and another value in a file never takes effect.
+        // The preload libraries are set on the command line, so PostgreSQL does not flag a change
+        // to them. The socket directories are also set there, and are excluded because a value in a
+        // file never takes effect.
         let libraries = literal(&parameters::libraries(self.server.instance()).await?);
         let pending = format!(
             "select name from pg_show_all_settings() where pending_restart \

@@ -1,5 +1,5 @@
-//! Changing the synchronous standbys, and waiting until the change has settled. Why that takes more
-//! than a reload is explained in [`sync_standbys`].
+//! Changes the synchronous standbys, and waits until the change has settled, meaning that every
+//! server process is using it. [`sync_standbys`] explains why a reload is not enough.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use crate::postgres::replication::sync_standbys::{self, SettledSync};
 use super::restore_settings::restore_settings;
 use super::{ManagedServer, OsPostgres};
 
-/// How long a change may take to settle, and how long the node waits before it tries again.
+/// The timeout for a change to settle, and also the delay before a retry.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it may take until no walsender considers itself synchronous. No commit is acknowledged
-/// during this time.
+/// How long to wait for all walsenders to stop treating their standbys as synchronous. Commits are
+/// blocked during this time.
 const WALSENDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Applies changes to `synchronous_standby_names`.
@@ -78,7 +78,7 @@ impl SyncStandbyChanger {
         }
         sync_standbys::forget(instance).map_err(transient)?;
         if !in_recovery && let Ok(session) = self.server.session().await {
-            // If clients have locked the catalogs, the next maintenance does this.
+            // If clients have locked the catalogs, this is left to the next maintenance run.
             let _ = restore_settings(&self.server, &session).await;
         }
         let old = settled.as_ref().and_then(SyncStandbyNames::parse);
@@ -106,8 +106,9 @@ impl SyncStandbyChanger {
             Ok::<(), PostgresError>(())
         };
         within(SETTLE_TIMEOUT, settling).await?;
-        // A promotion does not wait for the checkpointer. So on a standby, commits are only known
-        // to wait if that was already the case with the previous setting.
+        // A promotion does not wait for the checkpointer to apply the setting. On a standby,
+        // commits are therefore only guaranteed to wait if the previous setting was also
+        // synchronous.
         let waited_before = settled.is_some_and(|settled| !settled.is_async());
         if !in_recovery || names.is_async() || waited_before {
             self.note_settled(&names)?;
@@ -122,14 +123,16 @@ impl SyncStandbyChanger {
         Ok(())
     }
 
-    /// Every process of the server uses this setting. From now on the commit fence insists on it.
+    /// Records that every server process is using this setting. From now on, the commit fence
+    /// enforces it.
     pub(super) fn note_settled(&self, names: &SyncStandbyNames) -> Result<(), PostgresError> {
         self.server.lease_file().set_needs_standbys(!names.is_async()).map_err(transient)?;
         sync_standbys::store(self.server.instance(), names).map_err(transient)
     }
 
-    /// Waits until no commit can be acknowledged. Clients have to wait in the meantime, so if this
-    /// takes too long, the setting `before` is restored and the next attempt has to wait.
+    /// Blocks commit acknowledgements, and waits for the block to take effect. Clients are stalled
+    /// in the meantime, so on a timeout this restores the `before` setting and delays the next
+    /// attempt.
     async fn block_commits(
         &self,
         before: &ServerSettings,
@@ -147,8 +150,9 @@ impl SyncStandbyChanger {
         }
         let blocking = async {
             if before.sync.is_async() {
-                // The checkpointer may not have carried out the last change yet. Its flag would
-                // then still be set from the setting before that, and might be cleared later.
+                // The checkpointer may not have applied the previous change yet. Its flag would
+                // then be left over from an earlier synchronous setting, and could be cleared after
+                // we had relied on it.
                 observer.wait_until(|state| !state.commits_wait).await?;
             }
             let block = SyncStandbyNames::blocking_commits();
@@ -162,16 +166,16 @@ impl SyncStandbyChanger {
         *self.retry_at.lock() = Some(Instant::now() + SETTLE_TIMEOUT);
         self.server.change_settings(|settings| settings.sync = before.sync.clone())?;
         if had_settled {
-            // In between, every process used this setting or one that is stricter.
+            // Throughout the attempt, every process used either this setting or a stricter one.
             self.note_settled(&before.sync)?;
         }
         Err(why)
     }
 }
 
-/// The server accepts no sessions, so the node cannot see when a change settles. If commits
-/// have been blocked since its start, they stay blocked, and the change is made after the
-/// promotion. Otherwise the server is restarted with the new setting.
+/// Handles a server that is not accepting connections, on which the node cannot see a change
+/// settle. If commits have been blocked since startup, they stay blocked and the change is made
+/// after the promotion. Otherwise the server is restarted with the new setting.
 async fn change_sync_while_stuck(
     postgres: &OsPostgres,
     sync: &SyncStandbys,
@@ -188,7 +192,7 @@ async fn change_sync_while_stuck(
     Ok(postgres.start_server(&StartMode::Standby { upstream: None }, Some(names)).await?)
 }
 
-/// Waits for a part of a change, but no longer than `limit`.
+/// Applies a timeout to one step of a change.
 async fn within<T, E: Into<PostgresError>>(
     limit: Duration,
     change: impl Future<Output = Result<T, E>>,

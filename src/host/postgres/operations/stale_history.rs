@@ -1,24 +1,25 @@
-//! Stale timeline history: a standby knows a newer timeline, but has no WAL of it.
+//! Handles stale timeline history, where a standby has the history file of a newer timeline but
+//! none of its WAL.
 //!
 //! Before a WAL receiver streams anything, it fetches the history files of all newer timelines.
-//! PostgreSQL follows the newest history that it has, while it runs and after every start, and
-//! never fetches a history file again if it has one with that number. If the upstream is lost
-//! before any WAL of the new timeline arrived, the history causes two problems
-//! (docs/internals/postgres.md, "Timelines and rewinding"):
+//! PostgreSQL always follows the newest history on disk, and never refetches a file that it already
+//! has. Suppose that `n2` is promoted to timeline 2, and fails after `n3` has fetched
+//! `00000002.history` but before `n3` has received any WAL on that timeline. This causes two
+//! problems (docs/internals/postgres.md, "Timelines and rewinding"):
 //!
-//! - The next primary creates another timeline. The standby does not change to it, and waits
-//!   forever for WAL of the lost one.
-//! - If the standby is promoted, PostgreSQL names the lost timeline as the parent of the new one,
-//!   although it begins elsewhere.
+//! - If another member is promoted, it creates a different timeline. `n3` does not switch to it,
+//!   and waits forever for WAL on timeline 2.
+//! - If `n3` is promoted, PostgreSQL records timeline 2 as the parent of the new timeline, which
+//!   actually branches off elsewhere.
 //!
-//! So history without WAL is removed before every start, and a running standby that would be misled
-//! is restarted for that.
+//! History files without WAL are therefore removed before every start, and a running standby is
+//! restarted if they would mislead it.
 //!
-//! A timeline of which some WAL arrived can also hide WAL. Its first file begins with a copy of the
-//! previous timeline's WAL, and PostgreSQL reads the file of the newest timeline. If that copy is
-//! incomplete, PostgreSQL does not find the rest, although the previous timeline's file has it and
-//! the standby has confirmed it. Such a file is removed together with its timeline. Nothing is lost
-//! by that, because what follows the copy has not arrived.
+//! A partly received timeline can also hide WAL. Its first segment starts with a copy of the parent
+//! timeline's WAL, and PostgreSQL prefers the segment on the newest timeline. If the copy is
+//! incomplete, PostgreSQL does not find the remaining records, even though they are in the parent's
+//! segment and the standby has confirmed them. Such a segment is removed together with its
+//! timeline. This loses nothing, because no WAL beyond the copy has arrived.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,17 +40,16 @@ use crate::postgres::wal::waldump::WalReader;
 
 use super::OsPostgres;
 
-/// The history that a running standby knows beyond the timeline that it is on.
+/// Timeline history that a running standby has fetched, but not yet reached.
 struct UnreachedHistory {
     /// The timeline that the standby is on.
     current: Timeline,
-    /// The end of its WAL.
+    /// The end of the standby's WAL.
     flush_lsn: Lsn,
     newest: TimelineHistory,
 }
 
-/// Removes the timelines from a standby's directory that it has no WAL of, or whose first file
-/// hides WAL.
+/// Removes the timelines for which a standby has no WAL, or whose first segment hides WAL.
 pub(super) async fn remove_before_start(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -64,7 +64,7 @@ pub(super) async fn remove_before_start(
     remove_newer_than(&instance.data, current).map_err(transient)
 }
 
-/// Whether the first file of this timeline hides WAL of the previous one.
+/// Whether this timeline's first segment hides WAL on the parent timeline.
 async fn hides_wal(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -88,8 +88,8 @@ fn newest_history_after(data: &Path, current: Timeline) -> io::Result<Option<Tim
     Ok(None)
 }
 
-/// Removes the WAL files before the history files: a timeline without a history file is ignored,
-/// and its WAL files would stay.
+/// Removes the WAL segments before the history files. Otherwise an interruption would orphan the
+/// segments, because a timeline without a history file is ignored.
 fn remove_newer_than(data: &Path, current: Timeline) -> io::Result<()> {
     let files = wal_files(data)?.into_iter().filter(|(timeline, _)| *timeline > current);
     let histories = timelines_with_history(data)?.into_iter().filter(|it| *it > current);
@@ -101,8 +101,8 @@ fn remove_newer_than(data: &Path, current: Timeline) -> io::Result<()> {
     if newer.is_empty() { Ok(()) } else { sync_directory(&data.join("pg_wal")) }
 }
 
-/// I3: fails if this standby has WAL that is not in the upstream's history. PostgreSQL would stream
-/// nevertheless, and confirm WAL that it does not have.
+/// I3: fails if this standby has WAL that is not in the upstream's history. PostgreSQL would start
+/// streaming anyway, and confirm WAL that it does not have.
 fn check_upstream_history(
     seen: &Observation,
     upstream: &TimelineHistory,
@@ -122,8 +122,8 @@ fn check_upstream_history(
     )))
 }
 
-/// I3: checks an upstream that is itself a standby. That is a cascading standby, or a member that
-/// is about to be promoted. `wal_end` is the end of its WAL.
+/// I3: checks that this standby is not ahead of an upstream that is itself in recovery, such as a
+/// cascading standby or a member about to be promoted. `wal_end` is the end of the upstream's WAL.
 fn check_upstream_in_recovery(
     seen: &Observation,
     wal_end: Option<Lsn>,
@@ -140,8 +140,8 @@ fn check_upstream_in_recovery(
     )))
 }
 
-/// Called before the running standby follows an upstream with this timeline history, or one
-/// that is in recovery and whose WAL ends at `wal_end`. It has no upstream at that time.
+/// Prepares a running, detached standby to follow an upstream. `upstream` is that server's timeline
+/// history, or `None` if it is in recovery, in which case `wal_end` is the end of its WAL.
 pub(super) async fn discard_before_following(
     postgres: &OsPostgres,
     seen: &Observation,
@@ -166,7 +166,7 @@ pub(super) async fn discard_before_following(
     restart_without(postgres, &unreached).await
 }
 
-/// Called before the running standby is promoted. It has no upstream at that time.
+/// Prepares a running, detached standby for promotion.
 pub(super) async fn discard_before_promotion(
     postgres: &OsPostgres,
     seen: &Observation,
@@ -187,7 +187,8 @@ pub(super) async fn discard_before_promotion(
     )))
 }
 
-/// Removes the files while the server is stopped: a running one keeps the history in memory.
+/// The server has to be stopped while the files are removed, because it caches the history in
+/// memory.
 async fn restart_without(
     postgres: &OsPostgres,
     unreached: &UnreachedHistory,
@@ -198,7 +199,7 @@ async fn restart_without(
     Ok(postgres.start_server(&StartMode::Standby { upstream: None }, None).await?)
 }
 
-/// A promotion reads the last replayed record again, and fails if that is hidden.
+/// A promotion rereads the last replayed record, and fails if a newer segment hides it.
 async fn newest_hides_wal(
     instance: &PostgresInstance,
     current: Timeline,

@@ -1,5 +1,5 @@
-//! Starting the server. Its settings are written first, and what would prevent the start is
-//! corrected: stale timeline history, and parameters that differ too much from the primary's.
+//! Starts the server, after writing its settings and fixing anything that would prevent startup,
+//! such as stale timeline history or parameters that are incompatible with the primary's.
 
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::ToDiagnostic;
@@ -25,16 +25,17 @@ use super::restore_access::restore_access_now;
 use super::volume_ages::CountAt;
 use super::{ManagedServer, OsPostgres, stale_history};
 
-/// A parameter, and the file in the node's home with its value at the last start.
+/// The name of the parameter, and of the file in the node's home directory that records its value
+/// at the last successful start.
 const BUFFERS: &str = "shared_buffers";
 
 impl OsPostgres {
-    /// Starts the server. If it does not start with new parameters, for example because this host
-    /// has too little memory for them, it starts with those that it last ran with.
+    /// Starts the server. If it fails to start with new parameters, for example because this host
+    /// has too little memory, this falls back to the last parameters known to work.
     pub(super) async fn start_with_fallback(&self, mode: &StartMode) -> Result<(), PostgresError> {
         let instance = self.instance();
         let wanted = self.0.parameters.current().values;
-        // A cancelled start may have left the proven ones there.
+        // A cancelled start may have left the fallback parameters in the file.
         parameters::save(instance, &wanted).map_err(transient)?;
         let Err(why) = self.start_server(mode, None).await else {
             return parameters::save_proven(instance, &wanted, &[]).map_err(transient);
@@ -50,10 +51,10 @@ impl OsPostgres {
         Ok(())
     }
 
-    /// Starts the server and waits until it answers. `standby_sync` is for a standby that is about
-    /// to be promoted: the synchronous standbys that it will need as a primary.
+    /// Starts the server and waits until it responds. For a standby that is about to be promoted,
+    /// `standby_sync` gives the synchronous standbys that it will need as a primary.
     ///
-    /// A start needs many kilobytes of state. It is boxed, or each caller's future would be larger.
+    /// The future is boxed, because it would add many kilobytes to each caller's future.
     pub(super) fn start_server(
         &self,
         mode: &StartMode,
@@ -75,9 +76,11 @@ impl OsPostgres {
         self.server().use_good_files().await?;
         user_files::include_for_start_by_hand(instance);
         let signal = instance.data.join("standby.signal");
-        // An interrupted restore leaves it behind. With it, the next start as a primary would fail.
+        // An interrupted restore leaves this file behind, which would make the next start as a
+        // primary fail.
         remove_file(&instance.data.join("recovery.signal")).map_err(transient)?;
-        // Without an upstream: as it was before, or as on the server that this is a copy of.
+        // Without an upstream, keep the replication mode from the previous run or from the base
+        // backup's source.
         let ServerSettings { sync, subscribers_wait_for, .. } = ServerSettings::read(instance);
         let mut upstream_is_async = sync.is_async();
         let mut settings = ServerSettings { subscribers_wait_for, ..ServerSettings::default() };
@@ -96,7 +99,7 @@ impl OsPostgres {
         let mut upstream_history = None;
         if let StartMode::Standby { upstream: Some(upstream) } = mode {
             let info = self.0.upstream.queries().info(instance, upstream).await?;
-            // After those queries, because they find its IP address.
+            // This must follow the queries above, which resolve the upstream's IP address.
             settings.set_upstream(instance, Some(upstream));
             upstream_history.clone_from(&info.history);
             upstream_is_async = info.is_async;
@@ -134,12 +137,12 @@ impl OsPostgres {
             kill_server(&instance.data, KillReason::UnusableAfterStart(why.clone().into())).await;
             return Err(why);
         }
-        // Every process has begun with this setting, so it has settled.
+        // Every process started with this setting, so it has already settled.
         Ok(self.0.sync_standbys.note_settled(&sync)?)
     }
 }
 
-/// Fails if the server is running, but is of no use.
+/// Fails if the server is running but unusable.
 async fn finish_start(
     server: &ManagedServer,
     accepts_sessions: bool,
@@ -154,7 +157,7 @@ async fn finish_start(
             note_memory(server.instance(), &session).await;
             Ok(())
         }
-        // Even without any of its tables, a standby would stream and stand for election.
+        // A standby that has lost all its tables would still stream, and could be elected.
         Err(why) if why.shows_damage() => {
             Err(PostgresError::Permanent(PostgresError::from(why).to_diagnostic()).into())
         }
@@ -163,8 +166,9 @@ async fn finish_start(
     }
 }
 
-/// The memory of the last start, if the user's files ask for more than the host has. Only a real
-/// start shows that. New parameters of the cluster are taken back first.
+/// Returns the memory settings of the last successful start if the user's configuration needs more
+/// memory than the host has, which only an actual start reveals. Changes to cluster-wide parameters
+/// are rolled back before this fallback is tried.
 fn memory_fallback(
     instance: &PostgresInstance,
     why: &ServerStartError,
@@ -183,7 +187,8 @@ fn memory_fallback(
     Some([(BUFFERS, buffers), ("huge_pages", 0)])
 }
 
-/// The server runs, so a failure here must not fail its start.
+/// Records `shared_buffers` for [`memory_fallback`]. Errors are ignored, because the server is
+/// already running.
 async fn note_memory(instance: &PostgresInstance, session: &Session) {
     let query = format!("select setting from pg_show_all_settings() where name = '{BUFFERS}'");
     if let Ok(row) = session.row(&query, LOCAL_TIMEOUT).await {
@@ -227,7 +232,7 @@ async fn prepare_start(
     let minimums = control.standby_minimums;
     let mut overrides = parameters::below_minimum(instance, minimums.clone()).await?;
     if control.crashed {
-        // It was the primary, and will probably be elected again.
+        // This server was the primary when it crashed, and will probably be elected again.
         overrides.extend(parameters::raised_since(instance, minimums).map_err(transient)?);
     }
     Ok(overrides)

@@ -1,4 +1,4 @@
-//! The size of the primary's unlogged tables, for the warning of commands that would empty them.
+//! Measures the primary's unlogged tables, so that commands that would empty them can warn first.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl UnloggedSize {
         (bytes > 0).then_some(bytes)
     }
 
-    /// Measures again in the background, if that is due.
+    /// Starts a new measurement in the background if one is due.
     pub(super) fn update(&self, data: &Path, seen: &Observation) {
         let Ok(mut last) = self.last.clone().try_lock_owned() else { return };
         if seen.side == Side::Standby {

@@ -51,8 +51,8 @@ impl UpstreamLink {
         *self.session.lock() = None;
     }
 
-    /// Stores what has to be known before the first byte arrives from the upstream: the epochs of
-    /// its timelines, and how to tell whether it is alive.
+    /// Records the epochs of the upstream's timelines and starts monitoring the upstream. Both must
+    /// happen before any WAL arrives from it.
     pub(super) fn prepare_to_follow(
         &self,
         upstream: &Upstream,
@@ -80,7 +80,7 @@ impl UpstreamLink {
         Ok(())
     }
 
-    /// The server has no upstream any more.
+    /// Stops querying and monitoring the former upstream.
     pub(super) async fn forget(&self) {
         self.queries.cancel().await;
         self.close_session();
@@ -89,8 +89,8 @@ impl UpstreamLink {
         followed.ping = None;
     }
 
-    /// A session with the upstream. It is kept, because a login costs that server far more than all
-    /// queries of the maintenance.
+    /// Returns a session on the upstream. The session is cached, because a login costs the upstream
+    /// far more than all the maintenance queries together.
     pub(super) async fn session(
         &self,
         (host, port): (&str, u16),

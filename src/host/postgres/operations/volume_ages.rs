@@ -1,5 +1,5 @@
-//! When the node counts on the server's volumes: before a start, while the server runs, and after
-//! its shutdown.
+//! Increments the generation counter on each of the server's volumes: before startup, periodically
+//! while the server is running, and after shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::postgres::process::postmaster::postmaster;
 
 use super::ManagedServer;
 
-/// A snapshot that was taken within this time before a crash is not noticed.
+/// Reverting a volume goes undetected if its snapshot was taken less than this long before a crash.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Detects a volume that has been reverted to an older state (see [`volumes`]).
@@ -30,11 +30,11 @@ impl VolumeCounter {
         Self { server, advancing: Mutex::default() }
     }
 
-    /// Runs for as long as the node does.
+    /// Runs until the node exits.
     pub(super) async fn watch(self: Arc<Self>) {
         loop {
             OsClock.tick(INTERVAL).await;
-            // The check of the disks reports a volume that cannot be written.
+            // Write errors are reported by the disk check.
             let counted = self.advance(CountAt::Interval).await;
             if let Err(why @ PostgresError::Permanent(_)) = counted {
                 kill_server(&self.server.instance().data, KillReason::InconsistentVolumes(why))
@@ -58,7 +58,7 @@ impl VolumeCounter {
     }
 }
 
-/// The occasion of a count.
+/// The event that triggers an increment.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum CountAt {
     Start,

@@ -1,4 +1,4 @@
-//! Noticing that a package update has replaced the binaries of the running server.
+//! Detects that a package update has replaced the running server's binaries.
 
 use std::fs;
 use std::path::Path;
@@ -37,7 +37,7 @@ impl BinaryWatcher {
         *self.replaced.lock() = None;
     }
 
-    /// Runs for as long as the node does.
+    /// Runs until the node exits.
     pub(super) async fn watch(self: Arc<Self>) {
         loop {
             OsClock.tick(INTERVAL).await;
@@ -55,7 +55,7 @@ fn replaced_binary(instance: &PostgresInstance) -> Option<String> {
     let code = maps.lines().filter(|line| line.split(' ').nth(1) == Some("r-xp"));
     let deleted = code.filter_map(|line| line.strip_suffix(" (deleted)"));
     let mut files = deleted.filter_map(|line| Some(Path::new(&line[line.find('/')?..])));
-    // The libraries of the operating system are left to tools such as needrestart.
+    // System libraries are left to tools such as needrestart.
     let is_of_postgres = |file: &&Path| {
         let libraries = instance.installation.library_directory();
         file.ends_with("postgres") || libraries.is_some_and(|it| file.starts_with(it))

@@ -1,4 +1,5 @@
-//! Watching the files that others write: the user's configuration files, and the server log.
+//! Monitors files that the node does not control: the user's configuration files and the server
+//! logs.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,18 +17,19 @@ use super::restore_settings::restore_settings;
 
 /// How often the user's files are read.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the size of the logs is checked on a small disk. Clients can add tens of MB in this
+/// How often log sizes are checked when disk space is low. Clients can generate tens of MB in this
 /// time. With ample space, [`FILES_INTERVAL`] is enough.
 const LOG_INTERVAL: Duration = Duration::from_millis(200);
-/// The shortest time between two warnings that the server log was emptied.
+/// The minimum interval between warnings about discarded logs.
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
-/// Runs for as long as the node does, so that `status` names a broken file before it matters.
+/// Polls the configuration files, so that `status` reports an invalid one before it causes trouble.
 pub(super) async fn watch_user_files(server: Arc<ManagedServer>) {
     loop {
         OsClock.tick(FILES_INTERVAL).await;
         drop(server.broken_file_now().await);
-        // With `primary_conninfo` on all standbys, commits would wait for the next maintenance.
+        // Revert `ALTER SYSTEM` promptly. If it changed `primary_conninfo` on all standbys, commits
+        // would otherwise stall until the next maintenance run.
         let own = server.clone();
         let is_altered = spawn_blocking(move || settings::is_altered(own.instance())).await;
         if is_altered.unwrap_or_default()
@@ -38,14 +40,15 @@ pub(super) async fn watch_user_files(server: Arc<ManagedServer>) {
     }
 }
 
-/// Runs for as long as the node does, and keeps the server log from filling its disk.
+/// Keeps the server log from filling its disk.
 pub(super) async fn watch_server_log(server: Arc<ManagedServer>) {
     let mut warned_at: Option<Instant> = None;
     loop {
         wait_for_log_check(&server).await;
         let own = server.clone();
         let cap = move || {
-            // The server goes on writing to a log that somebody has renamed or deleted.
+            // Go through the file descriptor, because the server keeps writing to a renamed or
+            // deleted log.
             let open = own.own_server().map(|it| format!("/proc/{}/fd/2", it.pid.as_raw_nonzero()));
             let log = open.map_or_else(|| own.instance().server_log(), PathBuf::from);
             server_log::cap(own.instance(), &log)
@@ -62,7 +65,7 @@ pub(super) async fn watch_server_log(server: Arc<ManagedServer>) {
     }
 }
 
-/// Does the same for the logging collector's files, and for the node's copy of some messages.
+/// Limits the size of the logging collector's files and of `postgres.messages`.
 pub(super) async fn watch_other_logs(server: Arc<ManagedServer>) {
     let mut warned_at: Option<Instant> = None;
     loop {

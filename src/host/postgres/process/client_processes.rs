@@ -1,7 +1,7 @@
-//! Ending the sessions of clients without any SQL.
+//! Terminates client sessions without using SQL.
 //!
-//! Clients can make every statement of the node fail: any role can get a catalog locked, or fill
-//! the table of locks. The titles of their processes still tell who they are.
+//! Clients can make all of the node's statements fail, because any role can lock a catalog or fill
+//! the lock table. Their sessions can still be identified by process title.
 
 use std::path::Path;
 
@@ -14,12 +14,12 @@ use crate::postgres::files::{briefly_blocking, transient};
 use super::postmaster::postmaster;
 use super::title::Title;
 
-/// Ends every client's session with the server of this data directory. Returns their number.
+/// Terminates all client sessions, and returns how many there were.
 pub(crate) async fn end_all(data: &Path) -> usize {
     end(data, Title::is_client).await.unwrap_or_default()
 }
 
-/// The same, but spares replication connections and backups, which survive a promotion.
+/// Like [`end_all`], but spares replication connections and backups, which survive a promotion.
 pub(crate) async fn end_backends(data: &Path) -> Result<usize, PostgresError> {
     end(data, Title::is_client_backend).await
 }

@@ -1,10 +1,10 @@
-//! The lease file, through which the commit fence learns until when the server may confirm commits.
-//! `extension/lease.c` reads it.
+//! The lease file, which tells the commit fence (`extension/lease.c`) how long the server may keep
+//! acknowledging commits.
 //!
-//! It is in memory: a slow disk cannot delay a renewal, and a reboot, after which the clock starts
-//! again, removes the file. Each start of the server gets a file with a new random name, which no
-//! other user of the host can have taken. The node and the server hold a shared lock on it, and
-//! each start removes the files that nobody has locked.
+//! The file is in shared memory, so a slow disk cannot delay a renewal, and a reboot, which resets
+//! the clock, also removes the file. Each server start uses a new random name, which other users of
+//! the host cannot claim in advance. The node and the server hold a shared lock on the file, and
+//! each start removes any lease files that are no longer locked.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
@@ -20,7 +20,7 @@ use crate::guard::command_line;
 
 use super::postmaster::Postmaster;
 
-/// The parameter with the path of the lease file.
+/// The server parameter that holds the lease file's path.
 pub(crate) const PARAMETER: &str = "pg_replica.lease_file";
 
 const DIRECTORY: &str = "/dev/shm";
@@ -29,29 +29,29 @@ const PREFIX: &str = "pg_replica-lease-";
 /// The server maps one page. If the file were shorter, reading it could crash the server.
 const SIZE: u64 = 4096;
 
-/// The number of the file's format. The library refuses to start with another one.
+/// The file format version. The extension refuses to start with any other version.
 const FORMAT: u64 = 1;
 
-/// Where the file says whether commits need standbys.
+/// The offset of the flag that says whether commits require standby confirmation.
 const NEEDS_STANDBYS_OFFSET: u64 = 32;
 
-/// The lease file of the running server; none before its first start.
+/// The running server's lease file; empty until one is created or opened.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseFile(Mutex<Option<OpenFile>>);
 
 #[derive(Debug)]
 struct OpenFile {
     file: File,
-    /// The epoch in which the server is the primary, or will be. A lease of another epoch is
+    /// The epoch in which the server is or will be the primary. Leases for other epochs are
     /// ignored.
     epoch: Option<Epoch>,
-    /// The last lease.
+    /// The epoch and expiry time of the latest lease.
     lease: (Epoch, Moment),
 }
 
 impl LeaseFile {
-    /// Opens the file of a server that an earlier node process has started, unless this one has
-    /// already opened or created a file.
+    /// Opens the lease file of a server started by a previous node process. Does nothing if a file
+    /// is already open.
     pub(crate) fn open_of_running(&self, server: &Postmaster) -> io::Result<()> {
         let mut opened = self.0.lock();
         if opened.is_some() {
@@ -103,7 +103,7 @@ impl LeaseFile {
         Ok(path)
     }
 
-    /// Extends the lease. An earlier end or epoch changes nothing.
+    /// Extends the lease. An older epoch or an earlier expiry time is ignored.
     pub(crate) fn extend(&self, epoch: Epoch, until: Moment) -> io::Result<()> {
         match &mut *self.0.lock() {
             Some(opened) if opened.lease < (epoch, until) => {
@@ -114,13 +114,14 @@ impl LeaseFile {
         }
     }
 
-    /// I3: while this is set, an empty `synchronous_standby_names` confirms no commit.
+    /// I3: while this flag is set, no commit is acknowledged if `synchronous_standby_names` is
+    /// empty.
     pub(crate) fn set_needs_standbys(&self, needs_standbys: bool) -> io::Result<()> {
         let Some(opened) = &*self.0.lock() else { return Ok(()) };
         opened.file.write_all_at(&u64::from(needs_standbys).to_ne_bytes(), NEEDS_STANDBYS_OFFSET)
     }
 
-    /// The server is about to be promoted in this epoch.
+    /// Records the epoch in which the server is about to be promoted.
     pub(crate) fn set_epoch(&self, epoch: Epoch) -> io::Result<()> {
         let mut file = self.0.lock();
         let Some(opened) = &mut *file else { return Ok(()) };
@@ -130,8 +131,8 @@ impl LeaseFile {
 }
 
 impl OpenFile {
-    /// The end is written twice, the second time with all bits inverted, so that a reader notices
-    /// an incomplete change.
+    /// The expiry time is written twice, the second time with all bits inverted, so that a reader
+    /// can detect a torn write.
     fn write(&self) -> io::Result<()> {
         let (epoch, until) = self.lease;
         let until = if self.epoch == Some(epoch) { until } else { Moment::default() };
@@ -141,7 +142,8 @@ impl OpenFile {
     }
 }
 
-/// An empty standard input for the server, through which it holds its lock.
+/// Opens the file for use as the server's standard input, which makes the server hold the lock. The
+/// file is positioned at its end, so the input appears empty.
 pub(super) fn as_input(path: &Path) -> io::Result<File> {
     let mut file = File::open(path)?;
     file.lock_shared()?;
@@ -149,9 +151,9 @@ pub(super) fn as_input(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Removes this account's files of earlier starts, also those of nodes that never ran again.
+/// Removes this account's unused lease files, including those of nodes that were never restarted.
 fn remove_unused() {
-    // An empty file is about to be locked.
+    // Skip empty files, which another node has just created and is about to lock.
     let is_own = |it: fs::Metadata| it.uid() == rustix::process::geteuid().as_raw() && it.len() > 0;
     for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(PREFIX)

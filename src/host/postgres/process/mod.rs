@@ -1,5 +1,5 @@
-//! The running server: its processes, its log, the sessions that the node opens, and what the node
-//! wrote down about the current run.
+//! The running server: its processes, its log, the node's sessions on it, and the state recorded
+//! for its current run.
 
 pub(super) mod client_processes;
 pub(super) mod kill;
@@ -23,11 +23,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// The pause between two checks while the node waits for the server.
+/// The polling interval while the node is waiting for the server.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The pause between two checks while clients are waiting as well. It grows with the length of the
-/// wait, so that polling neither prolongs a short wait nor burns CPU during a long one.
+/// Sleeps between polls when clients are also waiting. The delay grows with the elapsed time, so
+/// that polling neither prolongs a short wait nor burns CPU during a long one.
 pub(super) async fn poll_pause(waiting_since: Instant) {
     let pause = waiting_since.elapsed() / 32;
     sleep(pause.clamp(Duration::from_millis(1), POLL_INTERVAL)).await;

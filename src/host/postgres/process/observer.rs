@@ -22,7 +22,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct ObserverClient {
     socket: PathBuf,
-    /// Taken out during a request, so that a cancelled one leaves no stale reply for the next.
+    /// Taken out for the duration of a request, so that a cancelled request cannot leave a stale
+    /// reply for the next one.
     connection: Mutex<Option<BufReader<UnixStream>>>,
 }
 
@@ -31,7 +32,7 @@ impl ObserverClient {
         Self { socket, connection: Mutex::default() }
     }
 
-    /// The state of the server at some moment after this call.
+    /// Returns the server's state, sampled after this call was made.
     pub(crate) async fn state(&self) -> Result<ServerState, SessionError> {
         let reply = timeout(LOCAL_TIMEOUT, self.request())
             .await
@@ -47,7 +48,7 @@ impl ObserverClient {
         })
     }
 
-    /// Polls until the state satisfies `condition`. The caller limits the time.
+    /// Polls until the state satisfies `condition`. The caller must apply a timeout.
     pub(crate) async fn wait_until(
         &self,
         mut condition: impl FnMut(&ServerState) -> bool,
@@ -59,7 +60,7 @@ impl ObserverClient {
         Ok(())
     }
 
-    /// Waits for the worker of a server that has just started.
+    /// Waits for the observer of a newly started server to respond.
     pub(crate) async fn wait_until_listening(&self) -> Result<(), SessionError> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
@@ -73,7 +74,7 @@ impl ObserverClient {
 
     async fn request(&self) -> io::Result<Vec<u8>> {
         let mut kept = self.connection.lock().await;
-        // The kept connection fails if the server has been restarted.
+        // The cached connection fails if the server has been restarted.
         if let Some(mut connection) = kept.take()
             && let Ok(reply) = request_on(&mut connection).await
         {

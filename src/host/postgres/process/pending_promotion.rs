@@ -1,9 +1,9 @@
-//! A promotion that was requested and cannot be cancelled.
+//! Tracks a promotion that has been requested, and can no longer be cancelled.
 //!
-//! PostgreSQL first replays all WAL that it has, and looks like any other standby until then. The
-//! node process that requested the promotion may have ended by that time. So the node stores the
-//! request before it makes it. It is valid for the current run only: a server that is started later
-//! does not know of it.
+//! PostgreSQL first replays all of its WAL, and looks like any other standby until it has finished.
+//! The node may restart in the meantime, so it records the request before making it. The record
+//! applies only to the server's current run, because a promotion request does not survive a server
+//! restart.
 
 use std::io;
 
@@ -18,14 +18,14 @@ use super::run_file::RunFile;
 
 const FILE: RunFile = RunFile("pending_promotion");
 
-/// Stores that the running server is about to be promoted in this epoch.
+/// Records that the running server is about to be promoted in this epoch.
 pub(crate) fn store(instance: &PostgresInstance, epoch: Epoch) -> io::Result<()> {
     let server =
         postmaster(&instance.data).ok_or_else(|| io::Error::other("PostgreSQL is not running"))?;
     FILE.write(instance, &server.run_id, &epoch.0.to_string())
 }
 
-/// The epoch in which this server was told to become primary; `None` if it was not.
+/// Returns the epoch for which this server's promotion was requested, if any.
 pub(crate) fn epoch(instance: &PostgresInstance, server: &Postmaster) -> io::Result<Option<Epoch>> {
     let Some(text) = FILE.read(instance, &server.run_id)? else { return Ok(None) };
     let epoch = text.parse().map(Epoch);
@@ -35,7 +35,7 @@ pub(crate) fn epoch(instance: &PostgresInstance, server: &Postmaster) -> io::Res
     })
 }
 
-/// Fails if the server was told to become primary, except in the epoch `allowed`.
+/// Fails if a promotion is pending for any epoch other than `allowed`.
 pub(crate) fn refuse(seen: &Observation, allowed: Option<Epoch>) -> Result<(), PostgresError> {
     match seen.promoting.filter(|epoch| Some(*epoch) != allowed) {
         None => Ok(()),

@@ -9,12 +9,12 @@ use crate::guard::{command_line, is_server_process, server_processes};
 
 use super::title::Title;
 
-/// What the server says about itself in `postmaster.pid`.
+/// The status line in `postmaster.pid`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PostmasterStatus {
     /// In recovery, and not consistent yet.
     Starting,
-    /// Accepts sessions.
+    /// Accepting connections.
     Ready,
     Stopping,
 }
@@ -24,19 +24,19 @@ pub(crate) enum PostmasterStatus {
 pub(crate) struct Postmaster {
     pub(crate) pid: Pid,
     pub(crate) status: PostmasterStatus,
-    /// Process ID and start time. No other run of a server on this directory has the same.
+    /// The PID and start time, which uniquely identify this run of the server.
     pub(crate) run_id: String,
 }
 
-/// The postmaster of the data directory, if one runs.
+/// Returns the postmaster running in this data directory, if any.
 pub(crate) fn postmaster(data: &Path) -> Option<Postmaster> {
     let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let process = lines.first()?;
     let started = lines.get(2)?;
-    // `postgres --single` writes a negative number.
+    // `postgres --single` writes a negative PID.
     let pid = Pid::from_raw(process.parse().ok().filter(|number| *number > 0)?)?;
-    // A killed server leaves the file behind, and another process may have its number by now.
+    // A killed server leaves the file behind, and its PID may have been reused since.
     if !is_server_process(pid, data) {
         return None;
     }
@@ -48,10 +48,10 @@ pub(crate) fn postmaster(data: &Path) -> Option<Postmaster> {
     Some(Postmaster { pid, status, run_id: format!("{process} since {started}") })
 }
 
-/// Whether any process of the server exists. Also `true` if that cannot be determined.
+/// Whether any server process exists. Returns `true` if this cannot be determined.
 ///
-/// The logging collector does not count. It has no access to the database, and it runs until the
-/// last writer has closed its pipe, which may be a daemon that `archive_command` has started.
+/// The logging collector is ignored. It has no access to the database, and it runs until the last
+/// writer closes its pipe, which could be a daemon started by `archive_command`.
 pub(crate) fn is_running(data: &Path) -> bool {
     let Ok(processes) = server_processes(data) else { return true };
     processes.into_iter().any(|process| !Title::of(process).is_logger())
@@ -69,14 +69,15 @@ pub(super) fn kill_orphaned_loggers(data: &Path) {
     }
 }
 
-/// Whether any process exists that may serve clients. Also `true` if that cannot be determined.
-/// `postgres --single`, which `pg_rewind` runs to recover a directory, serves nobody.
+/// Whether any process could still be serving clients. Returns `true` if this cannot be determined.
+/// Standalone backends are ignored, such as the `postgres --single` that `pg_rewind` runs for crash
+/// recovery.
 pub(crate) fn may_serve_clients(data: &Path) -> bool {
     const STANDALONE_MODES: [&[u8]; 3] = [b"--single", b"--check", b"--boot"];
     let Ok(processes) = server_processes(data) else { return true };
     processes.into_iter().any(|process| {
         let command = command_line(process);
-        // The command line of a process that has ended is empty.
+        // A process that has exited has an empty command line.
         let mut words = command.split(|byte| *byte == 0);
         words.next().is_some_and(|name| !name.is_empty())
             && !words.next().is_some_and(|mode| STANDALONE_MODES.contains(&mode))

@@ -1,5 +1,5 @@
-//! How much the server has read and written, according to the kernel. PostgreSQL itself does not
-//! tell how far a checkpoint, a shutdown or a recovery is.
+//! Measures the server's progress from kernel statistics, because PostgreSQL does not report the
+//! progress of a checkpoint, shutdown or recovery.
 
 use std::fs;
 use std::path::Path;
@@ -12,11 +12,11 @@ use crate::guard::{children, server_processes};
 use super::postmaster::postmaster;
 use super::title::Title;
 
-/// What the checkpointer and the startup process have read and written since they started; `None`
-/// if the kernel does not tell this node.
+/// Returns the cumulative I/O of the checkpointer and the startup process, or `None` if the
+/// statistics are unavailable.
 ///
-/// Replay does not count as progress of a shutdown. In a smart shutdown, replay continues while any
-/// client is connected, and the standby can follow no other primary in that time.
+/// Replay is not counted as progress during a shutdown. In a smart shutdown, replay continues for
+/// as long as any client is connected, and the standby cannot follow a new primary in that time.
 pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     let mut workers: Vec<(Pid, Title)> =
         children(postmaster(data)?.pid).ok()?.into_iter().map(|it| (it, Title::of(it))).collect();
@@ -38,16 +38,16 @@ pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     })
 }
 
-/// For a server that does not answer: `None` unless it waits for its disk. If all its processes are
-/// in that state, they are frozen.
+/// Reports whether an unresponsive server is blocked on disk I/O, and returns `None` if it is not.
+/// If all of its processes are in uninterruptible sleep, the server is taken to be frozen instead.
 pub(crate) fn of_hung_server(data: &Path) -> Option<Progress> {
     let waits: Vec<bool> = server_processes(data).ok()?.into_iter().map(waits_for_disk).collect();
     let waits_for_disk = waits.contains(&true) && waits.contains(&false);
     waits_for_disk.then(|| Progress { waits_for_disk, ..Progress::default() })
 }
 
-/// The sum of the numbers of the tables' files that the process has open. The name of a WAL file is
-/// too long for such a number.
+/// Sums the relfilenodes of the relation files that the process has open, so the result changes as
+/// the process moves between relations. WAL file names are too long to parse as relfilenodes.
 fn open_tables(process: Pid) -> u64 {
     let number = |link: fs::DirEntry| {
         let file = fs::read_link(link.path()).ok()?;
@@ -67,9 +67,9 @@ pub(crate) fn is_stuck(process: Pid) -> bool {
     stat_of(process).starts_with(['D', 'T', 't'])
 }
 
-/// The system time of a large process whose memory the kernel is freeing. Without huge pages,
-/// hundreds of sessions need seconds to unmap `shared_buffers`. The small processes that refuse new
-/// clients do not count, because they would make a stuck shutdown look busy.
+/// Returns the system CPU time of a large process that is exiting. Without huge pages, hundreds of
+/// sessions take seconds to unmap `shared_buffers`. The short-lived processes that reject new
+/// connections are ignored, because they would make a stuck shutdown look busy.
 fn slow_exit_ticks(stat: &str) -> Option<u64> {
     const PF_EXITING: u64 = 4;
     const PAGE_FAULTS_MIN: u64 = 2_000;
@@ -81,7 +81,8 @@ fn slow_exit_ticks(stat: &str) -> Option<u64> {
     (is_exiting && page_faults >= PAGE_FAULTS_MIN).then_some(system_ticks)
 }
 
-/// The fields of `/proc/PID/stat` from the state on. The name before them may contain anything.
+/// Returns the fields of `/proc/PID/stat` that follow the process name, which can contain any
+/// characters.
 fn stat_of(process: Pid) -> String {
     let stat = fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
     stat.unwrap_or_default().rsplit_once(") ").unwrap_or_default().1.to_owned()

@@ -1,7 +1,7 @@
-//! The Unix socket where `psql` and other programs on this host look for PostgreSQL.
+//! The Unix socket on which `psql` and other local clients expect to find PostgreSQL.
 //!
-//! The node uses another socket, in a directory that only it and PostgreSQL can open. So a problem
-//! with this one must not keep the server from starting.
+//! The node uses a separate socket in a private directory, so a problem with the public socket must
+//! not prevent the server from starting.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
@@ -33,8 +33,8 @@ pub(super) fn socket_directories(instance: &PostgresInstance) -> String {
     }
 }
 
-/// Creates the directory, and removes the lock of a server that was killed. An error says why the
-/// server cannot have a socket there.
+/// Creates the directory, and removes any lock file left by a killed server. Fails if the server
+/// could not create its socket there.
 fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o755).create(directory) {
         Ok(()) => {}

@@ -1,8 +1,8 @@
-//! Small files in the node's home that are about the current run of the server.
+//! Small files in the node's home directory that describe the server's current run.
 //!
-//! The first line identifies the run, so that a node process that starts later can read what an
-//! earlier one knew about the same run, and ignores what was true of another one. A power
-//! failure ends the run, so the files are not synced.
+//! The first line identifies the run, so a restarted node can recover its state for the same run,
+//! and ignores state from earlier runs. The files are not synced, because a power failure ends the
+//! run anyway.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -10,7 +10,7 @@ use std::{fs, io};
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{remove_file, replace_file_unsynced};
 
-/// Such a file, by its name.
+/// A run file, identified by its name.
 pub(crate) struct RunFile(pub(crate) &'static str);
 
 impl RunFile {
@@ -18,7 +18,7 @@ impl RunFile {
         instance.home.join(self.0)
     }
 
-    /// Stores a text about the run with this ID ([`super::postmaster::Postmaster::run_id`]).
+    /// Stores text for the given run ([`super::postmaster::Postmaster::run_id`]).
     pub(crate) fn write(
         &self,
         instance: &PostgresInstance,
@@ -28,7 +28,7 @@ impl RunFile {
         replace_file_unsynced(&self.path(instance), format!("{run_id}\n{text}\n").as_bytes())
     }
 
-    /// The text that was stored about this run; `None` if there is none.
+    /// Returns the text stored for the given run, if any.
     pub(crate) fn read(
         &self,
         instance: &PostgresInstance,

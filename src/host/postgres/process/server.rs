@@ -25,7 +25,8 @@ use super::public_socket::socket_directories;
 use super::server_messages::{self, StartMessages};
 use super::{POLL_INTERVAL, lease_file, poll_pause, server_log};
 
-/// A consistent standby that accepts no sessions for so long is stuck in its startup.
+/// A standby is considered stuck if it is still not accepting connections this long after reaching
+/// consistency.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 /// Why a start failed.
@@ -46,11 +47,11 @@ impl From<ServerStartError> for PostgresError {
     }
 }
 
-/// Starts the server and waits until it accepts sessions. `overrides` are parameters that take
-/// precedence over the configuration files. The commit fence reads `lease_file`.
+/// Starts the server and waits until it accepts connections. `overrides` take precedence over the
+/// configuration files, and `lease_file` is passed to the commit fence.
 ///
-/// A standby without an upstream may become consistent and never accept sessions. Then this returns
-/// `false` (see [`super::stuck_startup`]).
+/// Returns `false` if a standby without an upstream reaches consistency but does not accept
+/// connections (see [`super::stuck_startup`]).
 pub(crate) async fn start(
     instance: &PostgresInstance,
     lease_file: &Path,
@@ -88,8 +89,8 @@ pub(crate) async fn start(
     wait_until_ready(instance, server, &messages, has_no_upstream).await
 }
 
-/// A killed server leaves lock files behind. If another process has its process ID by now,
-/// PostgreSQL would refuse to start for as long as that process lives.
+/// A killed server leaves lock files behind. If its PID has been reused, PostgreSQL refuses to
+/// start for as long as the other process exists.
 fn remove_stale_locks(instance: &PostgresInstance) -> std::io::Result<()> {
     if is_running(&instance.data) {
         return Ok(());
@@ -118,7 +119,7 @@ async fn wait_until_ready(
     has_no_upstream: bool,
 ) -> Result<bool, ServerStartError> {
     const CONSISTENT: &str = "consistent recovery state reached";
-    /// PostgreSQL 15 and later repeat this while they wait.
+    /// PostgreSQL 15 and later log this repeatedly while waiting for WAL.
     const OUT_OF_WAL: &str = "waiting for WAL to become available";
     let mut consistent_since = None;
     let mut accepts_sessions = true;
@@ -156,7 +157,7 @@ async fn wait_until_ready(
         }
         sleep(POLL_INTERVAL).await;
     }
-    // The server is a child of this process, which has to wait for its end to avoid a zombie.
+    // The server is our child process, so we have to reap it when it exits.
     if let Some(mut child) = server.0.take() {
         drop(tokio::spawn(async move {
             if let Ok(status) = child.wait().await {
@@ -167,26 +168,26 @@ async fn wait_until_ready(
     Ok(accepts_sessions)
 }
 
-/// How many messages of the startup process in `log` begin with `text`.
+/// Counts the startup process's messages in `log` that start with `text`.
 fn count_messages(log: &str, text: &str) -> usize {
     let messages = log.lines().filter_map(|line| server_log::message_of("startup LOG", line));
     messages.filter(|message| message.starts_with(text)).count()
 }
 
-/// Requests a fast shutdown and waits until every process has ended. This has no time limit: the
-/// caller cancels it.
+/// Requests a fast shutdown and waits until every process has exited. There is no timeout, so the
+/// caller must cancel a shutdown that stalls.
 pub(crate) async fn stop_fast(data: &Path) {
     if let Some(server) = postmaster(data) {
         let _ = kill_process(server.pid, Signal::INT);
     }
     let began = Instant::now();
-    // The first test spares a search of all processes, which would slow the shutdown.
+    // The first test avoids scanning all processes, which would slow down the shutdown.
     while postmaster(data).is_some() || is_running(data) {
         poll_pause(began).await;
     }
 }
 
-/// Makes the server read its configuration files again.
+/// Signals the server to reload its configuration files.
 pub(crate) fn reload(data: &Path) {
     if let Some(server) = postmaster(data) {
         let _ = kill_process(server.pid, Signal::HUP);

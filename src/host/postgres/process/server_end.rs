@@ -1,4 +1,4 @@
-//! Notices at once when PostgreSQL ends, even if an earlier node process started it.
+//! Detects immediately when PostgreSQL exits, even if a previous node process started it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use tokio::sync::Notify;
 use super::POLL_INTERVAL;
 use super::postmaster::{Postmaster, is_running};
 
-/// The other processes end a few milliseconds after the postmaster, and may serve clients until
-/// then.
+/// Child processes normally exit a few milliseconds after the postmaster, and can serve clients
+/// until then.
 const CHILD_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Watches the server that was observed last.
+/// Watches the most recently observed server.
 #[derive(Default)]
 pub(crate) struct ServerEnd {
     ended: Arc<Notify>,
-    /// The run of the server that a thread waits for.
+    /// The run ID of the server being watched.
     watched_run: Mutex<String>,
 }
 
 impl ServerEnd {
-    /// From now on, this server is watched.
+    /// Starts watching this server, unless it is already being watched.
     pub(crate) fn watch(&self, data: &Path, server: &Postmaster) {
         let mut watched = self.watched_run.lock();
         if *watched != server.run_id {
@@ -39,19 +39,20 @@ impl ServerEnd {
                 wait_for_end(postmaster, data);
                 ended.notify_one();
             };
-            // If the thread cannot be started, the next observation shows the end.
+            // If the thread cannot be started, the exit is detected by the next observation
+            // instead.
             drop(thread::Builder::new().name("server-end".to_owned()).spawn(wait));
         }
     }
 
-    /// Waits for the end of the server.
+    /// Waits for the server to exit.
     pub(crate) async fn wait(&self) {
         self.ended.notified().await;
     }
 }
 
 fn wait_for_end(postmaster: Pid, data: PathBuf) {
-    // An error means that it has ended already.
+    // An error means that the postmaster has already exited.
     let Ok(process) = pidfd_open(postmaster, PidfdFlags::empty()) else { return };
     while poll(&mut [PollFd::new(&process, PollFlags::IN)], None) == Err(Errno::INTR) {}
     let limit = Instant::now() + CHILD_EXIT_TIMEOUT;

@@ -1,4 +1,4 @@
-//! The server log (`postgres.log` in the node's home).
+//! The server log (`postgres.log` in the node's home directory).
 
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -7,17 +7,17 @@ use std::path::Path;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{replace_file_unsynced, sibling};
 
-/// The longest log. That is far more than the 64 MB at which the package's `logrotate` acts.
+/// The maximum log size, well above the 64 MB threshold in the packaged `logrotate` configuration.
 const LOG_BYTES_MAX: u64 = 1 << 30;
-/// At most so much of the log's end is read.
+/// The maximum number of bytes to read from the tail of the log.
 const READ_MAX: u64 = 8 << 10;
-/// At most so much is read as lines at a time.
+/// The maximum number of bytes that [`read_lines`] reads per call.
 const LINES_MAX: u64 = 1 << 20;
 
-/// Anybody who reaches the port can make the log grow, and it shares its disk with the Raft store.
-/// So a log that takes more than a quarter of the free space is emptied, and its end replaces
-/// `postgres.log.1`. `log` is a path of the file that the server writes to. Returns whether it was
-/// emptied.
+/// Truncates the log if it is larger than a quarter of the free space, saves its tail as
+/// `postgres.log.1`, and returns whether it did so. Anyone who can reach the port can make the log
+/// grow, and the log shares a disk with the Raft store. `log` must refer to the file that the
+/// server has open.
 pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
     let length = fs::metadata(log)?.len();
     let limit = size_limit(log)?;
@@ -26,13 +26,14 @@ pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
     }
     let kept_bytes = limit / 32;
     let (end, first_line) = read_at(log, length - kept_bytes, kept_bytes)?;
-    // The server appends, so it goes on at the new end.
+    // The log is open in append mode, so the server continues at the new end of the file.
     fs::OpenOptions::new().write(true).open(log)?.set_len(0)?;
     let older = sibling(&instance.server_log(), "1");
     replace_file_unsynced(&older, end.get(first_line..).unwrap_or_default()).map(|()| true)
 }
 
-/// Whether the disk with the logs has several gigabytes free, which no flood can fill in seconds.
+/// Whether the log disk has several gigabytes free, which is more than a flood of messages can fill
+/// in seconds.
 pub(crate) fn has_ample_space(instance: &PostgresInstance) -> bool {
     size_limit(&instance.home).is_ok_and(|limit| limit == LOG_BYTES_MAX)
 }
@@ -42,8 +43,8 @@ fn size_limit(path: &Path) -> io::Result<u64> {
     Ok((disk.f_bavail.saturating_mul(disk.f_frsize) / 4).clamp(LINES_MAX, LOG_BYTES_MAX))
 }
 
-/// Applies the same limit to the default `log_directory`, because the logging collector never
-/// deletes files. Returns whether any were discarded.
+/// Applies the log size limit to the default `log_directory`, because the logging collector never
+/// deletes files. Returns whether any logs were discarded.
 pub(crate) fn cap_directory(instance: &PostgresInstance) -> io::Result<bool> {
     let directory = instance.log_directory();
     let in_use = || fs::read_to_string(instance.data.join("current_logfiles")).unwrap_or_default();
@@ -78,7 +79,6 @@ fn discard_oldest(directory: &Path, limit: u64, in_use: impl Fn() -> String) -> 
     Ok(is_too_large)
 }
 
-/// Opens the log for the server.
 pub(crate) fn open(instance: &PostgresInstance) -> io::Result<fs::File> {
     fs::OpenOptions::new().create(true).append(true).open(instance.server_log())
 }
@@ -88,14 +88,14 @@ pub(crate) fn length(instance: &PostgresInstance) -> u64 {
     fs::metadata(instance.server_log()).map_or(0, |log| log.len())
 }
 
-/// Complete lines from the position `from`, at most [`LINES_MAX`] bytes, and the position after
-/// them.
+/// Reads complete lines from offset `from`, up to [`LINES_MAX`] bytes, and returns them with the
+/// offset to resume from.
 pub(crate) fn read_lines(log: &Path, from: u64) -> (String, u64) {
     let from = position_in(from, fs::metadata(log).map_or(0, |log| log.len()));
     let Ok((mut bytes, first_line)) = read_at(log, from, LINES_MAX) else {
         return (String::new(), 0);
     };
-    // A line that is longer than everything that was read is skipped.
+    // Skip a line that is longer than the whole buffer.
     let is_full = bytes.len() as u64 == LINES_MAX;
     let complete = bytes.iter().rposition(|byte| *byte == b'\n').map(|end| end + 1);
     let read = complete.unwrap_or(if is_full { bytes.len() } else { 0 });
@@ -104,8 +104,9 @@ pub(crate) fn read_lines(log: &Path, from: u64) -> (String, u64) {
     (String::from_utf8_lossy(lines).into_owned(), from + read as u64)
 }
 
-/// At most `limit` bytes from the position `from`, and where the first line among them begins. What
-/// is before that may be from the middle of a client's query, and look like any line.
+/// Reads up to `limit` bytes from offset `from`, and returns them with the index of the first line
+/// start. Anything before that index could be part of a client's query, crafted to look like a log
+/// line.
 fn read_at(log: &Path, from: u64, limit: u64) -> io::Result<(Vec<u8>, usize)> {
     let mut file = fs::File::open(log)?;
     let mut before = [b'\n'];
@@ -119,12 +120,12 @@ fn read_at(log: &Path, from: u64, limit: u64) -> io::Result<(Vec<u8>, usize)> {
     Ok((bytes, first_line))
 }
 
-/// Where to read on. A log that became shorter was truncated by a program that rotates logs.
+/// Returns the offset to resume reading from. A log that has shrunk was truncated by log rotation.
 fn position_in(from: u64, length: u64) -> u64 {
     if from > length { 0 } else { from }
 }
 
-/// What the server has written since its log was `from` bytes long, or the end of that.
+/// Returns what the server has logged after offset `from`, limited to the last [`READ_MAX`] bytes.
 pub(crate) fn read_since(log: &Path, from: u64) -> String {
     let length = fs::metadata(log).map_or(0, |log| log.len());
     let from = position_in(from, length).max(length.saturating_sub(READ_MAX));
@@ -132,11 +133,12 @@ pub(crate) fn read_since(log: &Path, from: u64) -> String {
     String::from_utf8_lossy(bytes.get(first_line..).unwrap_or_default()).into_owned()
 }
 
-/// The message, if `author` has written this line. An author is a type of process and a level, such
-/// as `startup LOG`.
+/// Returns the message if `author` wrote this line. The author is a backend type and a severity,
+/// such as `startup LOG`.
 ///
-/// The line must come from [`super::server_messages`]. Clients cannot begin a line there, because
-/// the prefix has no text of theirs, and PostgreSQL indents the further lines of a message.
+/// The line must come from [`super::server_messages`]. Clients cannot forge the start of a line
+/// there, because the prefix contains no client-supplied text, and PostgreSQL indents continuation
+/// lines.
 pub(crate) fn message_of<'a>(author: &str, line: &'a str) -> Option<&'a str> {
     let has_time = line.starts_with(|first: char| first.is_ascii_digit());
     if !has_time {

@@ -13,8 +13,8 @@ use crate::postgres::configuration::instance::PostgresInstance;
 
 use super::server_log;
 
-/// The file is emptied at this size. A standby that cannot reach its upstream needs hours to write
-/// so much, whereas the node reads each message within seconds.
+/// The file is truncated at this size. A standby that cannot reach its upstream takes hours to log
+/// this much, whereas the node reads each message within seconds.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 pub(crate) fn path(instance: &PostgresInstance) -> PathBuf {
@@ -52,8 +52,9 @@ impl<'a> StartMessages<'a> {
         server_log::read_since(&path(self.instance), self.messages_from)
     }
 
-    /// The same for a server that has exited. If it failed before loading the extension, it was
-    /// still logging to stderr, and no client could connect yet.
+    /// Like [`Self::read`], for a server that has exited. If it failed before loading the
+    /// extension, this falls back to its stderr, which is trustworthy because no client could have
+    /// connected yet.
     pub(super) fn read_after_exit(&self) -> String {
         let messages = self.read();
         if messages.is_empty() {

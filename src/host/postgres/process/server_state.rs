@@ -1,7 +1,7 @@
-//! The state of a running server, as `extension/server_state.c` reports it.
+//! The state of a running server, as reported by `extension/server_state.c`.
 //!
-//! After a package update, the server keeps running the old extension until it is restarted. So a
-//! field that a later release adds has to be optional.
+//! After a package update, the server keeps running the old extension until it is restarted, so any
+//! field added in a later release has to be optional.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ pub(crate) struct StandbyState {
     /// Also set while the WAL receiver is still connecting.
     pub(crate) receiver_pid: Option<i32>,
     pub(crate) connection: Option<ReceiverConnection>,
-    /// The startup process and its wait event. Both disappear shortly before a promotion ends.
+    /// The startup process and its wait event both disappear shortly before a promotion completes.
     pub(crate) startup_pid: Option<i32>,
     startup_wait: Option<String>,
     pub(crate) receive_lsn: Option<Lsn>,
@@ -70,13 +70,13 @@ pub(crate) struct ReceiverConnection {
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Walsender {
-    /// Its `application_name`.
+    /// The connection's `application_name`.
     pub(crate) name: String,
     pub(crate) is_streaming: bool,
     pub(crate) sends_backup: bool,
-    /// Whether its own copy of `synchronous_standby_names` lists it.
+    /// Whether this walsender's own copy of `synchronous_standby_names` lists its standby.
     pub(crate) is_synchronous: bool,
-    /// `None` until its peer has confirmed something.
+    /// `None` until the standby has reported a flush position.
     pub(crate) flush_lsn: Option<Lsn>,
 }
 
@@ -127,8 +127,9 @@ impl StandbyState {
         match self.startup_wait.as_deref()? {
             "RecoveryPause" => Some(ReplayHold::Paused),
             "RecoveryApplyDelay" => Some(ReplayHold::Delayed),
-            // PostgreSQL 19 has renamed `BufferPin` to `BufferCleanup`. A barrier waits for every
-            // session, even one whose client has stopped reading. The last two are locks.
+            // PostgreSQL 19 renamed `BufferPin` to `BufferCleanup`. A barrier waits for every
+            // session, even one whose client has stopped reading. The last two events are lock
+            // waits.
             "RecoveryConflictSnapshot"
             | "RecoveryConflictTablespace"
             | "BufferPin"

@@ -1,13 +1,13 @@
-//! Standbys that are consistent but accept no sessions.
+//! Standbys that have reached consistency, but are not accepting connections.
 //!
-//! Before a standby accepts sessions, it has to know which transactions were running on the
-//! primary. If one with more than 64 subtransactions was open at the checkpoint where recovery
-//! began, only a later WAL record of the primary tells that. Without a primary this record never
-//! comes (docs/internals/postgres.md). Such a server cannot be queried, but it can be told to
-//! follow an upstream, and it can be promoted.
+//! Before a standby can accept connections, it needs a complete list of the transactions running on
+//! the primary. If a transaction with more than 64 subtransactions was open at the checkpoint where
+//! recovery started, the standby has to wait for a later WAL record, which never arrives if there
+//! is no primary (docs/internals/postgres.md). Such a server cannot be queried, but it can still
+//! follow an upstream or be promoted.
 //!
-//! The node reads the end of its WAL from the files, which do not change while the server has no
-//! upstream, and stores it for the current run.
+//! The node finds the end of WAL by reading the segments, which cannot change while the server has
+//! no upstream, and records it for the current run.
 
 use std::io;
 
@@ -28,14 +28,14 @@ use super::server::ServerStartError;
 
 const FILE: RunFile = RunFile("stuck_startup");
 
-/// Stores that the server, which was started just now, is stuck, and where its WAL ends.
+/// Records that the newly started server is stuck, and where its WAL ends.
 pub(crate) async fn store(instance: &PostgresInstance) -> Result<(), ServerStartError> {
     let Some(server) = postmaster(&instance.data) else {
         let why = PostgresError::Transient("PostgreSQL exited during startup".into());
         return Err(ServerStartError::Exited(why));
     };
     let end = end_of_wal(instance).await?;
-    // It could not become consistent if it still needed WAL.
+    // The server has reached consistency, so it has all the WAL that it needs.
     completeness::note_consistent(&instance.data, Some(end), None).map_err(transient)?;
     FILE.write(instance, &server.run_id, &end.to_string()).map_err(transient)?;
     Ok(())
@@ -60,12 +60,12 @@ pub(crate) fn flush_lsn(instance: &PostgresInstance, server: &Postmaster) -> Opt
     ServerSettings::read(instance).upstream().is_none().then_some(flush_lsn)
 }
 
-/// The server is not stuck any more, or is about to get an upstream.
+/// Clears the record when the server is no longer stuck, or is about to get an upstream.
 pub(crate) fn remove(instance: &PostgresInstance) -> io::Result<()> {
     FILE.remove(instance)
 }
 
-/// An observation of such a server. `from_files` is what its data directory shows.
+/// Completes an observation of a stuck server that was built from its data directory.
 pub(crate) fn observation(flush_lsn: Lsn, from_files: Observation) -> Observation {
     Observation {
         process: Process::Up,

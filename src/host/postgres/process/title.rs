@@ -1,18 +1,17 @@
-//! What the title of a server's process tells about it.
+//! Classifies server processes by their titles, which can be read even when SQL is not working.
 //!
-//! A session's title has the form `postgres: cluster: role database address(port) activity`. The
-//! server's own processes have a name instead: `postgres: main n1: checkpointer`. Titles can be
-//! read when no SQL works any more.
+//! A session's title has the form `postgres: cluster: role database address(port) activity`.
+//! Auxiliary processes have a name instead, as in `postgres: main n1: checkpointer`.
 //!
-//! A client chooses the name of its database, and before its login also that of its role. So only
-//! the beginning and the end of a title count. The extension refuses roles named `walsender`.
+//! A client can choose its database name and, until it is authenticated, its role name, so only the
+//! start and end of a title can be trusted. The extension rejects roles named `walsender`.
 
 use rustix::process::Pid;
 
 use crate::guard::command_line;
 use crate::postgres::configuration::names::{NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
 
-/// The title of a process. It is empty if the process has ended.
+/// A process title, which is empty if the process has exited.
 #[derive(PartialEq, Eq)]
 pub(super) struct Title(String);
 
@@ -21,7 +20,7 @@ impl Title {
         Self(String::from_utf8_lossy(&command_line(process)).into_owned())
     }
 
-    /// The sessions of nodes and members are walsenders.
+    /// All sessions opened by this node or by other members are walsenders.
     pub(super) fn is_walsender(&self) -> bool {
         self.name().starts_with("walsender ")
     }
@@ -30,19 +29,20 @@ impl Title {
         self.name().starts_with(&format!("walsender {role} "))
     }
 
-    /// Whether this is the session of a client. A client's walsender can run SQL, too.
+    /// Whether this is a client session. That includes clients' walsenders, which can also run SQL.
     pub(super) fn is_client(&self) -> bool {
         let own = [NODE_ROLE, SPARE_ROLE, REPLICATION_ROLE];
         self.has_address() && !own.iter().any(|role| self.is_walsender_of(role))
     }
 
-    /// Whether this is an ordinary session, other than pgBackRest's, which has the node's role.
+    /// Whether this is an ordinary client backend. pgBackRest's sessions use the node's role, and
+    /// are excluded.
     pub(super) fn is_client_backend(&self) -> bool {
         let role = self.name().split(' ').next();
         self.has_address() && !self.is_walsender() && role != Some(NODE_ROLE)
     }
 
-    /// The server's own processes have no address.
+    /// Background processes have no client address.
     fn has_address(&self) -> bool {
         let has_port = |word: &str| {
             let port = word.strip_suffix(')').and_then(|word| word.rsplit_once('('));
@@ -52,15 +52,15 @@ impl Title {
             && self.words().any(|word| word == "[local]" || has_port(word))
     }
 
-    /// Whether this is a session of this host's node that waits for no lock. Unfinished logins do
-    /// not count: with a fitting user name, anybody can give them such a title.
+    /// Whether this is one of the local node's sessions, and is not waiting for a lock. Unfinished
+    /// logins are excluded, because anyone can claim the node's user name before authenticating.
     pub(super) fn is_of_node(&self) -> bool {
         self.is_walsender_of(NODE_ROLE)
             && !self.name().ends_with(" waiting")
             && !self.is_logging_in()
     }
 
-    /// Whether the process waits for a password, or for a lock that its login needs.
+    /// Whether the process is waiting for a password, or for a lock needed to log in.
     pub(super) fn is_logging_in(&self) -> bool {
         let states = [" authentication", " authentication waiting", " startup waiting"];
         states.iter().any(|state| self.name().ends_with(state))
@@ -84,8 +84,8 @@ impl Title {
         self.name().split(' ').next() == Some(name) && !self.has_address()
     }
 
-    /// What follows the name of the cluster. For a client, that begins with its role, and may
-    /// contain anything after it.
+    /// The part of the title after the cluster name. For a client, this is the role followed by
+    /// arbitrary text.
     fn name(&self) -> &str {
         self.0
             .split('\0')

@@ -1,5 +1,5 @@
-//! Sessions with this host's server that stay open, so that the node can restore its own roles
-//! and end the lock waits that block all logins.
+//! A pool of open sessions on the local server. They let the node restore its own roles and
+//! terminate blocking lock waits even when new logins are failing.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -15,16 +15,15 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use super::unfinished_logins::UnfinishedLogins;
 use super::{HAS_PRIVILEGES, LOCAL_TIMEOUT, Session, SessionError, connect};
 
-/// How many idle sessions are kept. The maintenance uses two at a time.
+/// The number of idle sessions to keep. Maintenance uses two at a time.
 const IDLE: usize = 2;
-/// How often the node replaces sessions that have ended, and looks for unfinished logins.
+/// How often to replace closed sessions and look for unfinished logins.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The idle sessions.
 #[derive(Default)]
 pub(crate) struct KeptSessions {
     shared: Arc<Pool>,
-    /// When the last renewal began, and its task.
+    /// The start time and task of the latest renewal.
     renewal: Mutex<Option<(Instant, AbortOnDropHandle<()>)>>,
 }
 
@@ -34,15 +33,15 @@ struct Pool {
     logins: UnfinishedLogins,
 }
 
-/// A session that is kept again when it is dropped. Its user must leave its settings as they were.
+/// A session that returns to the pool when dropped. The borrower must not change its settings.
 pub(crate) struct LentSession {
-    /// `None` only while it is being dropped.
+    /// `None` only during `drop`.
     session: Option<Session>,
     lender: Arc<Pool>,
 }
 
 impl KeptSessions {
-    /// A kept session, or else a new one.
+    /// Lends a pooled session, or opens a new one if none is available.
     pub(crate) async fn lend(
         &self,
         instance: &PostgresInstance,
@@ -58,8 +57,8 @@ impl KeptSessions {
             match session.row(&format!("select {HAS_PRIVILEGES}"), LOCAL_TIMEOUT).await {
                 Ok(row) if row.is_true(0) => return Ok(session),
                 Err(why @ SessionError::TimedOut(_)) => return Err(why),
-                // A client has locked a catalog of this session's database. A new login falls
-                // back to another database.
+                // A client has locked a catalog in this session's database. A new login falls back
+                // to another database.
                 Err(SessionError::Refused(code, why))
                     if [SqlState::LOCK_NOT_AVAILABLE, SqlState::OUT_OF_MEMORY].contains(&code) =>
                 {
@@ -69,14 +68,14 @@ impl KeptSessions {
                     }
                     return other.map_err(|_| SessionError::Refused(code, why));
                 }
-                // Somebody has ended it just now, or has taken its rights.
+                // The session has just been terminated, or has lost its privileges.
                 Ok(_) | Err(_) => {}
             }
         }
     }
 
-    /// Called whenever the server has answered. Once a second, it frees the slots of unfinished
-    /// logins and opens the sessions that are missing, in the background.
+    /// Called after each successful observation. At most once a second, this starts a background
+    /// task that terminates unfinished logins and refills the pool.
     pub(crate) fn renew(&self, instance: &PostgresInstance) {
         let mut renewal = self.renewal.lock();
         let is_due = |(began, task): &(Instant, AbortOnDropHandle<()>)| {
@@ -92,7 +91,8 @@ impl KeptSessions {
             let missing = IDLE.saturating_sub(shared.idle().len());
             for _ in 0..missing {
                 let Ok(session) = connect(&instance).await else { break };
-                // From now on the answer is in the session's cache, even while catalogs are locked.
+                // Warm the session's catalog cache, so that this query works even while the
+                // catalogs are locked.
                 let _ = session.execute(&format!("select {HAS_PRIVILEGES}"), LOCAL_TIMEOUT).await;
                 shared.keep(session);
             }

@@ -33,27 +33,27 @@ use super::unfinished_logins::{has_room_for_node, make_room};
 use super::walsender_stream::{Replication, WalsenderStream, WalsenderTls};
 use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError};
 
-/// How long the kernel waits until the other host acknowledges what was sent.
+/// How long transmitted data may remain unacknowledged before the kernel closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A local login that takes longer may be waiting for a lock on its database, which is being
-/// dropped or renamed. The node then tries the next database at the same time.
+/// A local login that takes longer than this may be waiting for a lock on a database that is being
+/// dropped or renamed, so the node tries the next database in parallel.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 
-/// The database of a login for streaming.
+/// Physical replication connections do not name a database.
 const NO_DATABASE: &str = "";
 /// Stands for any database that is not one of [`DATABASES`].
 const USER_DATABASE: &str = "of a user";
 
-/// These take precedence over what users have set for the server, a database or a role.
+/// Session options that override anything users have set for the server, a database or a role.
 ///
-/// - No user may get between the node and PostgreSQL's own functions and operators.
-/// - The node has time limits of its own, and the server's could cancel what it has begun, for
-///   example a promotion. Only the wait for a lock is short, because others decide when it ends.
-/// - A session whose node or host is gone would keep its slot: `wal_sender_timeout` does not end
-///   it.
-/// - A session that waits for standbys would keep its slot for as long as they are away. And they
-///   may need `pg_rewind` to come back.
+/// - Users must not be able to shadow the built-in functions and operators that the node calls.
+/// - The node applies its own timeouts, and server-side ones could cancel work halfway through.
+///   Only `lock_timeout` is short, because other sessions control how long a lock is held.
+/// - Keepalives free the connection slot if the node or its host disappears, since
+///   `wal_sender_timeout` does not apply to these sessions.
+/// - Commits do not wait for standbys. A waiting session would hold its slot for as long as the
+///   standbys are down, and they may need `pg_rewind` to rejoin.
 const OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=on -c role=none \
      -c local_preload_libraries= -c jit=off -c max_parallel_workers_per_gather=0 \
      -c default_transaction_isolation=read\\ committed \
@@ -62,20 +62,20 @@ const OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=
      -c tcp_keepalives_idle=5 -c tcp_keepalives_interval=2 -c tcp_keepalives_count=3 \
      -c synchronous_commit=local";
 
-/// The same for settings that only a superuser may change. The node queries its own server every
-/// few seconds, which would fill the log.
+/// Additional options that only a superuser may set. Logging is disabled because the node queries
+/// its own server every few seconds, which would flood the log.
 const SUPERUSER_OPTIONS: &str = "-c session_preload_libraries= -c log_statement=none \
      -c log_duration=off -c log_min_duration_statement=-1 -c log_replication_commands=off";
 
-/// The same for sessions that may have to write.
+/// An additional option for sessions that may need to write.
 const READ_WRITE: &str = "-c default_transaction_read_only=off";
 
-/// The first statement of a local session. It takes the role that `initdb` has created, which
-/// nobody can drop. So the session keeps its rights, whatever happens to the role of its login.
+/// The first statement in a local session. It switches to the bootstrap superuser, which cannot be
+/// dropped, so the session keeps its privileges whatever happens to its login role.
 const BEGIN: &str = "select pg_backend_pid(), \
      (select set_config('role', rolname, false) from pg_authid where oid = 10 and rolsuper)";
 
-/// Logs in to this host's server. Operations use a kept session instead ([`super::KeptSessions`]).
+/// Logs in to the local server. Operations use a pooled session instead ([`super::KeptSessions`]).
 pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, SessionError> {
     // The node may have to restore its roles before the server has a lease.
     let options = &format!("{READ_WRITE} -c pg_replica.commit_fence=off");
@@ -83,7 +83,7 @@ pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, Sess
     in_any_database(&DATABASES, LOCAL_TIMEOUT, FALLBACK_DELAY, login).await
 }
 
-/// Logs in to this host's server to check it. The session is read-only if those of clients are.
+/// Logs in to the local server for a health check. The session is read-only if client sessions are.
 pub(crate) async fn connect_for_check(
     instance: &PostgresInstance,
 ) -> Result<Session, SessionError> {
@@ -91,7 +91,7 @@ pub(crate) async fn connect_for_check(
     in_any_database(&DATABASES, LOCAL_TIMEOUT, FALLBACK_DELAY, login).await
 }
 
-/// Logs in to a user's database on this host, for one statement that works only there.
+/// Logs in to a user database on the local server, for statements that must run in that database.
 pub(crate) async fn connect_to_database(
     instance: &PostgresInstance,
     name: &str,
@@ -99,7 +99,7 @@ pub(crate) async fn connect_to_database(
     within(LOCAL_TIMEOUT, connect_locally(instance, name, READ_WRITE)).await
 }
 
-/// Logs in as a superuser to a temporary server, which has only this private socket.
+/// Logs in as a superuser to a temporary server that listens only on this private socket.
 pub(crate) async fn connect_to_temporary_server(
     instance: &PostgresInstance,
     socket: &Path,
@@ -111,26 +111,28 @@ pub(crate) async fn connect_to_temporary_server(
     open(config, USER_DATABASE, unix_stream(socket).await?, NoTls).await
 }
 
-/// Logs in to the event log of this host's server. Its commits need a lease, as those of clients.
+/// Logs in to the local event log database. Commits in this session require a lease, just like
+/// client commits.
 pub(crate) async fn connect_to_event_log(
     instance: &PostgresInstance,
 ) -> Result<Session, SessionError> {
-    // If it fails, PostgreSQL must not log statements with a thousand events each time.
+    // Do not log failed statements, which can contain a thousand events each.
     let options = &format!("{READ_WRITE} -c log_min_error_statement=panic");
     within(LOCAL_TIMEOUT, connect_locally(instance, event_log::DATABASE, options)).await
 }
 
-/// Logs in to a database of another member's server.
+/// Logs in to a database on another member's server.
 pub(crate) async fn connect_to_host(
     instance: &PostgresInstance,
     address: (&str, u16),
 ) -> Result<Session, SessionError> {
-    // Members have their rights only in the first two.
+    // Members are granted privileges only in the first two databases.
     connect_to_member(instance, address, &DATABASES[..2]).await
 }
 
-/// The same for a rewind or a base backup, which commits may be waiting for. It prefers the event
-/// log's database, because ordinary roles cannot connect to that one and lock its catalogs.
+/// Logs in to another member for a rewind or base backup, which commits may be waiting for. The
+/// event log database is preferred, because ordinary roles cannot connect to it and lock its
+/// catalogs.
 pub(crate) async fn connect_for_copy(
     instance: &PostgresInstance,
     address: &str,
@@ -155,7 +157,8 @@ async fn connect_to_member(
 ) -> Result<Session, SessionError> {
     let server = &address_of(host, port);
     let login = |database| async move {
-        // While even the simplest login hangs, this one would only take another slot.
+        // If even a replication login is hanging, this login would only tie up another connection
+        // slot.
         drop(Turn::wait(instance.node, server, NO_DATABASE).await);
         let turn = Turn::wait(instance.node, server, database).await;
         turn.run(dial_member(instance, (host, port), database).await?).await
@@ -175,7 +178,8 @@ pub(crate) async fn connect_for_streaming(
     within(REMOTE_TIMEOUT, async { dial_member(instance, address, NO_DATABASE).await?.await }).await
 }
 
-/// The same login for periodic checks, which waits for its turn. The caller limits the time.
+/// Like [`connect_for_streaming`], but waits for a [`Turn`], as periodic checks must. The caller
+/// must apply a timeout.
 pub(crate) async fn check_streaming(
     instance: &PostgresInstance,
     address: &str,
@@ -185,33 +189,34 @@ pub(crate) async fn check_streaming(
     turn.run(dial_member(instance, (host, port), NO_DATABASE).await?).await
 }
 
-/// Waits until the postmaster has handled all signals that were sent to it before this call. It
-/// does that before it accepts the next connection, so any answer on a new connection shows it.
+/// Waits until the postmaster has handled all signals sent before this call. It handles pending
+/// signals before accepting a connection, so any response on a new connection is proof.
 pub(crate) async fn wait_for_postmaster(instance: &PostgresInstance) -> Result<(), SessionError> {
     within(LOCAL_TIMEOUT, greet(instance)).await
 }
 
-/// Waits until this host's server answers the first message of a connection. That needs no role, no
-/// database, no slot and no lock.
+/// Waits for the local server to respond to the first message on a new connection, which requires
+/// no role, database, connection slot or lock.
 pub(crate) async fn greet(instance: &PostgresInstance) -> Result<(), SessionError> {
     greet_on(local_stream(instance).await?).await
 }
 
-/// The same for another member's server.
+/// Like [`greet`], for another member's server.
 pub(crate) async fn greet_member(address: &str) -> Result<(), SessionError> {
     let stream = host_names::connect(address).await;
     greet_on(stream.map_err(|error| no_connection(&error, address))?).await
 }
 
 async fn greet_on(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<(), SessionError> {
-    /// The question whether the server offers TLS.
+    /// The `SSLRequest` message of the frontend/backend protocol.
     const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
     let failed = |error| no_connection(&error, "the postmaster");
     stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
     stream.read_u8().await.map(drop).map_err(failed)
 }
 
-/// A login needs many kilobytes of state. It is boxed, or every caller's future would be as large.
+/// Applies a timeout to a login. The future is boxed, because it would add many kilobytes to each
+/// caller's future.
 fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, SessionError>>,
@@ -220,11 +225,12 @@ fn within<T>(
     async move { timeout(limit, work).await.unwrap_or(Err(SessionError::TimedOut(limit))) }
 }
 
-/// Logs in to the first of at least two `databases` that allows it, within `limit`. After
-/// `patience`, it tries the second beside the first.
+/// Logs in to the first of `databases` that accepts the connection, within `limit`. There must be
+/// at least two. If the first has not responded after `patience`, the second is tried in parallel.
 ///
-/// An error is about the first, also if the time ends while the others are tried: a timeout would
-/// hide that the database is damaged, and count as a sign of life.
+/// On failure, this returns the first database's error, even if time ran out while trying the
+/// others. Reporting a timeout would hide damage to the first database, and the health check would
+/// consider the server alive.
 async fn in_any_database<F: Future<Output = Result<Session, SessionError>>>(
     databases: &[&'static str],
     limit: Duration,
@@ -345,7 +351,7 @@ async fn dial_member(
     Ok(open(config, database, stream, WalsenderTls(tls, replication)))
 }
 
-/// The other host may vanish while the node waits for an answer that takes minutes.
+/// Detects a host that disappears while the node is waiting for a long-running statement.
 fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
     set_tcp_user_timeout(stream, u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX))?;
     set_socket_keepalive(stream, true)?;
@@ -354,22 +360,22 @@ fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
     set_tcp_keepcnt(stream, 3)
 }
 
-/// The options of every login of a node, and of the programs that it runs.
+/// The options for every connection made by the node or by the tools that it runs.
 pub(crate) fn session_options(instance: &PostgresInstance) -> String {
-    // PostgreSQL refuses a parameter that it does not know.
+    // Older versions would reject this parameter as unknown.
     let newer = if instance.installation.major() >= 17 { "-c transaction_timeout=0" } else { "" };
     format!("{OPTIONS} {newer}")
 }
 
 fn superuser_config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
-    // From PostgreSQL 17 on, a trigger can refuse every login.
+    // In PostgreSQL 17 and later, a login event trigger could reject every connection.
     let triggers = if instance.installation.major() >= 17 { "-c event_triggers=off" } else { "" };
     config(instance, role, &format!("{SUPERUSER_OPTIONS} {triggers} {options}"))
 }
 
 fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
     let mut config = Config::new();
-    // Not among the `session_options`, because `pg_basebackup` does stream.
+    // This is not part of `session_options`, because `pg_basebackup` does stream WAL.
     let no_wakeups = "-c pg_replica.never_streams=on";
     config.user(role).options(format!("{} {no_wakeups} {options}", session_options(instance)));
     config

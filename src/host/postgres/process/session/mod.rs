@@ -1,13 +1,15 @@
-//! The node's SQL sessions, for maintenance and test logins. Observations and failovers need none
-//! ([`super::observer`]).
+//! The node's SQL sessions, used for maintenance and test logins. Observations and failovers use
+//! [`super::observer`] instead.
 //!
-//! - Sessions have the slots of walsenders, which clients cannot fill (`walsender_stream`). Logins
-//!   that do not finish lose these slots (`unfinished_logins`), and do not pile up (`turns`).
-//! - Two sessions stay open, in case logins stop working (`kept`).
-//! - A login has a choice of roles and databases, and overrides the settings of users (`login`).
-//!   The primary's node restores the roles and their rights (`data_directory::roles`).
-//! - Every query has a time limit. A session that is given up is ended, so it keeps no slot.
-//! - Queries call functions, such as `pg_show_all_settings()`. Others can lock the views.
+//! - Sessions use walsender slots, which ordinary clients cannot exhaust (`walsender_stream`).
+//!   Stalled logins are evicted from these slots (`unfinished_logins`), and the node's own logins
+//!   cannot pile up (`turns`).
+//! - Two sessions stay open in case logins stop working (`kept`).
+//! - A login can fall back to other roles and databases, and overrides user settings (`login`). The
+//!   primary's node restores the roles and their privileges (`data_directory::roles`).
+//! - Every query has a timeout, and an abandoned session is terminated to free its slot.
+//! - Queries call functions such as `pg_show_all_settings()`, because clients can lock the
+//!   corresponding views.
 
 mod kept;
 mod login;
@@ -41,43 +43,45 @@ pub(crate) use login::{
 };
 pub(crate) use unfinished_logins::make_room;
 
-/// The time limit for this host's server.
+/// The timeout for requests to the local server.
 pub(crate) const LOCAL_TIMEOUT: Duration = OBSERVE_TIMEOUT;
 
-/// The time limit for another member's server. A first packet may be lost twice: TCP sends it again
-/// after one second, and after two more.
+/// The timeout for requests to another member's server. It allows for the first packet being lost
+/// twice, since TCP retransmits after one second and again two seconds later.
 pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Whether a session still has its rights. Without them, PostgreSQL hides what other processes do,
-/// and reports no error.
+/// Tests whether a session still has its privileges. Without them, PostgreSQL silently hides the
+/// activity of other processes.
 const HAS_PRIVILEGES: &str = "pg_has_role('pg_read_all_stats', 'usage')";
 
-/// How long a session with [`TEMPLATE`] is used again. `CREATE DATABASE` waits 5 s for its end.
+/// How long a session on [`TEMPLATE`] may be reused. `CREATE DATABASE` waits only 5 s for such
+/// sessions to disconnect.
 const TEMPLATE_USE_MAX: Duration = Duration::from_secs(1);
 
 /// Why a connection or a query failed.
 #[derive(Debug)]
 pub(crate) enum SessionError {
-    /// No server listens at this address.
+    /// No server is listening at this address.
     NotListening(String),
     /// Any other socket error, such as an unreachable host or a connection reset.
     Unreachable(Diagnostic),
     /// The server is starting, or is a standby that is not consistent yet.
     Starting,
     Stopping,
-    /// No answer within this time.
+    /// The server did not respond within this time.
     TimedOut(Duration),
-    /// The server has answered with this error code and message.
+    /// The server returned this error code and message.
     Refused(SqlState, String),
     /// Any other error.
     Failed(Diagnostic),
 }
 
 impl SessionError {
-    /// Whether the server has said that its files are missing or damaged.
+    /// Whether the server reported missing or damaged files.
     pub(crate) fn shows_damage(&self) -> bool {
         let Self::Refused(code, why) = self else { return false };
-        // Errors of the operating system, and internal errors such as corrupt data.
+        // Class 58 covers system errors, and class XX covers internal errors such as data
+        // corruption.
         let is_damaged = ["58", "XX"].iter().any(|class| code.code().starts_with(class));
         let is_gone = ["is not a valid data directory", "subdirectory"];
         is_damaged || is_gone.iter().any(|text| why.contains(text))
@@ -124,25 +128,25 @@ impl From<SessionError> for PostgresError {
     }
 }
 
-/// A connection of the node's own. The server allows simple queries on it only, which have no
-/// parameters and return text.
+/// One of the node's own connections. As a walsender, it supports only the simple query protocol,
+/// so queries take no parameters and return text.
 ///
-/// Dropping it closes the connection. PostgreSQL does not notice that while a commit waits
-/// for standbys, and the process would keep its slot. So if a query has not been answered, the node
-/// also ends the process.
+/// Dropping the session closes the connection. A backend that is waiting for synchronous standbys
+/// would not notice, and would keep its slot, so a local backend is also terminated if a query is
+/// still outstanding.
 #[derive(Debug)]
 pub(crate) struct Session {
     client: Client,
     connection: JoinHandle<()>,
     database: &'static str,
     began: Instant,
-    /// A pidfd of the server's process; `None` if that is on another host.
+    /// A pidfd for the backend; `None` if the server is on another host.
     backend: Option<OwnedFd>,
-    /// How many queries were sent and not answered.
+    /// The number of queries still awaiting a response.
     unanswered: AtomicU32,
 }
 
-/// A row of a result. Its columns are read by name or by number.
+/// A result row, whose columns can be read by name or by index.
 #[derive(Debug)]
 pub(crate) struct Row(SimpleQueryRow);
 
@@ -166,42 +170,41 @@ impl Session {
         Ok(result.into_iter().filter_map(row).collect())
     }
 
-    /// Does the same, and returns the first row.
+    /// Like [`Self::rows`], but returns only the first row.
     pub(crate) async fn row(&self, sql: &str, limit: Duration) -> Result<Row, SessionError> {
         let rows = self.rows(sql, limit).await?;
         let missing = || SessionError::Failed("PostgreSQL returned no row".into());
         rows.into_iter().next().ok_or_else(missing)
     }
 
-    /// Does the same, and returns nothing.
+    /// Like [`Self::rows`], but discards the result.
     pub(crate) async fn execute(&self, sql: &str, limit: Duration) -> Result<(), SessionError> {
         self.rows(sql, limit).await.map(drop)
     }
 
-    /// Ends the processes of this host's server whose IDs the query returns, and returns their
-    /// number. `pg_terminate_backend` would read `pg_authid`, which any role can have locked.
+    /// Terminates the local backends whose PIDs the query returns, and returns how many there were.
+    /// This sends the signals directly, because `pg_terminate_backend` reads `pg_authid`, which any
+    /// role can lock.
     pub(crate) async fn end_processes(&self, query: &str) -> Result<usize, SessionError> {
         let rows = self.rows(query, LOCAL_TIMEOUT).await?;
         let processes = rows.iter().filter_map(|row| Pid::from_raw(row.number(0)?));
         Ok(processes.filter(|process| kill_process(*process, Signal::TERM).is_ok()).count())
     }
 
-    /// For calls that need the client itself. They have no time limit of their own.
+    /// Exposes the underlying client. Calls made through it have no timeout.
     pub(crate) fn client(&mut self) -> &mut Client {
         &mut self.client
     }
 
-    /// Whether the connection has ended.
     pub(crate) fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
 
-    /// The database that it has logged in to.
     pub(crate) fn database(&self) -> &'static str {
         self.database
     }
 
-    /// Whether it may be kept for later queries.
+    /// Whether the session can be kept for later queries.
     pub(crate) fn is_reusable(&self) -> bool {
         let blocks_create_database =
             self.database == TEMPLATE && self.began.elapsed() > TEMPLATE_USE_MAX;
@@ -212,13 +215,13 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         let is_busy = *self.unanswered.get_mut() > 0;
-        // An idle connection to another host closes by itself, and says so first. Otherwise that
-        // server would log a TLS error each time.
+        // Let an idle remote connection close gracefully, or the server would log a TLS error each
+        // time.
         if is_busy || self.backend.is_some() {
             self.connection.abort();
         }
         if is_busy && let Some(backend) = &self.backend {
-            // An error means that the process has ended already.
+            // An error means that the process has already exited.
             let _ = pidfd_send_signal(backend, Signal::TERM);
         }
     }
@@ -241,7 +244,7 @@ impl Row {
     }
 }
 
-/// A text as SQL.
+/// Quotes text as an SQL string literal.
 pub(crate) fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }

@@ -1,9 +1,10 @@
-//! Logins of one kind take turns.
+//! Serialises logins to the same server and database.
 //!
-//! A server process that waits for a disk keeps its slot although its client has left. So a node
-//! that gave up such a login and began the next would fill all slots. Instead, a login goes on when
-//! its caller stops waiting, and the next one begins when it has ended. After [`PATIENCE`] one more
-//! may begin, so at most two of a kind hang. They end only when the server answers or disconnects.
+//! A backend that is blocked on disk I/O keeps its connection slot even after the client
+//! disconnects, so a node that kept timing out and retrying would use up all the slots. Instead, a
+//! login continues in the background when its caller gives up, and the next login waits for it. One
+//! more may start after [`PATIENCE`], so at most two are ever stuck. They finish only when the
+//! server responds or disconnects.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -18,10 +19,10 @@ use tokio::time::timeout;
 
 use super::SessionError;
 
-/// After this time one further login may begin, in case only the process of the first is stuck.
+/// After this long, one more login may start, in case only the first login's backend is stuck.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// Who logs in, to which address or socket, and to which database.
+/// The connecting member, the server's address or socket, and the database.
 type Kind = (NodeId, String, &'static str);
 
 static QUEUES: Mutex<BTreeMap<Kind, Weak<Queue>>> = Mutex::new(BTreeMap::new());
@@ -29,15 +30,15 @@ static QUEUES: Mutex<BTreeMap<Kind, Weak<Queue>>> = Mutex::new(BTreeMap::new());
 #[derive(Default)]
 struct Queue {
     turn: Arc<AsyncMutex<()>>,
-    /// Held by the one login that has passed its turn on, and still hangs.
+    /// Held by the one stuck login that has given up its turn.
     overdue: AsyncMutex<()>,
 }
 
-/// The right to begin a login.
+/// Permission to start a login.
 pub(super) struct Turn(Arc<Queue>, OwnedMutexGuard<()>);
 
 impl Turn {
-    /// Waits until the earlier logins of this kind have ended.
+    /// Waits until earlier logins to this server and database have finished.
     pub(super) async fn wait(node: NodeId, server: &str, database: &'static str) -> Self {
         let queue = {
             let mut queues = QUEUES.lock();
@@ -51,7 +52,7 @@ impl Turn {
         Self(queue, turn)
     }
 
-    /// Runs `login` to its end, also if this future is dropped.
+    /// Runs `login` to completion, even if this future is dropped.
     pub(super) async fn run<T: Send + 'static>(
         self,
         login: impl Future<Output = Result<T, SessionError>> + Send + 'static,

@@ -1,9 +1,9 @@
-//! Logins that keep a slot and do not finish.
+//! Terminates stalled logins that are occupying connection slots.
 //!
-//! PostgreSQL gives a connection its slot before it asks for a password. So anybody who reaches the
-//! port can take all slots of walsenders, which the node and the other members need. If far more
-//! logins are in progress than members make, the node ends them. It knows them by the titles of
-//! their processes, because it may have no session to ask.
+//! PostgreSQL assigns a slot before it authenticates the client, so anyone who can reach the port
+//! can take all the walsender slots, which the members need. If far more logins are in progress
+//! than the members could account for, the node terminates them. It identifies them by process
+//! title, because it may be unable to run a query.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,34 +18,35 @@ use crate::postgres::files::briefly_blocking;
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::title::Title;
 
-/// So many logins of walsenders are left alone.
+/// Up to this many unfinished walsender logins are tolerated.
 const WALSENDERS_MAX: usize = 10;
-/// So many connections that have not named a role yet are left alone. They have no slot, but the
-/// postmaster refuses everybody if it has twice as many processes as slots.
+/// Up to this many connections that have not yet sent a user name are tolerated. They hold no slot,
+/// but the postmaster rejects all connections once it has twice as many children as slots.
 const UNNAMED_MAX: usize = 64;
-/// The node usually has two sessions with its own server, and a few more for a moment.
+/// The node normally has two sessions on its own server, and occasionally a few more.
 const OWN_SESSIONS_MAX: usize = 12;
-/// The log names ended logins no more often, however long they keep coming.
+/// The minimum interval between warnings about terminated logins.
 const LOG_INTERVAL: Duration = Duration::from_mins(10);
 
-/// What one search remembers for the next.
+/// The result of the previous scan, and the time of the last warning.
 #[derive(Default)]
 pub(super) struct UnfinishedLogins(Mutex<(Search, Option<Instant>)>);
 
 /// Process IDs of the postmaster's children.
 #[derive(Default)]
 struct Search {
-    /// Logins of a kind of which there are too many.
+    /// Unfinished logins in a category that is over its limit.
     excess: BTreeSet<i32>,
-    /// Processes that cannot have the slot of a walsender. There may be thousands, so their titles
-    /// are read only once.
+    /// Processes known not to be walsenders. There may be thousands, so their titles are read only
+    /// once.
     others: BTreeSet<i32>,
-    /// How many sessions of this node there are, without those that wait for a lock.
+    /// The number of this node's sessions, excluding those waiting for a lock.
     own_sessions: usize,
 }
 
 impl UnfinishedLogins {
-    /// If there are too many unfinished logins, ends those that the last call has seen already.
+    /// If there are too many unfinished logins, terminates those that were already present at the
+    /// previous call.
     pub(super) async fn end_slow_ones(&self, data: &Path) {
         let (last, logged_at) = &mut *self.0.lock().await;
         let found = search(data, std::mem::take(&mut last.others)).await;
@@ -61,20 +62,22 @@ impl UnfinishedLogins {
     }
 }
 
-/// If there are too many unfinished logins, ends them at once. Returns whether it did.
+/// If there are too many unfinished logins, terminates them immediately. Returns whether any were
+/// terminated.
 pub(crate) async fn make_room(data: &Path) -> bool {
     search(data, BTreeSet::new()).await.excess.iter().map(end).count() > 0
 }
 
-/// Whether the node may open another session with its own server. A process that waits for a disk
-/// cannot be ended, so each further attempt would take another slot for as long as the disk hangs.
+/// Whether the node may open another session on its own server. A backend that is blocked on disk
+/// I/O cannot be terminated, so each further attempt would tie up another slot until the disk
+/// recovers.
 pub(super) async fn has_room_for_node(data: &Path) -> bool {
     search(data, BTreeSet::new()).await.own_sessions < OWN_SESSIONS_MAX
 }
 
 fn end(process: &i32) {
     if let Some(process) = Pid::from_raw(*process) {
-        // An error means that the process has ended already.
+        // An error means that the process has already exited.
         let _ = kill_process(process, Signal::TERM);
     }
 }
@@ -87,7 +90,7 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
         let known = unknown.extract_if(.., |child| known_others.contains(&child.as_raw_pid()));
         let mut found =
             Search { others: known.map(Pid::as_raw_pid).collect(), ..Search::default() };
-        // So few processes cannot exceed any of the limits.
+        // With this few processes, none of the limits can be exceeded.
         if unknown.len() <= WALSENDERS_MAX {
             return Ok(found);
         }
@@ -98,7 +101,7 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
             let number = child.as_raw_nonzero().get();
             let title = Title::of(child);
             found.own_sessions += usize::from(title.is_of_node());
-            // A process has the command line of the postmaster until its client names a role.
+            // A child keeps the postmaster's command line until its client sends a user name.
             if title == of_postmaster {
                 unnamed.push(number);
             } else if !title.is_walsender() {

@@ -1,8 +1,9 @@
-//! Connections that the server counts as walsenders.
+//! Connections that the server treats as walsenders.
 //!
-//! Clients can use up all ordinary connection slots (`max_connections`), but not those of
-//! walsenders (`max_wal_senders`). A connection gets such a slot if its startup message has
-//! the parameter `replication`. `tokio-postgres` cannot send that, so this stream adds it.
+//! Clients can use up all ordinary connection slots (`max_connections`), but not the walsender
+//! slots (`max_wal_senders`). A connection gets a walsender slot if its startup message includes
+//! the `replication` parameter. `tokio-postgres` cannot send that parameter, so this stream wrapper
+//! inserts it.
 
 use std::io;
 use std::pin::Pin;
@@ -12,17 +13,17 @@ use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
-/// What a walsender is for.
+/// The kind of replication connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Replication {
-    /// It logs in to a database, and runs ordinary queries too.
+    /// Connects to a database, and can also run ordinary SQL.
     Database,
-    /// It has no database, and knows only the commands of the replication protocol.
+    /// Does not connect to a database, and accepts only replication commands.
     Physical,
 }
 
 impl Replication {
-    /// The parameter, as the startup message contains it.
+    /// The parameter as encoded in the startup message.
     fn parameter(self) -> &'static [u8] {
         match self {
             Self::Database => b"replication\0database\0",
@@ -31,7 +32,7 @@ impl Replication {
     }
 }
 
-/// A stream to a server, before its startup message was sent.
+/// Wraps a connection on which the startup message has not yet been sent.
 pub(super) struct WalsenderStream<S> {
     inner: S,
     startup: StartupMessage,
@@ -40,7 +41,7 @@ pub(super) struct WalsenderStream<S> {
 enum StartupMessage {
     /// The next bytes to write are the startup message.
     Expected(Replication),
-    /// The changed message, and how much of it was written.
+    /// The modified message, and the number of bytes written so far.
     Sending(Vec<u8>, usize),
     Sent,
 }
@@ -68,8 +69,8 @@ impl<S: AsyncWrite + Unpin> WalsenderStream<S> {
     }
 }
 
-/// Adds the parameter to a startup message: a length, the protocol's version, parameters, and a
-/// zero byte at the end.
+/// Appends the parameter to a startup message, which consists of a length, the protocol version,
+/// the parameters and a terminating zero byte.
 fn with_parameter(message: &[u8], parameter: &[u8]) -> io::Result<Vec<u8>> {
     let length = u32::try_from(message.len() + parameter.len()).map_err(io::Error::other)?;
     let Some((0, rest)) = message.get(4..).and_then(<[u8]>::split_last) else {
@@ -119,7 +120,8 @@ impl<S: TlsStream + Unpin> TlsStream for WalsenderStream<S> {
     }
 }
 
-/// The same for connections with TLS, which encrypts the startup message.
+/// Places a [`WalsenderStream`] on top of TLS, so that the startup message is modified before it is
+/// encrypted.
 pub(super) struct WalsenderTls<T>(pub(super) T, pub(super) Replication);
 
 impl<S, T: TlsConnect<S>> TlsConnect<S> for WalsenderTls<T>
