@@ -38,7 +38,9 @@ impl OsDisk {
             .mode(0o600)
             .open(directory.join("lock"))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
-            Errno::WOULDBLOCK => io::Error::other("another node already uses this directory"),
+            Errno::WOULDBLOCK => {
+                io::Error::other("another pg_replica process is already using this directory")
+            }
             other => other.into(),
         })?;
         Ok(Self { directory: Arc::new(directory.to_owned()), _lock: Arc::new(lock) })

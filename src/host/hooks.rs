@@ -68,7 +68,9 @@ pub async fn run(
                 }
             }
             Err(RecvError::Lagged(missed)) => {
-                tracing::warn!("hooks are too slow: skipped {missed} role changes");
+                tracing::warn!(
+                    "skipped the hooks for {missed} role changes because hooks are too slow"
+                );
             }
             Err(RecvError::Closed) => return,
         }
@@ -96,7 +98,7 @@ async fn run_hook(hook: &Hook, change: &RoleChange) {
             );
         }
         Err(error) => {
-            tracing::warn!(member = %node, "cannot run hook `{name}` for role {to}: {error}")
+            tracing::warn!(member = %node, "could not run hook `{name}` for role {to}: {error}")
         }
     }
 }
@@ -108,7 +110,7 @@ async fn run_with_limit(
     change: &RoleChange,
 ) -> io::Result<Option<(ExitStatus, String)>> {
     let Some(mut command) = command_for(hook, change) else {
-        return Err(io::Error::other("the hook has no program"));
+        return Err(io::Error::other("the hook command is empty"));
     };
     let mut child = command.spawn()?;
     make_program_usual(child.id());

@@ -646,7 +646,7 @@ fn a_standby_that_has_lost_wal_below_its_minimum_recovery_point_streams_it_again
         file.write_all_at(&[0; 4096], place.get::<_, i32>(1).try_into().unwrap()).unwrap();
 
         let why = standby.start(&DETACHED).await.unwrap_err();
-        assert!(why.to_string().contains("has lost WAL"), "{why}");
+        assert!(why.to_string().contains("is missing from the disk"), "{why}");
         assert!(!standby.observe().await.unwrap().complete);
         cluster.start_with_upstream(2, &cluster.upstream(1, 1)).await;
         cluster.wait_for_rows(2, &[1, 2]).await;

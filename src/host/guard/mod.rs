@@ -148,11 +148,11 @@ async fn connect_to_new_guard(
             }
             sleep(CONNECT_INTERVAL).await;
         }
-        Err(io::Error::other("the guard failed while it started"))
+        Err(io::Error::other("the guard exited during startup"))
     };
     timeout(START_TIMEOUT, trying)
         .await
-        .map_err(|_| io::Error::other("the guard was started but does not listen"))?
+        .map_err(|_| io::Error::other("the guard was started but is not listening"))?
 }
 
 impl Guard for OsGuard {
@@ -183,8 +183,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_guard_that_failed_is_given_up_before_the_timeout() {
-        assert_eq!(error_of_guard("kill -9 $$").await, "the guard failed while it started");
-        assert_eq!(error_of_guard("exit 1").await, "the guard failed while it started");
-        assert_eq!(error_of_guard("exit 0").await, "the guard was started but does not listen");
+        assert_eq!(error_of_guard("kill -9 $$").await, "the guard exited during startup");
+        assert_eq!(error_of_guard("exit 1").await, "the guard exited during startup");
+        assert_eq!(error_of_guard("exit 0").await, "the guard was started but is not listening");
     }
 }

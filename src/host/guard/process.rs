@@ -102,7 +102,10 @@ pub fn serve(plan: GuardPlan) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let watchdog = plan.watchdog.as_ref().map(|device| {
         fs::OpenOptions::new().write(true).open(device).map_err(|error| {
-            io::Error::other(format!("cannot open the watchdog {}: {error}", device.display()))
+            io::Error::other(format!(
+                "could not open watchdog device {}: {error}",
+                device.display()
+            ))
         })
     });
     let unused_since = boottime().since_origin();
@@ -133,7 +136,7 @@ fn protect_from_memory_pressure() {
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     // systemd sets this variable.
     if mlockall(flags).is_err() && std::env::var_os("INVOCATION_ID").is_some() {
-        log("cannot lock its memory, continuing without (allow it with LimitMEMLOCK=infinity)");
+        log("could not lock memory, continuing anyway; set LimitMEMLOCK=infinity to allow it");
     }
     let _ = fs::write("/proc/self/oom_score_adj", "-1000");
 }
@@ -271,7 +274,7 @@ impl GuardProcess {
             let epoch = armed.epoch;
             let data = self.plan.data.display();
             log(&format!(
-                "the lease of {epoch} has expired: killed {ended} PostgreSQL processes in {data}"
+                "the lease for {epoch} has expired; killed {ended} PostgreSQL processes in {data}"
             ));
         }
         if let Some(watchdog) = &mut self.watchdog {

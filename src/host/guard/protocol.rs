@@ -35,7 +35,7 @@ pub(super) enum GuardReply {
 
 /// A line that is not part of the protocol.
 #[derive(Debug, thiserror::Error)]
-#[error("not a valid line of the guard protocol: `{0}`")]
+#[error("invalid guard protocol message: `{0}`")]
 pub(super) struct ProtocolError(String);
 
 impl fmt::Display for GuardRequest {

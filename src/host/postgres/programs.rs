@@ -43,8 +43,8 @@ pub(super) async fn run(command: Command) -> Result<Printed, PostgresError> {
     run_with(command, |_| false).await
 }
 
-/// Does the same. `consume_line` gets each line of the standard error at once, and returns whether
-/// to leave it out of what is returned.
+/// Like [`run`], but passes each line of standard error to `consume_line` as it arrives. If the
+/// callback returns `true`, the line is omitted from the result.
 pub(super) async fn run_with(
     command: Command,
     consume_line: impl FnMut(&str) -> bool,
@@ -97,7 +97,11 @@ async fn execute(
         Ok::<_, io::Error>((status, stdout, stderr))
     };
     let (status, stdout, stderr) = running.await.map_err(|error| {
-        PostgresError::Transient(diagnostic!("cannot run {}: {}", Diagnostic::public(&path), error))
+        PostgresError::Transient(diagnostic!(
+            "could not run {}: {}",
+            Diagnostic::public(&path),
+            error
+        ))
     })?;
     if status.success() {
         return Ok(Printed { stdout: String::from_utf8_lossy(&stdout).into_owned(), stderr });

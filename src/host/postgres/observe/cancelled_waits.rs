@@ -39,8 +39,9 @@ impl CancelledWaits {
         let new = count.total - before;
         if new > 0 {
             tracing::warn!(
-                "clients have cancelled {new} commits that were waiting for a standby; a failover \
-                 could lose them. Use a longer time limit for statements in the client's driver"
+                "clients cancelled {new} commits that were waiting for a standby, so a failover \
+                 could lose those transactions; increase the statement timeout in the client \
+                 driver"
             );
         }
     }

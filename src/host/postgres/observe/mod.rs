@@ -171,7 +171,7 @@ fn has_database(instance: &PostgresInstance) -> Result<bool, PostgresError> {
     let unknown = |why: &dyn Display| {
         let data = instance.data.display();
         PostgresError::Transient(diagnostic!(
-            "cannot tell whether {} contains a database: {}",
+            "could not determine whether {} contains a database: {}",
             data,
             Diagnostic::public(why)
         ))

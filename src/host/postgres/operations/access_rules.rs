@@ -25,11 +25,9 @@ impl ServerAccess {
     /// Checks that this host could use these rules as the cluster's `hba` setting.
     pub async fn check_rules(&self, rules: &[String]) -> Result<(), Diagnostic> {
         if self.server.instance().locks_programs && !rules.is_empty() {
-            return Err(
-                "this host has postgres.restrict_commands; write the rules into postgres.hba \
-                        in the configuration file of each host"
-                    .into(),
-            );
+            return Err("postgres.restrict_commands is enabled on this host; add the rules to \
+                 postgres.hba in each host's configuration file instead"
+                .into());
         }
         user_files::check_rules(self.server.instance(), rules).await
     }

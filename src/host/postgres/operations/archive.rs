@@ -112,8 +112,8 @@ impl ArchiveKeeper {
             && before.is_none_or(|before| before.failed_file.is_none())
         {
             tracing::warn!(
-                "archiving fails for {file}, and PostgreSQL's log says why. Until it succeeds, \
-                 PostgreSQL keeps all new WAL on this disk"
+                "could not archive WAL file {file}; all new WAL will accumulate on this disk \
+                 until archiving succeeds. See the PostgreSQL log for the cause"
             );
         }
         Ok(archived_to)
@@ -125,11 +125,11 @@ impl ArchiveKeeper {
         match self.mark_unarchived(seen).await {
             Ok(0) => {}
             Ok(files) => tracing::info!(
-                "this member archives {files} files that the former primary may not have archived"
+                "archiving {files} WAL files that the former primary may not have archived"
             ),
             Err(why) => tracing::warn!(
-                "WAL files of the former primary may be missing in the archive: {why}. A restore \
-                 to a later time needs a new backup"
+                "the archive may be missing WAL from the former primary ({why}); take a new \
+                 backup to be able to restore past this point"
             ),
         }
     }
@@ -143,7 +143,9 @@ impl ArchiveKeeper {
         let slot = state.slots.iter().find(|slot| slot.name == "pg_replica_archive");
         let archived_to = slot.and_then(|slot| slot.restart_lsn);
         let Some((last, flush_lsn)) = seen.history.last().copied().zip(seen.flush_lsn) else {
-            return Err(PostgresError::Transient("the end of its WAL is not known".into()));
+            return Err(PostgresError::Transient(
+                "the end of this standby's WAL is unknown".into(),
+            ));
         };
         let data = self.server.instance().data.clone();
         let mark = move || {
@@ -154,7 +156,7 @@ impl ArchiveKeeper {
         let marked = timeout(MARK_LIMIT, blocking(mark)).await;
         marked
             .unwrap_or_else(|_| {
-                Err(std::io::Error::other("there are many, and this member is still marking them"))
+                Err(std::io::Error::other("WAL files are still being marked for archiving"))
             })
             .map_err(transient)
     }

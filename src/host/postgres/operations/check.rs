@@ -124,8 +124,8 @@ impl HealthChecker {
         let ended = self.server.session().await?.end_processes(WAITING).await?;
         if ended > 0 {
             tracing::warn!(
-                "ended {ended} sessions that waited for an exclusive lock on a shared catalog, \
-                 because all logins waited behind them; the server log has their statements"
+                "terminated {ended} sessions that were blocking all logins by waiting for an \
+                 exclusive lock on a shared catalog; see the PostgreSQL log for their statements"
             );
         }
         Ok(())
@@ -152,7 +152,8 @@ fn check_writable_after_promotion(instance: &PostgresInstance) -> Result<(), Che
     let is_standby = instance.data.join("standby.signal").exists();
     if is_standby && instance.altered(NAME).is_some_and(is_on) {
         return Err(CheckFailure::Unfit(diagnostic!(
-            "sessions would be read-only after a promotion; run ALTER SYSTEM RESET {} there",
+            "sessions would be read-only after a promotion; run ALTER SYSTEM RESET {} on that \
+             member",
             NAME
         )));
     }
@@ -183,8 +184,8 @@ async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
         Err(SessionError::Refused(SqlState::INVALID_PARAMETER_VALUE, why)) => {
             let locale = why.split('"').nth(3).unwrap_or_default();
             Err(CheckFailure::Unfit(diagnostic!(
-                "its host lacks the locale {} of a database; install the locale, and \
-                 restart PostgreSQL there",
+                "a database uses locale {}, which is not installed on its host; install the \
+                 locale and restart PostgreSQL on that member",
                 format!("{locale:?}")
             )))
         }
@@ -290,7 +291,7 @@ fn is_damage(error: &io::Error) -> bool {
 /// in those cases.
 fn failure_of_slow_login(greeting: Result<(), SessionError>) -> CheckFailure {
     match greeting {
-        Ok(()) => CheckFailure::Refused("the server answers, but the login does not end".into()),
+        Ok(()) => CheckFailure::Refused("the server is responding, but the login timed out".into()),
         Err(error) => failure_of_login(error),
     }
 }

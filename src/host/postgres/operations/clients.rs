@@ -46,8 +46,8 @@ async fn check_hba(server: &ManagedServer) -> Result<(), PostgresError> {
     let line = first.text(0).unwrap_or_default();
     let why = first.text(1).unwrap_or_default();
     Err(PostgresError::Transient(diagnostic!(
-        "PostgreSQL still rejects clients, because line {} of {} is invalid ({}): \
-         correct the rule at its source, which `pg_replica config hba` shows",
+        "PostgreSQL is still rejecting clients because line {} of {} is invalid ({}); run \
+         `pg_replica config hba` to see where the rule is defined, and correct it there",
         line,
         server.instance().hba_file().display(),
         why

@@ -94,7 +94,7 @@ impl DirectoryBuilder {
         };
         drop(tokio::spawn(async move {
             if let Err(why) = blocking(purge).await {
-                tracing::warn!("cannot delete what was retained: {why}");
+                tracing::warn!("could not delete retained data: {why}");
             }
         }));
     }

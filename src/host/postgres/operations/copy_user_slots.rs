@@ -141,8 +141,8 @@ impl UserSlotCopier {
         for name in names.split_off(free.min(names.len())) {
             if self.notes.lock().named.insert(name.clone()) {
                 tracing::warn!(
-                    "cannot copy the replication slot {name}, which would be lost after a \
-                     switchover: raise max_replication_slots"
+                    "could not copy replication slot {name}, so a switchover would lose it; \
+                     raise max_replication_slots"
                 );
             }
         }
@@ -191,8 +191,8 @@ impl UserSlotCopier {
             self.notes.lock().note_restart_for(name);
         }
         tracing::info!(
-            "restarting the standby, so that it has the logical replication slot {}: only then can \
-             the subscriber go on after a switchover",
+            "restarting the standby to load logical replication slot {}, so that its subscriber \
+             can continue after a switchover",
             names.join(", ")
         );
         // The agent restarts the server after this fast shutdown.
@@ -204,16 +204,16 @@ impl UserSlotCopier {
     /// failover.
     fn warn_of_subscribers(&self, own: &[UserSlot]) {
         let advice = if self.server.instance().installation.major() >= 17 {
-            "ALTER SUBSCRIPTION … SET (failover = true) prevents that"
+            "use ALTER SUBSCRIPTION … SET (failover = true) to prevent this"
         } else {
-            "PostgreSQL 17 and later can prevent that"
+            "preventing this requires PostgreSQL 17 or later"
         };
         let mut notes = self.notes.lock();
         for slot in own.iter().filter(|slot| slot.logical && !slot.failover) {
             if notes.named.insert(slot.name.clone()) {
                 tracing::warn!(
-                    "after a failover, the subscriber of the replication slot {} may have changes \
-                     that the new primary lacks; {advice}",
+                    "after a failover, the subscriber using replication slot {} may have changes \
+                     that are missing on the new primary; {advice}",
                     slot.name
                 );
             }

@@ -93,8 +93,9 @@ async fn invalidate_slots(
     let Some(names) = row.text(0) else { return Ok(()) };
     set_slot_limit(server, Some(limit >> 20))?;
     tracing::warn!(
-        "giving up the replication slots {names}: they keep more WAL than the disk has room \
-         left. A member then takes a base backup, and a subscriber has to be created again"
+        "invalidating replication slots {names} because they retain more WAL than there is free \
+         disk space; affected members will take a base backup, and affected subscriptions must be \
+         recreated"
     );
     sleep(INTERVAL).await;
     remove_unneeded_wal(server, client).await
@@ -121,8 +122,8 @@ async fn replace_slots(
     }
     for (node, bytes) in &too_much {
         tracing::warn!(
-            "giving up {} MB of WAL that were kept for {node}, because only {} MB are free \
-             here; if {node} still needs them, it takes a base backup",
+            "discarding {} MB of WAL kept for {node} because only {} MB of disk space is left; \
+             {node} will take a base backup if it still needs that WAL",
             bytes >> 20,
             free >> 20
         );

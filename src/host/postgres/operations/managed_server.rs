@@ -56,7 +56,7 @@ impl ManagedServer {
             // make sure that the server is using them. A full disk must not prevent the node from
             // starting.
             if let Err(why) = write_and_reload(&instance, &settings) {
-                tracing::warn!("cannot write the settings of the running PostgreSQL: {why}");
+                tracing::warn!("could not write the configuration of the running server: {why}");
             }
         }
         Self {
@@ -155,7 +155,7 @@ impl ManagedServer {
             self.use_good_files().await?;
             reload_id = self.change_settings(|_| {})?;
         }
-        let why = "PostgreSQL does not reload its configuration; the server log says why";
+        let why = "PostgreSQL did not reload its configuration; see its log for the cause";
         Err(PostgresError::Transient(why.into()))
     }
 
@@ -200,7 +200,10 @@ impl ManagedServer {
         let _checking = self.checking_files.lock().await;
         // Boxed, because nearly every operation contains this future.
         let broken = Box::pin(user_files::check(self.instance())).await.map_err(|why| {
-            PostgresError::Transient(diagnostic!("cannot check the configuration files: {}", why))
+            PostgresError::Transient(diagnostic!(
+                "could not check the configuration files: {}",
+                why
+            ))
         })?;
         let before = std::mem::replace(&mut *self.broken_files.lock(), broken.clone());
         for new in broken.iter().filter(|new| before.iter().all(|it| it.place != new.place)) {

@@ -26,13 +26,13 @@ impl OperationLock {
     ) -> Result<T, PostgresError> {
         let _running = self.running.lock().await;
         if self.refuses_new.load(Ordering::SeqCst) {
-            return Err(PostgresError::Transient("the node is shutting down".into()));
+            return Err(PostgresError::Transient("pg_replica is shutting down".into()));
         }
         let cancellation = self.cancellation.lock().clone();
         let cancelled = pin!(cancellation.cancelled());
         match select(cancelled, pin!(operation)).await {
             Either::Left(_) => {
-                Err(PostgresError::Unknown("cancelled because PostgreSQL is to be stopped".into()))
+                Err(PostgresError::Unknown("cancelled because PostgreSQL is being stopped".into()))
             }
             Either::Right((outcome, _)) => outcome,
         }

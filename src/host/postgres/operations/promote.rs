@@ -52,7 +52,7 @@ impl OsPostgres {
             return Ok(origin);
         }
         if seen.receiver.is_some() || self.server().settings().upstream().is_some() {
-            let why = "cannot promote a standby that has an upstream: detach it first";
+            let why = "cannot promote a standby that is still attached to an upstream";
             return Err(PostgresError::Transient(why.into()));
         }
         pending_promotion::refuse(&seen, Some(epoch))?;
@@ -104,7 +104,10 @@ impl OsPostgres {
         // A promotion cannot be cancelled, so it may complete despite the error.
         result.map_err(|error| {
             let why = PostgresError::from(error);
-            PostgresError::Unknown(diagnostic!("requested the promotion, but then: {}", why))
+            PostgresError::Unknown(diagnostic!(
+                "could not confirm the requested promotion: {}",
+                why
+            ))
         })?;
         stuck_startup::remove(self.instance()).map_err(transient)?;
         if !self.server().settings().accepts_clients {
@@ -115,7 +118,7 @@ impl OsPostgres {
         let seen = self.observation().await?;
         newest_timeline_of(&seen, epoch).ok_or_else(|| {
             let why =
-                diagnostic!("PostgreSQL has ended recovery, but not on a timeline of {}", epoch);
+                diagnostic!("PostgreSQL finished recovery, but not on the timeline for {}", epoch);
             PostgresError::Unknown(why)
         })
     }
@@ -130,7 +133,10 @@ impl OsPostgres {
             if seen.is_ok_and(|seen| seen.replay_hold == Some(ReplayHold::Query)) {
                 let ended = client_processes::end_all(&self.instance().data).await;
                 if ended > 0 {
-                    tracing::warn!("ended {ended} sessions of clients: one delayed the promotion");
+                    tracing::warn!(
+                        "terminated {ended} client sessions because a query was delaying the \
+                         promotion"
+                    );
                 }
             }
         }

@@ -78,9 +78,10 @@ pub(super) async fn write_history(
     };
     let too_late = |why: &'static str| PostgresError::Unknown(why.into());
     let written = timeout(WRITE_TIMEOUT, written).await;
-    let end = written.unwrap_or_else(|_| Err(too_late("PostgreSQL did not answer in time")))?;
-    // I11: the control state drops entries once they are written, so no failover may lose them.
-    // The node waits for that itpostgres. A commit that waits would keep a walsender's slot.
+    let end = written.unwrap_or_else(|_| Err(too_late("PostgreSQL did not respond in time")))?;
+    // I11: the control state drops entries once they are written, so they must survive any
+    // failover. The node polls for confirmation instead of committing synchronously, because a
+    // blocked commit would occupy a walsender slot.
     let confirmed = async {
         while !is_confirmed(&postgres.observation().await?, end) {
             sleep(CONFIRM_INTERVAL).await;
@@ -113,7 +114,7 @@ pub(super) async fn read_history(
 ) -> Result<Value, Diagnostic> {
     let read = async {
         if !event_log_exists(&*server.session().await?).await? {
-            let why = "there is no event log yet; the primary creates it";
+            let why = "the primary has not created the event log yet";
             return Err(PostgresError::Transient(why.into()));
         }
         let session = connect_to_event_log(server.instance()).await?;
@@ -127,7 +128,7 @@ pub(super) async fn read_history(
     let row = read.await.map_err(|why| why.to_diagnostic())?;
     let text = row.text(0).unwrap_or_default();
     serde_json::from_str(text)
-        .map_err(|why| diagnostic!("cannot read the event log: {}", why.to_string()))
+        .map_err(|why| diagnostic!("could not read the event log: {}", why.to_string()))
 }
 
 /// Whether a commit that ends at this LSN would have been acknowledged to a client.
@@ -152,8 +153,8 @@ async fn event_log_exists(client: &Session) -> Result<bool, PostgresError> {
     match client.rows(&query, LOCAL_TIMEOUT).await?.first() {
         Some(owner) if !owner.is_true(0) => {
             let why = diagnostic!(
-                "the database {} belongs to a role that is not a superuser; rename it, and \
-                 the node creates its own",
+                "database {} is owned by a role that is not a superuser; rename the database so \
+                 that pg_replica can create its own",
                 DATABASE
             );
             Err(PostgresError::Transient(why))
@@ -169,8 +170,8 @@ async fn append_history(
     let ended = session.rows(END_LOCK_HOLDERS, LOCAL_TIMEOUT).await?.len();
     if ended > 0 {
         tracing::warn!(
-            "ended {ended} sessions in the database {DATABASE}: they had locks of the event log, \
-             and may not write to it"
+            "terminated {ended} sessions in database {DATABASE} that held event log locks \
+             without having write permission"
         );
     }
     let scripts = event_log_script() + &migration_script("pg_replica", &SCRIPTS);

@@ -26,24 +26,23 @@ pub(super) async fn remove_replay_hold(
     let done = match hold {
         ReplayHold::Paused => {
             let was_paused = resume(&*server.session().await?).await?;
-            was_paused.then(|| "resumed the replay".to_owned())
+            was_paused.then(|| "resumed WAL replay".to_owned())
         }
         ReplayHold::Delayed => {
             server.reloaded(server.change_settings(|it| it.no_apply_delay = true)?).await?;
-            Some("turned recovery_min_apply_delay off".to_owned())
+            Some("disabled recovery_min_apply_delay".to_owned())
         }
         ReplayHold::Query => {
             // Cancelling the query is not enough, because its transaction would keep its snapshot
             // and locks.
             let ended = client_processes::end_all(&server.instance().data).await;
-            (ended > 0).then(|| format!("ended {ended} sessions of clients"))
+            (ended > 0).then(|| format!("terminated {ended} client sessions"))
         }
     };
     if let Some(done) = done {
         tracing::warn!(
-            "{done}: this standby receives no WAL until it has replayed what it has, and \
-             commits or a failover may wait for it. A member with the tag no_failover is left \
-             alone"
+            "{done} because this standby cannot stream until it has replayed its local WAL, \
+             which could hold up commits or a failover; tag the member no_failover to exempt it"
         );
     }
     sleep(RESUME_DELAY).await;
@@ -64,8 +63,8 @@ pub(super) async fn restart_if_parameters_too_low(
         let is_lower = format!("select current_setting({})::bigint < {minimum}", literal(name));
         if session.row(&is_lower, LOCAL_TIMEOUT).await?.is_true(0) {
             tracing::warn!(
-                "restarting the standby with {name} = {minimum}: the primary has this value, \
-                 and a standby with a lower one cannot replay. Set it for all members with \
+                "restarting the standby with {name} = {minimum} to match the primary, because \
+                 replay cannot continue with a lower value. Set it for all members with \
                  `pg_replica config set parameters.{name}={minimum}`"
             );
             resume(session).await?;

@@ -48,7 +48,7 @@ pub(super) async fn restore_access(
 /// failure is only logged, because it must not prevent the server from starting.
 pub(super) async fn restore_access_now(server: &ManagedServer, client: &Session) {
     if let Err(why) = restore_access(server, client, LOCAL_TIMEOUT).await {
-        tracing::warn!("cannot check the roles that the nodes need: {why}; retrying in 10 s");
+        tracing::warn!("could not check the roles that pg_replica needs: {why}; retrying in 10 s");
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn end_distrusted_sessions(
     }
     if ended > 0 {
         tracing::info!(
-            "ended {ended} sessions of {REPLICATION_ROLE}: a member or a CA was removed"
+            "terminated {ended} {REPLICATION_ROLE} sessions because a member or a CA was removed"
         );
     }
     Ok(())
@@ -104,9 +104,7 @@ pub(super) async fn evict_clients_from_member_slots(client: &Session) -> Result<
              from pg_get_replication_slots() where slot_name ~ '^pg_replica_n[0-9]+$')"
     );
     if client.end_processes(&query).await? > 0 {
-        tracing::warn!(
-            "ended the session of a client that was using the replication slot of a standby"
-        );
+        tracing::warn!("terminated a client session that was using a standby's replication slot");
     }
     Ok(())
 }

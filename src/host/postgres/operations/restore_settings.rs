@@ -32,7 +32,7 @@ pub(super) async fn restore_settings(
         let value = row.text(1).unwrap_or_default();
         let file = row.text(2).unwrap_or_default();
         tracing::warn!(
-            "ignoring `{name} = '{value}'` in {file}: pg_replica sets this parameter. {}",
+            "ignoring `{name} = '{value}'` in {file} because pg_replica manages this parameter. {}",
             hint_for(name)
         );
     }
@@ -43,8 +43,7 @@ pub(super) async fn restore_settings(
         // Any user can lock their own role, so a failure here must not block the remaining steps.
         if let Err(why) = remove_overrides(client).await {
             tracing::warn!(
-                "cannot remove synchronous_commit from the settings of a role or a database: \
-                 {}",
+                "could not reset synchronous_commit for a role or database: {}",
                 PostgresError::from(why)
             );
         }
@@ -63,7 +62,7 @@ fn hint_for(name: &str) -> String {
             "Use `pg_replica config set mode=async` or `mode=quorum-sync` instead."
         }
         "fsync" | "full_page_writes" | "data_sync_retry" => {
-            "With another value, commits could be lost."
+            "Changing it could cause committed data to be lost."
         }
         "listen_addresses"
         | "port"
@@ -72,7 +71,7 @@ fn hint_for(name: &str) -> String {
         | "ssl_ca_file"
         | "ssl_cert_file"
         | "ssl_key_file"
-        | "unix_socket_directories" => "Change the node's configuration file instead.",
+        | "unix_socket_directories" => "Change the pg_replica configuration file instead.",
         name if pg_replica_protocol::control::is_own_parameter(name) => {
             "Replication or failover relies on it."
         }
@@ -102,8 +101,8 @@ async fn remove_overrides(client: &Session) -> Result<(), SessionError> {
         let of = row.text(0).unwrap_or_default();
         let setting = row.text(1).unwrap_or_default();
         tracing::warn!(
-            "removing {setting} from the settings of {of}: commits would not wait until a standby \
-             has flushed them. {}",
+            "removing {setting} from the settings of {of} because commits would not wait for a \
+             standby to flush them. {}",
             hint_for("synchronous_commit")
         );
         client.execute(&format!("alter {of} reset synchronous_commit"), LOCAL_TIMEOUT).await?;
@@ -131,9 +130,9 @@ async fn make_subscriptions_wait(client: &Session) -> Result<(), SessionError> {
         let change = format!("update pg_subscription set subsynccommit = 'on' where oid = {oid}");
         client.execute(&change, LOCAL_TIMEOUT).await?;
         tracing::warn!(
-            "changed synchronous_commit of the subscription {name:?} in the database {database:?} \
-             from {value} to on: a failover could lose rows that the publisher does not send \
-             again. Create subscriptions WITH (synchronous_commit = on)"
+            "changed synchronous_commit from {value} to on for subscription {name:?} in database \
+             {database:?}, because a failover could otherwise lose rows that the publisher will \
+             not resend. Create subscriptions WITH (synchronous_commit = on)"
         );
     }
     Ok(())

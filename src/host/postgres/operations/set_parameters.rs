@@ -60,8 +60,8 @@ impl ParameterManager {
             |name: &&String| self.server.instance().locks_programs && runs_programs(name);
         if let Some(name) = changes.keys().find(is_locked) {
             return Err(diagnostic!(
-                "{} can run programs, and this host has postgres.restrict_commands; set it in the \
-                 configuration file of each host",
+                "{} can run commands, and postgres.restrict_commands is enabled on this host; \
+                 set the parameter in each host's configuration file instead",
                 Diagnostic::public(name)
             ));
         }

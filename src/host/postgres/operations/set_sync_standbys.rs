@@ -143,8 +143,8 @@ impl SyncStandbyChanger {
         let wait = retry_at.map(|at| at.saturating_duration_since(Instant::now()));
         if let Some(wait) = wait.filter(|wait| !wait.is_zero()) {
             return Err(PostgresError::Transient(diagnostic!(
-                "the last change of synchronous_standby_names has not taken effect; retrying in \
-                 {} s",
+                "the previous change to synchronous_standby_names has not taken effect; retrying \
+                 in {} s",
                 wait.as_secs() + 1
             )));
         }
@@ -200,7 +200,7 @@ async fn within<T, E: Into<PostgresError>>(
     match timeout(limit, change).await {
         Ok(outcome) => outcome.map_err(Into::into),
         Err(_) => Err(PostgresError::Transient(diagnostic!(
-            "the change of synchronous_standby_names has not taken effect within {} s: the \
+            "the change to synchronous_standby_names did not take effect within {} s; the \
              checkpointer may be waiting for a slow disk, or a walsender may be stuck",
             limit.as_secs()
         ))),

@@ -111,11 +111,11 @@ fn check_upstream_history(
     let Some(end) = upstream.end_of(current) else { return Ok(()) };
     let why = match seen.flush_lsn {
         Some(flush_lsn) if flush_lsn <= end => return Ok(()),
-        Some(flush_lsn) => format!("this standby has WAL of it up to {flush_lsn}"),
-        None => "it is not known yet how much WAL of it this standby has".into(),
+        Some(flush_lsn) => format!("this standby has WAL on that timeline up to {flush_lsn}"),
+        None => "the end of this standby's WAL is not known yet".into(),
     };
     Err(PostgresError::Transient(diagnostic!(
-        "cannot follow the upstream: in its history, {} ends at {}, and {}",
+        "cannot follow the upstream because its history leaves {} at {}, and {}",
         current,
         end,
         why
@@ -133,8 +133,8 @@ fn check_upstream_in_recovery(
     }
     let end = |lsn: Option<Lsn>| lsn.map_or("an unknown position".into(), |lsn| lsn.to_string());
     Err(PostgresError::Transient(diagnostic!(
-        "cannot follow a standby that has less WAL: this one's ends at {}, and that of the \
-         upstream at {}",
+        "cannot follow a standby that has less WAL; local WAL ends at {}, and the upstream's \
+         ends at {}",
         end(seen.flush_lsn),
         end(wal_end)
     )))
@@ -156,8 +156,8 @@ pub(super) async fn discard_before_following(
     remove_placeholders_after(&postgres.instance().data, current).map_err(transient)?;
     let Some(unreached) = unreached_history(postgres.instance(), seen)? else { return Ok(()) };
     let Some(upstream) = upstream else {
-        let why = "cannot follow the upstream: it is in recovery, so its timeline history is \
-                   not known";
+        let why = "cannot follow the upstream while it is in recovery, because its timeline \
+                   history is unknown";
         return Err(PostgresError::Transient(why.into()));
     };
     if unreached.newest.is_part_of(upstream) {
@@ -181,8 +181,8 @@ pub(super) async fn discard_before_promotion(
     restart_without(postgres, &unreached).await?;
     // The restart has also reset the synchronous standbys.
     Err(PostgresError::Transient(diagnostic!(
-        "restarted the standby to discard the history of {}, for which it has no WAL; set its \
-         synchronous standbys again before the promotion",
+        "restarted the standby to discard the history of {}, for which it has no WAL; its \
+         synchronous standbys must be set again before the promotion",
         newest.timeline
     )))
 }
@@ -226,8 +226,8 @@ fn unreached_history(
     };
     let Some(flush_lsn) = seen.flush_lsn else {
         return Err(PostgresError::Transient(diagnostic!(
-            "this standby has the history of {}, but it is not known yet whether it has WAL of \
-             that timeline, because it is still replaying",
+            "this standby has the history file for {}, but must finish replay to determine \
+             whether it has WAL on that timeline",
             newest.timeline
         )));
     };

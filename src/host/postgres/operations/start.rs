@@ -200,8 +200,8 @@ async fn note_memory(instance: &PostgresInstance, session: &Session) {
 fn check_promoted(instance: &PostgresInstance) -> Result<(), PostgresError> {
     let epochs = TimelineEpochs::read(&instance.data).map_err(transient)?;
     if epochs.has_requested_promotion() {
-        let why = "cannot start as a primary: the last promotion was interrupted, so this is still \
-                   a standby";
+        let why = "cannot start as a primary because the last promotion was interrupted and the \
+                   server is still a standby";
         return Err(PostgresError::Transient(why.into()));
     }
     Ok(())
@@ -222,8 +222,8 @@ async fn prepare_start(
     let (timeline, lsn) = control.min_recovery_point;
     if upstream_history.is_some_and(|history| !history.contains((timeline, lsn))) {
         return Err(PostgresError::Permanent(diagnostic!(
-            "the data directory needs WAL of {} up to {} to become consistent, and the \
-             upstream's history does not contain it: it needs a new base backup",
+            "the data directory needs WAL on {} up to {} to become consistent, but that WAL is \
+             not in the upstream's history; a new base backup is required",
             timeline,
             lsn
         )));

@@ -96,7 +96,7 @@ impl LeaseFile {
             Ok(opened)
         };
         let opened = create().map_err(|why: io::Error| {
-            io::Error::new(why.kind(), format!("cannot create {}: {why}", path.display()))
+            io::Error::new(why.kind(), format!("could not create {}: {why}", path.display()))
         })?;
         *self.0.lock() = Some(opened);
         remove_unused();

@@ -41,8 +41,8 @@ impl ObserverClient {
         // A setting can contain bytes that are not UTF-8.
         serde_json::from_str(&String::from_utf8_lossy(&reply)).map_err(|error| {
             SessionError::Failed(diagnostic!(
-                "could not parse the reply of the extension pg_replica ({}); install the same \
-                 version of the extension as of pg_replica",
+                "could not parse the reply from the pg_replica extension ({}); install the \
+                 extension version that matches the pg_replica binary",
                 error.to_string()
             ))
         })

@@ -31,7 +31,7 @@ pub(crate) fn epoch(instance: &PostgresInstance, server: &Postmaster) -> io::Res
     let epoch = text.parse().map(Epoch);
     epoch.map(Some).map_err(|_| {
         let file = instance.home.join(FILE.0);
-        io::Error::other(format!("{} is damaged: it contains no epoch", file.display()))
+        io::Error::other(format!("{} does not contain a valid epoch", file.display()))
     })
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn refuse(seen: &Observation, allowed: Option<Epoch>) -> Result<(), P
     match seen.promoting.filter(|epoch| Some(*epoch) != allowed) {
         None => Ok(()),
         Some(epoch) => Err(PostgresError::Transient(diagnostic!(
-            "PostgreSQL was already told to become primary in {}, which cannot be cancelled",
+            "a promotion is already in progress in {} and cannot be cancelled",
             epoch
         ))),
     }

@@ -25,8 +25,8 @@ pub(super) fn socket_directories(instance: &PostgresInstance) -> String {
             let public = public.display();
             tracing::warn!(
                 member = %instance.node,
-                "PostgreSQL gets no socket in {public}: {why}. On this host, connect with \
-                 `psql -h {own}`"
+                "could not create a PostgreSQL socket in {public}: {why}. On this host, connect \
+                 with `psql -h {own}`"
             );
             own
         }
@@ -42,7 +42,7 @@ fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
         Err(error) => return Err(error),
     }
     if access(directory, Access::WRITE_OK | Access::EXEC_OK).is_err() {
-        return Err(io::Error::other("the user that runs PostgreSQL may not write there"));
+        return Err(io::Error::other("the directory is not writable by the PostgreSQL user"));
     }
     let lock = directory.join(format!(".s.PGSQL.{}.lock", instance.port));
     let text = match fs::read_to_string(&lock) {
@@ -58,7 +58,8 @@ fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
     if is_alive && data != instance.data {
         let data = data.display();
         let port = instance.port;
-        let why = format!("another server (data directory {data}) has the socket of port {port}");
+        let why =
+            format!("another server (data directory {data}) is using the socket for port {port}");
         return Err(io::Error::other(why));
     }
     remove_file(&lock)

@@ -151,8 +151,8 @@ async fn wait_until_ready(
         {
             kill_server(&instance.data, KillReason::WalMissing).await;
             set_inconsistent(&instance.data).map_err(transient)?;
-            let why = "the disk has lost WAL that the tables depend on, so the next start streams \
-                       it from the primary";
+            let why = "WAL needed to reach a consistent state is missing from the disk, and will \
+                       be streamed from the primary at the next start";
             return Err(PostgresError::Transient(why.into()).into());
         }
         sleep(POLL_INTERVAL).await;

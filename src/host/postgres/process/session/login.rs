@@ -269,7 +269,7 @@ async fn connect_locally(
 ) -> Result<Session, SessionError> {
     if !has_room_for_node(&instance.data).await {
         return Err(SessionError::Failed(
-            "too many earlier sessions of the node still hang".into(),
+            "too many earlier pg_replica sessions are still hung".into(),
         ));
     }
     loop {
@@ -316,10 +316,7 @@ async fn unix_stream(socket: &Path) -> Result<UnixStream, SessionError> {
 
 fn parse_address(address: &str) -> Result<(&str, u16), SessionError> {
     host_and_port(address).ok_or_else(|| {
-        SessionError::Failed(diagnostic!(
-            "`{}` is not a valid address: expected host:port",
-            address
-        ))
+        SessionError::Failed(diagnostic!("invalid address \"{}\"; expected host:port", address))
     })
 }
 
@@ -408,7 +405,7 @@ pub(crate) fn no_connection(error: &io::Error, address: &str) -> SessionError {
         SessionError::NotListening(address.to_owned())
     } else {
         SessionError::Unreachable(diagnostic!(
-            "cannot connect to {}: {}",
+            "could not connect to {}: {}",
             Diagnostic::public(address),
             error
         ))

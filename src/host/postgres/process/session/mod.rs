@@ -120,7 +120,7 @@ impl From<SessionError> for PostgresError {
             SessionError::Starting => Self::Transient("PostgreSQL is still starting".into()),
             SessionError::Stopping => Self::Transient("PostgreSQL is shutting down".into()),
             SessionError::TimedOut(limit) => Self::Unknown(Diagnostic::public(format!(
-                "PostgreSQL did not answer within {limit:?}"
+                "PostgreSQL did not respond within {limit:?}"
             ))),
             SessionError::Refused(_, why) => Self::Transient(Diagnostic::private(why)),
             SessionError::Unreachable(why) | SessionError::Failed(why) => Self::Transient(why),

@@ -54,8 +54,9 @@ impl UnfinishedLogins {
         if ended > 0 && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
             tracing::warn!(
-                "ended {ended} logins to PostgreSQL that did not finish, because they could keep \
-                 the members out; the server log shows them. Let only trusted hosts reach the port"
+                "terminated {ended} stalled PostgreSQL logins that could have locked out the \
+                 members; see the PostgreSQL log for details, and restrict the port to trusted \
+                 hosts"
             );
         }
         *last = found;
