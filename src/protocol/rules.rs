@@ -278,12 +278,12 @@ rules! {
     /// I2: a forced quorum skips any epochs that the lost members may have started.
     skip_epochs_of_lost_members: ForceQuorumWithoutEpochJump,
     /// I1: a member that was declared lost stops as soon as it contacts a surviving member.
-    stop_when_declared_lost: IgnoreRecovery,
+    stop_when_declared_lost: IgnoreForcedQuorum,
     /// The first election after a forced quorum waits for all surviving members.
-    await_all_after_forced_quorum: ElectBeforeAllRecovered,
+    await_all_after_forced_quorum: ElectEarlyAfterForcedQuorum,
     /// The first election after a forced quorum chooses the member with the most WAL, even if that
     /// member failed recently.
-    rank_all_after_forced_quorum: PassOverAfterRecovery,
+    rank_all_after_forced_quorum: PassOverAfterForcedQuorum,
     /// I1: after most voters have restarted, an election waits for the members on which
     /// `force-quorum` may have been run.
     await_far_zone_after_restart: ElectWithoutFarZone,

@@ -7,7 +7,8 @@ use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Timeline};
 use pg_replica_protocol::postgres::{
-    OBSERVE_TIMEOUT, Observation, Process, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
+    OBSERVE_TIMEOUT, Observation, Process, ServerRole, StartMode, StopMode, SyncStandbys,
+    TimelineOrigin,
 };
 
 use super::cluster::{SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, as_primary, sync};
@@ -35,8 +36,8 @@ pub(crate) async fn a_new_primary_rejects_clients_until_it_is_told_to_accept_the
     let origin = TimelineOrigin { timeline: Timeline(1), epoch, start_lsn: Lsn(0) };
     assert_eq!(seen.history, [origin]);
     assert_eq!(
-        (seen.process, seen.side, seen.accepts_clients),
-        (Process::Up, Side::Primary, false)
+        (seen.process, seen.role, seen.accepts_clients),
+        (Process::Up, ServerRole::Primary, false)
     );
     assert!(seen.flush_lsn.is_some() && seen.ever_started);
     assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Refused);
@@ -74,7 +75,7 @@ pub(crate) async fn a_crashed_primary_restarts_on_its_timeline_and_rejects_clien
     server.stop(StopMode::Immediate).await.unwrap();
     let down = server.observe().await.unwrap();
     assert_eq!((down.process, down.flush_lsn), (Process::Down { clean: false }, None));
-    assert_eq!((down.system_id, down.side), (before.system_id, Side::Primary));
+    assert_eq!((down.system_id, down.role), (before.system_id, ServerRole::Primary));
     let epoch = Epoch(1);
     server.start(&StartMode::Primary { epoch, sync: SyncStandbys::default() }).await.unwrap();
     let seen = server.observe().await.unwrap();

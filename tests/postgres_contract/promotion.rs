@@ -2,7 +2,7 @@
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, Timeline};
-use pg_replica_protocol::postgres::{PostgresError, Process, Side, StopMode, SyncStandbys};
+use pg_replica_protocol::postgres::{PostgresError, Process, ServerRole, StopMode, SyncStandbys};
 use sim_core::postgres::InterruptedPromotion;
 
 use super::cluster::{DETACHED, SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, sync};
@@ -20,7 +20,7 @@ pub(crate) async fn a_promotion_creates_a_timeline_with_its_epoch(cluster: impl 
     assert_eq!((origin.timeline, origin.epoch), (Timeline(4), Epoch(4)));
     assert!(Some(origin.start_lsn) >= before.flush_lsn);
     let seen = server.observe().await.unwrap();
-    assert_eq!((seen.side, seen.process), (Side::Primary, Process::Up));
+    assert_eq!((seen.role, seen.process), (ServerRole::Primary, Process::Up));
     assert_eq!(seen.history.last(), Some(&origin));
     assert_eq!(seen.history.first(), before.history.first());
     assert_eq!(server.promote(Epoch(4)).await.unwrap(), origin, "a second call changes nothing");
@@ -36,7 +36,7 @@ pub(crate) async fn a_promotion_creates_a_timeline_with_its_epoch(cluster: impl 
 pub(crate) async fn a_standby_with_an_upstream_is_not_promoted(cluster: impl TestCluster) {
     cluster.bootstrap_with_standbys(&[2]).await;
     assert!(cluster.server(2).promote(Epoch(2)).await.is_err());
-    assert_eq!(cluster.server(2).observe().await.unwrap().side, Side::Standby);
+    assert_eq!(cluster.server(2).observe().await.unwrap().role, ServerRole::Standby);
 }
 
 pub(crate) async fn a_standby_that_is_connected_follows_the_promotion(cluster: impl TestCluster) {
@@ -90,11 +90,15 @@ pub(crate) async fn an_interrupted_promotion_leaves_a_standby(cluster: impl Test
         let before = server.observe().await.unwrap();
         cluster.interrupt_promotion(2, epoch, step).await;
         let down = server.observe().await.unwrap();
-        assert_eq!((down.side, down.system_id), (Side::Standby, before.system_id), "{step:?}");
+        assert_eq!(
+            (down.role, down.system_id),
+            (ServerRole::Standby, before.system_id),
+            "{step:?}"
+        );
         assert_eq!(down.process, Process::Down { clean: false }, "{step:?}");
         server.start(&DETACHED).await.unwrap();
         let seen = cluster.wait_for_flush_lsn(2).await;
-        assert_eq!(seen.side, Side::Standby, "{step:?}");
+        assert_eq!(seen.role, ServerRole::Standby, "{step:?}");
         assert!(seen.flush_lsn >= before.flush_lsn, "{step:?}: {seen:?}");
         let newest_epoch = seen.history.last().map(|origin| origin.epoch);
         let expected = if step == InterruptedPromotion::Record { epoch } else { Epoch(1) };
@@ -111,7 +115,11 @@ pub(crate) async fn an_interrupted_promotion_leaves_a_standby(cluster: impl Test
         let origin = server.promote(epoch).await.unwrap();
         assert_eq!(u64::from(origin.timeline.0), epoch.0, "{step:?}");
         let seen = server.observe().await.unwrap();
-        assert_eq!((seen.side, seen.history.last()), (Side::Primary, Some(&origin)), "{step:?}");
+        assert_eq!(
+            (seen.role, seen.history.last()),
+            (ServerRole::Primary, Some(&origin)),
+            "{step:?}"
+        );
         assert_eq!(origin.epoch, epoch, "{step:?}");
         server.accept_clients().await.unwrap();
         assert_eq!(cluster.write(2, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged, "{step:?}");
@@ -120,7 +128,7 @@ pub(crate) async fn an_interrupted_promotion_leaves_a_standby(cluster: impl Test
         assert_eq!(end.history.last(), Some(&origin), "{step:?}");
         server.stop(StopMode::Immediate).await.unwrap();
         let down = server.observe().await.unwrap();
-        assert_eq!((down.side, down.history), (Side::Primary, end.history), "{step:?}");
+        assert_eq!((down.role, down.history), (ServerRole::Primary, end.history), "{step:?}");
     }
 }
 
@@ -137,8 +145,8 @@ pub(crate) async fn a_restarted_node_sees_a_pending_promotion(mut cluster: impl 
     cluster.restart_node(2);
     let server = cluster.server(2);
     let seen = server.observe().await.unwrap();
-    let shown = (seen.process, seen.side, seen.promoting);
-    assert_eq!(shown, (Process::Up, Side::Standby, Some(Epoch(2))));
+    let shown = (seen.process, seen.role, seen.promoting);
+    assert_eq!(shown, (Process::Up, ServerRole::Standby, Some(Epoch(2))));
     assert!(seen.may_write() && seen.position().is_none(), "{seen:?}");
     assert!(server.follow(&cluster.upstream(1, 1)).await.is_err(), "it will become a primary");
     assert!(server.promote(Epoch(3)).await.is_err(), "it will be the primary of epoch 2");
@@ -146,5 +154,5 @@ pub(crate) async fn a_restarted_node_sees_a_pending_promotion(mut cluster: impl 
     cluster.freeze_startup_process(2, false).await;
     server.start(&DETACHED).await.unwrap();
     let seen = cluster.wait_for_flush_lsn(2).await;
-    assert_eq!((seen.side, seen.promoting), (Side::Standby, None));
+    assert_eq!((seen.role, seen.promoting), (ServerRole::Standby, None));
 }

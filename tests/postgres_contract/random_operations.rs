@@ -6,7 +6,7 @@
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;
-use pg_replica_protocol::postgres::{Observation, Process, Side, StopMode};
+use pg_replica_protocol::postgres::{Observation, Process, ServerRole, StopMode};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -157,7 +157,7 @@ impl<C: TestCluster> RandomOperations<C> {
             let expected = self.state(node);
             let is_expected = |seen: &Observation| {
                 let is_down = matches!(seen.process, Process::Down { .. });
-                let is_standby = seen.side == Side::Standby;
+                let is_standby = seen.role == ServerRole::Standby;
                 let is_up = seen.process == Process::Up;
                 match expected {
                     ServerState::Primary => is_up && !is_standby && seen.accepts_clients,

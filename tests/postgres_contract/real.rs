@@ -18,7 +18,7 @@ use pg_replica_node::env::{Clock, Postgres};
 use pg_replica_node::event_log::RecentHistory;
 use pg_replica_node::net::Certificates;
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
-use pg_replica_protocol::postgres::{Side, StopMode, timeline_of_promotion};
+use pg_replica_protocol::postgres::{ServerRole, StopMode, timeline_of_promotion};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::{Value, json};
 use sim_core::postgres::InterruptedPromotion;
@@ -167,7 +167,7 @@ pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealClu
                 public_socket_directory: None,
                 user: user.clone(),
                 tls: certificates(&directory, node),
-                locks_programs: false,
+                restrict_commands: false,
                 superuser: "postgres".into(),
                 hba: vec!["local all postgres,app trust".into()],
                 initdb_options: Vec::new(),
@@ -416,7 +416,7 @@ impl TestCluster for RealCluster {
 
     async fn recycle_wal(&self, node: u64) {
         let client = self.client(node).await.unwrap();
-        if self.server(node).observe().await.unwrap().side == Side::Primary {
+        if self.server(node).observe().await.unwrap().role == ServerRole::Primary {
             client.batch_execute("select pg_switch_wal()").await.unwrap();
         }
         client.batch_execute("checkpoint").await.unwrap();

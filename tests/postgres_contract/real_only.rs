@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId};
-use pg_replica_protocol::postgres::{PostgresError, Process, Side, StartMode, StopMode};
+use pg_replica_protocol::postgres::{PostgresError, Process, ServerRole, StartMode, StopMode};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
@@ -177,7 +177,7 @@ fn a_standby_that_is_stuck_in_startup_knows_its_flush_lsn_and_can_be_promoted() 
         standby.start(&DETACHED).await.unwrap();
         assert!(cluster.client(2).await.is_none(), "the standby accepts sessions");
         let seen = standby.observe().await.unwrap();
-        assert_eq!((seen.process, seen.side), (Process::Up, Side::Standby), "{seen:?}");
+        assert_eq!((seen.process, seen.role), (Process::Up, ServerRole::Standby), "{seen:?}");
         assert!(seen.flush_lsn > Some(Lsn(0)) && seen.flush_lsn <= end, "{seen:?}, {end:?}");
         let before = standby.observe().await.unwrap();
         assert_eq!(before.flush_lsn, seen.flush_lsn);

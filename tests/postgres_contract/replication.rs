@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId};
-use pg_replica_protocol::postgres::{KEEPALIVE, Observation, Process, Side, StartMode, StopMode};
+use pg_replica_protocol::postgres::{
+    KEEPALIVE, Observation, Process, ServerRole, StartMode, StopMode,
+};
 
 use super::cluster::{DETACHED, SHORT_TIME, TestCluster, WAIT_TIMEOUT, WRITE_TIMEOUT, WriteResult};
 
@@ -18,7 +20,7 @@ pub(crate) async fn a_base_backup_follows_and_receives_every_row(cluster: impl T
         (cluster.server(1).observe().await.unwrap(), cluster.server(2).observe().await.unwrap());
     assert_eq!(primary.system_id, standby.system_id);
     assert_eq!(primary.history, standby.history);
-    assert_eq!(standby.side, Side::Standby);
+    assert_eq!(standby.role, ServerRole::Standby);
     assert_eq!(cluster.write(2, 3, WRITE_TIMEOUT).await, WriteResult::Refused);
     let end = primary.flush_lsn.unwrap();
     cluster.wait_until(2, "has all WAL", |seen| seen.flush_lsn.is_some_and(|at| at >= end)).await;
@@ -55,7 +57,7 @@ pub(crate) async fn a_start_without_an_upstream_clears_the_previous_one(cluster:
     server.start(&DETACHED).await.unwrap();
     cluster.sleep(SHORT_TIME).await;
     let seen = server.observe().await.unwrap();
-    assert_eq!((seen.side, seen.receiver), (Side::Standby, None));
+    assert_eq!((seen.role, seen.receiver), (ServerRole::Standby, None));
     cluster.wait_for_flush_lsn(2).await;
 }
 

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;
-use pg_replica_protocol::postgres::{Process, RewindReport, Side, StartMode, StopMode, Upstream};
+use pg_replica_protocol::postgres::{
+    Process, RewindReport, ServerRole, StartMode, StopMode, Upstream,
+};
 
 use super::cluster::{TestCluster, WRITE_TIMEOUT, WriteResult};
 
@@ -92,7 +94,7 @@ pub(crate) async fn a_rewound_standby_needs_the_wal_that_its_source_wrote_during
     assert!(report.diverged_to > report.diverged_from, "{report:?}");
     let down = server.observe().await.unwrap();
     assert!(!down.complete);
-    assert_eq!((down.side, down.flush_lsn), (Side::Standby, None));
+    assert_eq!((down.role, down.flush_lsn), (ServerRole::Standby, None));
     cluster.start_with_upstream(1, &source).await;
     let seen = server.observe().await.unwrap();
     assert!(seen.complete && seen.process == Process::Up);

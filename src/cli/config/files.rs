@@ -102,7 +102,7 @@ impl LoadedConfig {
             initdb_options: postgres.initdb_options.clone(),
             hba: postgres.hba.clone(),
             parameters: postgres.parameters.clone(),
-            locks_programs: postgres.restrict_commands,
+            restrict_commands: postgres.restrict_commands,
         }))
     }
 }

@@ -26,8 +26,8 @@ use pg_replica_protocol::ids::{
     CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
 };
 use pg_replica_protocol::postgres::{
-    AttachedStandby, Details, Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin,
-    WalReceiver,
+    AttachedStandby, Details, Observation, Outcome, Process, ServerRole, SyncStandbys,
+    TimelineOrigin, WalReceiver,
 };
 use pg_replica_protocol::rules::Rules;
 use serde_json::{Value, json};
@@ -125,7 +125,7 @@ pub fn primary(flush_lsn: u64) -> Observation {
         system_id: Some(SystemId(77)),
         ever_started: true,
         process: Process::Up,
-        side: Side::Primary,
+        role: ServerRole::Primary,
         history: vec![origin(1, 1, 0)],
         flush_lsn: Some(Lsn(flush_lsn)),
         replay_lsn: Some(Lsn(flush_lsn)),
@@ -149,7 +149,7 @@ pub fn standby(flush_lsn: u64) -> Observation {
         is_cascading: false,
     };
     Observation {
-        side: Side::Standby,
+        role: ServerRole::Standby,
         attached_standbys: Vec::new(),
         receiver: Some(receiver),
         sync: SyncStandbys::default(),
@@ -169,7 +169,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         may_be_first: false,
         zone: None,
         process: seen.process,
-        side: seen.side,
+        role: seen.role,
         origin: seen.history.last().copied(),
         position,
         replay_lsn: position.map(|p| WalPosition { flush_lsn: seen.replay_lsn.unwrap(), ..p }),
@@ -183,7 +183,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         attached_standbys: seen.attached_standbys.clone(),
         sync: SyncStandbys::default(),
         accepts_clients: seen.accepts_clients,
-        leased: seen.side == Side::Primary,
+        leased: seen.role == ServerRole::Primary,
         findings: Vec::new(),
         leaving: false,
         started_at: UnixTime::default(),

@@ -106,7 +106,8 @@ pub(super) async fn force_quorum<E: NodeEnv>(
     if !request.is_preview {
         let by = (&*request.by, newest.latest_time(UnixTime(context.env.clock().wall_ms())));
         let random = || context.env.entropy().next_u64();
-        save(context, &newest.recovered(&request.lost, by, random, context.config.rules)).await?;
+        save(context, &newest.with_forced_quorum(&request.lost, by, random, context.config.rules))
+            .await?;
         *is_saved = true;
     }
     Ok(describe_survivors(&newest, &surveys))
@@ -183,7 +184,7 @@ fn check(
     };
     // If an earlier forced quorum is still waiting for a member, the survivors may have a majority
     // yet be unable to proceed, so allow another attempt.
-    if surveys.values().any(has_majority) && !newest.is_recovering() {
+    if surveys.values().any(has_majority) && !newest.is_forcing_quorum() {
         bail!(
             "the remaining members are a majority, so there is no need to force a quorum; see \
              `pg_replica status`, and remove lost members with `pg_replica members remove`"

@@ -56,14 +56,14 @@ impl ControlState {
 
     /// Whether the first election after a forced quorum is still pending.
     #[must_use]
-    pub fn is_recovering(&self) -> bool {
+    pub fn is_forcing_quorum(&self) -> bool {
         self.forced_quorum.as_ref().is_some_and(|forced| forced.epoch == self.elected.epoch)
     }
 
     /// Computes the initial control state for the members that are not `lost`. `by` identifies the
     /// operator.
     #[must_use]
-    pub fn recovered(
+    pub fn with_forced_quorum(
         &self,
         lost: &BTreeSet<NodeId>,
         (by, at): (&str, UnixTime),

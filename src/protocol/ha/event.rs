@@ -269,7 +269,7 @@ impl fmt::Display for Event {
             Self::Standing(_) => f.write_str("member identity not confirmed"),
             Self::LeadershipReady { term } => write!(f, "raft: ready to lead term {}", term.0),
             Self::Observed { outcome: Outcome::Done(seen), .. } => {
-                write!(f, "observed {} ({})", seen.side, seen.process)?;
+                write!(f, "observed {} ({})", seen.role, seen.process)?;
                 seen.position().map_or(Ok(()), |position| write!(f, ", WAL to {position}"))
             }
             Self::Observed { outcome: Outcome::Failed(why), .. } => {

@@ -13,10 +13,11 @@
 //!
 //! # Agent and coordinator
 //!
-//! The **agent** runs on every member. Must this member's PostgreSQL be primary or standby, and may
-//! it still accept writes? The **coordinator** runs on the Raft leader only. Who should be primary,
-//! and which standbys must confirm a commit? They share the control state and the members'
-//! [`Report`]s and nothing else, so you can read each of them alone.
+//! The **agent** runs on every member, and decides whether that member's PostgreSQL should be a
+//! primary or a standby, and whether it may still accept writes. The **coordinator** runs only on
+//! the Raft leader, and chooses the primary and the synchronous standbys. They communicate through
+//! the control state and through heartbeats, which carry [`Report`]s and leases, so each can be
+//! read on its own. The only exceptions are two timing hints, which `step` passes between them.
 //!
 //! # The protocol
 //!

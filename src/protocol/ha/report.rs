@@ -12,8 +12,8 @@ use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::health::{Finding, HealthCode};
 use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{
-    AttachedStandby, Check, CheckFailure, Details, DiskSpace, Process, Progress, ReplayHold, Side,
-    SyncStandbys, TimelineOrigin,
+    AttachedStandby, Check, CheckFailure, Details, DiskSpace, Process, Progress, ReplayHold,
+    ServerRole, SyncStandbys, TimelineOrigin,
 };
 
 /// Number of consecutive heartbeats that may be lost before a member is considered dead.
@@ -99,7 +99,7 @@ pub struct Report {
     /// The state of the PostgreSQL process.
     pub process: Process,
     /// Whether PostgreSQL is in recovery.
-    pub side: Side,
+    pub role: ServerRole,
     /// The latest timeline in the data directory.
     pub origin: Option<TimelineOrigin>,
     /// The end of the local WAL; `None` if it cannot be determined without crash recovery.
@@ -232,7 +232,7 @@ impl Report {
     /// Whether PostgreSQL is up and not in recovery.
     #[must_use]
     pub fn runs_as_primary(&self) -> bool {
-        self.process == Process::Up && self.side == Side::Primary
+        self.process == Process::Up && self.role == ServerRole::Primary
     }
 
     /// The WAL receiver, if it is streaming from `upstream` and connected in `epoch`.
@@ -244,7 +244,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} ({})", self.node, self.side, self.process)?;
+        write!(f, "{}: {} ({})", self.node, self.role, self.process)?;
         if let Some(position) = self.position {
             write!(f, ", WAL to {position}")?;
         }

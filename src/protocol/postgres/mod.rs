@@ -138,7 +138,7 @@ impl Process {
 
 /// Whether a server is a primary or a standby.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Side {
+pub enum ServerRole {
     /// The server is not in recovery, so it accepts writes.
     #[display("primary")]
     Primary,
@@ -509,7 +509,7 @@ pub struct Observation {
     /// Whether the server is running and responding.
     pub process: Process,
     /// Whether the server is a primary or a standby.
-    pub side: Side,
+    pub role: ServerRole,
     /// The epoch of a pending promotion. The server will become a primary as soon as it has
     /// replayed its WAL, even if the node that requested the promotion has died.
     pub promoting: Option<Epoch>,
@@ -580,7 +580,7 @@ impl Observation {
             second_directory: None,
             ever_started: false,
             process: Process::Down { clean: true },
-            side: Side::Standby,
+            role: ServerRole::Standby,
             promoting: None,
             history: Vec::new(),
             complete: true,
@@ -659,7 +659,7 @@ impl Observation {
     /// completes.
     #[must_use]
     pub fn may_write(&self) -> bool {
-        let writes = self.side == Side::Primary || self.promoting.is_some();
+        let writes = self.role == ServerRole::Primary || self.promoting.is_some();
         writes && !self.process.is_down()
     }
 }

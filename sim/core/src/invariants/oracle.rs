@@ -520,7 +520,7 @@ mod tests {
         oracle.fact(Fact::Acknowledged(sync_commit(10, 1, 1, 1)));
         oracle.fact(Fact::ProcessEnded {
             server: NodeId(1),
-            side: pg_replica_protocol::postgres::Side::Primary,
+            role: pg_replica_protocol::postgres::ServerRole::Primary,
             by: "guard",
         });
         oracle.control(NodeId(2), &Arc::new(state(3, 1, None)));

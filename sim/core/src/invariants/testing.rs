@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::control::{ControlState, Member, MemberKind, MemberTags, Mode};
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, StoreId, Timeline, WalPosition};
-use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin};
+use pg_replica_protocol::postgres::{ServerRole, SyncStandbys, TimelineOrigin};
 
 use crate::record::facts::{Acknowledged, Row};
 
@@ -99,7 +99,7 @@ pub(super) fn primary(node: u64, epoch: u64) -> ServerView {
         could_acknowledge: true,
         primary_epoch: Some(Epoch(epoch)),
         synchronous: false,
-        side: Side::Primary,
+        role: ServerRole::Primary,
         up: true,
         position: Some(position(epoch, 1_000)),
         streaming_from: None,
@@ -112,7 +112,7 @@ pub(super) fn standby(node: u64, of: u64, epoch: u64) -> ServerView {
     ServerView {
         could_acknowledge: false,
         primary_epoch: None,
-        side: Side::Standby,
+        role: ServerRole::Standby,
         streaming_from: Some(NodeId(of)),
         ..primary(node, epoch)
     }

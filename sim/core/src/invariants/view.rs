@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::control::RequestOutcome;
 use pg_replica_protocol::ids::{Epoch, NodeId, WalPosition};
-use pg_replica_protocol::postgres::Side;
+use pg_replica_protocol::postgres::ServerRole;
 
 /// The state of one server at this time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct ServerView {
     /// Whether its commits wait for standbys.
     pub synchronous: bool,
     /// Whether it is a primary or a standby.
-    pub side: Side,
+    pub role: ServerRole,
     /// Whether its process answers.
     pub up: bool,
     /// The newest timeline and the flush LSN of its directory; `None` if that is empty.

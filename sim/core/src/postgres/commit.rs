@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, Moment};
-use pg_replica_protocol::postgres::Side;
+use pg_replica_protocol::postgres::ServerRole;
 
 use super::durable::Marker;
 use super::process::RunningServer;
@@ -17,7 +17,7 @@ use crate::scenario::PostgresFlaw;
 impl Running {
     /// Whether clients can write.
     pub(super) fn is_writable(&self) -> bool {
-        self.phase == Phase::Up && self.side == Side::Primary && self.accepts_clients
+        self.phase == Phase::Up && self.role == ServerRole::Primary && self.accepts_clients
     }
 
     /// Whether the confirmations of this standby count: it is in the set, and connected under a
@@ -75,7 +75,7 @@ impl RunningServer<'_> {
             None => {
                 link.send_to_client(
                     0,
-                    ClientResponse::Opened { primary: self.run.side == Side::Primary },
+                    ClientResponse::Opened { primary: self.run.role == ServerRole::Primary },
                 );
                 self.run.sessions.insert(link.number, link);
             }
@@ -116,7 +116,7 @@ impl RunningServer<'_> {
     }
 
     pub(super) fn write(&mut self, link: Link, request: u64, row: Row, marker: Option<Marker>) {
-        if self.run.side == Side::Standby {
+        if self.run.role == ServerRole::Standby {
             let why = "cannot execute INSERT in a read-only transaction";
             link.send_to_client(request, ClientResponse::Refused(why.to_owned()));
             return;
@@ -166,12 +166,12 @@ impl RunningServer<'_> {
         }
         self.dir.flush_to(upto);
         self.begin_flush();
-        match self.run.side {
-            Side::Primary => {
+        match self.run.role {
+            ServerRole::Primary => {
                 self.send_wal();
                 self.acknowledge_confirmed();
             }
-            Side::Standby => self.on_received_flushed(),
+            ServerRole::Standby => self.on_received_flushed(),
         }
     }
 
@@ -241,7 +241,7 @@ impl RunningServer<'_> {
     }
 
     fn read(&mut self, link: &Link, request: u64) {
-        let primary = self.run.side == Side::Primary;
+        let primary = self.run.role == ServerRole::Primary;
         let (rows, upto) = if primary {
             self.core.registry.retain_unacknowledged(&mut self.run.unacknowledged);
             self.core.report(Fact::Read {

@@ -23,8 +23,8 @@ use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     AttachedStandby, Check, CheckFailure, OBSERVE_TIMEOUT, Observation, PostgresError, Process,
-    Progress, ReplayHold, RewindReport, SecondDirectory, Side, StartMode, StopMode, SyncStandbys,
-    TimelineOrigin, UpgradeWork, Upstream, WalReceiver,
+    Progress, ReplayHold, RewindReport, SecondDirectory, ServerRole, StartMode, StopMode,
+    SyncStandbys, TimelineOrigin, UpgradeWork, Upstream, WalReceiver,
 };
 use tokio::sync::oneshot;
 
@@ -531,7 +531,7 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     // Only whether there is anything matters: a purge is refused otherwise.
     observation.details.retained_bytes = u64::from(!state.retained.is_empty());
     let Some(directory) = &state.directory else {
-        observation.side = Side::Primary;
+        observation.role = ServerRole::Primary;
         return observation;
     };
     observation.system_id = Some(directory.system_id);
@@ -542,11 +542,11 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     if observation.damage().is_some() {
         return observation;
     }
-    observation.side = directory.side();
+    observation.role = directory.role();
     observation.history = directory.history().to_vec();
     observation.complete = directory.is_complete();
     let is_shut_down = process == Process::Down { clean: true } && observation.is_usable();
-    if is_shut_down && observation.side == Side::Primary {
+    if is_shut_down && observation.role == ServerRole::Primary {
         observation.flush_lsn = Some(directory.flush_lsn());
         observation.replay_lsn = observation.flush_lsn;
     }
@@ -573,18 +573,18 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     if run.promotion.is_some() && state.flaws.has(PostgresFlaw::SlowPromotion) {
         observation.progress = Some(Progress { open_tables: now.as_secs(), ..Progress::default() });
     }
-    observation.side = run.side;
+    observation.role = run.role;
     // After a restart a standby does not know its flush LSN until it has replayed its own WAL.
     observation.flush_lsn = run.own_wal_replayed_at.is_none().then(|| directory.flush_lsn());
-    observation.replay_lsn = match run.side {
-        Side::Primary => observation.flush_lsn,
-        Side::Standby => {
+    observation.replay_lsn = match run.role {
+        ServerRole::Primary => observation.flush_lsn,
+        ServerRole::Standby => {
             Some(run.advance_replay(true_now(), state.flaws.has(PostgresFlaw::ReplayStuck)))
         }
     };
-    let is_held = run.side == Side::Standby && state.flaws.has(PostgresFlaw::ReplayStuck);
+    let is_held = run.role == ServerRole::Standby && state.flaws.has(PostgresFlaw::ReplayStuck);
     observation.replay_hold = is_held.then_some(ReplayHold::Paused);
-    observation.waits_for_wal_disk = run.side == Side::Primary && run.flushing.is_some();
+    observation.waits_for_wal_disk = run.role == ServerRole::Primary && run.flushing.is_some();
     observation.receiver = run.receiver.as_ref().and_then(wal_receiver);
     observation.attached_standbys =
         run.walsenders.values().filter(has_replied).map(attached_standby).collect();

@@ -10,7 +10,9 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Epoch, Timeline};
-use pg_replica_protocol::postgres::{PostgresError, Side, StartMode, SyncStandbys, TimelineOrigin};
+use pg_replica_protocol::postgres::{
+    PostgresError, ServerRole, StartMode, SyncStandbys, TimelineOrigin,
+};
 use tokio::sync::{Notify, oneshot};
 
 use super::control::{Control, Reply};
@@ -57,7 +59,7 @@ impl Core {
     /// the operating system still writes. Returns whether there was a process.
     pub(super) fn end_process(&self, state: &mut State, ending: Ending) -> bool {
         let Some(mut run) = state.running.take() else { return false };
-        let (side, promotion) = (run.side, run.promotion.take());
+        let (role, promotion) = (run.role, run.promotion.take());
         let target_history = std::mem::take(&mut run.target_history);
         let replay_lsn = run.advance_replay(true_now(), state.flaws.has(PostgresFlaw::ReplayStuck));
         state.flaws.0.remove(&PostgresFlaw::PostmasterHang);
@@ -67,7 +69,7 @@ impl Core {
             run.close_connections();
         }
         let directory = state.directory.as_mut().expect("a process has a directory");
-        if side == Side::Standby {
+        if role == ServerRole::Standby {
             directory.replay_lsn = directory.replay_lsn.max(replay_lsn);
         }
         if ending.clean {
@@ -87,7 +89,7 @@ impl Core {
                 }
             }
         }
-        self.report(Fact::ProcessEnded { server: self.node, side, by: ending.by });
+        self.report(Fact::ProcessEnded { server: self.node, role, by: ending.by });
         true
     }
 
@@ -123,17 +125,19 @@ impl Server {
         let State { directory, flaws, parameters, pending, .. } = &mut *state;
         pending.clear();
         let directory = directory.as_mut().expect("the check asks for a directory");
-        let (side, epoch, sync) = match how {
-            StartMode::Primary { epoch, sync } => (Side::Primary, *epoch, sync.clone()),
-            StartMode::Standby { .. } => (Side::Standby, Epoch::default(), SyncStandbys::default()),
+        let (role, epoch, sync) = match how {
+            StartMode::Primary { epoch, sync } => (ServerRole::Primary, *epoch, sync.clone()),
+            StartMode::Standby { .. } => {
+                (ServerRole::Standby, Epoch::default(), SyncStandbys::default())
+            }
         };
-        directory.standby_signal = side == Side::Standby;
+        directory.standby_signal = role == ServerRole::Standby;
         let discards_histories =
             core.rules.promote_from_own_timeline() && core.rules.discard_lost_timeline();
-        if side == Side::Standby && discards_histories {
+        if role == ServerRole::Standby && discards_histories {
             directory.discard_unreached_histories();
         }
-        if side == Side::Standby && core.rules.remove_half_copied_wal() {
+        if role == ServerRole::Standby && core.rules.remove_half_copied_wal() {
             directory.has_partial_segment = false;
         }
         if let StartMode::Standby { upstream: Some(upstream) } = how {
@@ -142,7 +146,7 @@ impl Server {
             directory.upstream = None;
         }
         let (started, receive) = oneshot::channel();
-        let mut run = Running::new(generation, side);
+        let mut run = Running::new(generation, role);
         run.epoch = epoch;
         run.target_history = directory.history().to_vec();
         run.sync = sync;
@@ -326,7 +330,7 @@ impl RunningServer<'_> {
             let _ = reply.send(Err(why));
             return;
         }
-        let waits = self.run.sync.confirmations > 0 || self.run.side == Side::Standby;
+        let waits = self.run.sync.confirmations > 0 || self.run.role == ServerRole::Standby;
         let stuck = self.flaws.has(PostgresFlaw::CheckpointerStuck);
         let reply = if waits || sync.confirmations == 0 || !stuck {
             self.run.pending_sync = None;
@@ -358,8 +362,8 @@ impl RunningServer<'_> {
 
     fn on_recovered(&mut self) {
         self.dir.flush_to(self.dir.written());
-        match self.run.side {
-            Side::Primary => {
+        match self.run.role {
+            ServerRole::Primary => {
                 if !self.run.was_clean {
                     self.dir.append(self.run.epoch, None, 120);
                     self.dir.flush_to(self.dir.written());
@@ -367,7 +371,7 @@ impl RunningServer<'_> {
                 self.become_primary();
                 self.accept_commands();
             }
-            Side::Standby => {
+            ServerRole::Standby => {
                 self.update_recovery_target();
                 self.run.replay_lsn = self.dir.replay_lsn.min(self.dir.flush_lsn());
                 let span = self.draw_own_replay_time();
@@ -479,7 +483,7 @@ impl RunningServer<'_> {
     }
 
     fn on_checkpointed(&mut self) {
-        if self.run.side == Side::Primary {
+        if self.run.role == ServerRole::Primary {
             self.dir.append(self.run.epoch, None, 120);
         }
         self.dir.flush_to(self.dir.written());
@@ -501,11 +505,11 @@ impl RunningServer<'_> {
 }
 
 impl Running {
-    fn new(generation: u64, side: Side) -> Self {
+    fn new(generation: u64, role: ServerRole) -> Self {
         Self {
             generation,
             phase: Phase::Starting,
-            side,
+            role,
             epoch: Epoch::default(),
             sync: SyncStandbys::default(),
             pending_sync: None,

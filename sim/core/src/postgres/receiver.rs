@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Epoch, Lsn};
-use pg_replica_protocol::postgres::{PostgresError, Side, TimelineOrigin, Upstream};
+use pg_replica_protocol::postgres::{PostgresError, ServerRole, TimelineOrigin, Upstream};
 
 use super::control::Reply;
 use super::durable::divergence_lsn;
@@ -51,7 +51,7 @@ impl RunningServer<'_> {
 
     pub(super) fn follow(&mut self, upstream: Upstream) -> Result<(), PostgresError> {
         self.check_up()?;
-        if self.run.side == Side::Primary {
+        if self.run.role == ServerRole::Primary {
             return Err(PostgresError::Permanent("a primary cannot follow an upstream".into()));
         }
         if self.run.promotion.is_some() {
@@ -240,31 +240,33 @@ impl RunningServer<'_> {
     }
 
     pub(super) fn on_promote(&mut self, epoch: Epoch, reply: Reply<TimelineOrigin>) {
-        let result = match (self.check_up(), self.run.side, &mut self.run.promotion) {
+        let result = match (self.check_up(), self.run.role, &mut self.run.promotion) {
             (Err(error), _, _) => Err(error),
-            (Ok(()), Side::Primary, _) if self.dir.origin().epoch == epoch => Ok(self.dir.origin()),
-            (Ok(()), Side::Primary, _) => {
+            (Ok(()), ServerRole::Primary, _) if self.dir.origin().epoch == epoch => {
+                Ok(self.dir.origin())
+            }
+            (Ok(()), ServerRole::Primary, _) => {
                 Err(PostgresError::Permanent("the server is not in recovery".into()))
             }
-            (Ok(()), Side::Standby, _)
+            (Ok(()), ServerRole::Standby, _)
                 if self.run.receiver.is_some() || self.dir.upstream.is_some() =>
             {
                 Err(PostgresError::Transient(
                     "the WAL receiver is still configured; detach it first".into(),
                 ))
             }
-            (Ok(()), Side::Standby, Some(promotion)) if promotion.epoch == epoch => {
+            (Ok(()), ServerRole::Standby, Some(promotion)) if promotion.epoch == epoch => {
                 promotion.waiting.push(reply);
                 return;
             }
-            (Ok(()), Side::Standby, Some(_)) => {
+            (Ok(()), ServerRole::Standby, Some(_)) => {
                 Err(PostgresError::Transient("another promotion is in progress".into()))
             }
-            (Ok(()), Side::Standby, None) if self.dir.has_partial_segment => {
+            (Ok(()), ServerRole::Standby, None) if self.dir.has_partial_segment => {
                 self.crash("the last WAL record cannot be read again");
                 return;
             }
-            (Ok(()), Side::Standby, None) => {
+            (Ok(()), ServerRole::Standby, None) => {
                 let Some(timeline) = self.dir.next_timeline(epoch, self.core.rules) else {
                     let why = Diagnostic::public(format!(
                         "an interrupted promotion in {epoch} has used its timeline"
@@ -300,7 +302,7 @@ impl RunningServer<'_> {
         self.end_detaching();
         let origin = self.dir.promote(epoch, timeline, &self.run.target_history);
         let parent = self.dir.parent();
-        self.run.side = Side::Primary;
+        self.run.role = ServerRole::Primary;
         self.run.epoch = epoch;
         self.run.accepts_clients = self.run.sync.confirmations == 0;
         if !self.run.accepts_clients {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, SystemId, WalPosition};
-use pg_replica_protocol::postgres::{Process, Side};
+use pg_replica_protocol::postgres::{Process, ServerRole};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::Notify;
 
@@ -310,7 +310,7 @@ impl Server {
     pub fn primary_epoch(&self) -> Option<Epoch> {
         let state = self.0.state();
         let run = state.running.as_ref()?;
-        (run.side == Side::Primary && run.phase != Phase::Starting).then_some(run.epoch)
+        (run.role == ServerRole::Primary && run.phase != Phase::Starting).then_some(run.epoch)
     }
 
     /// Whether the directory contains a database that can start without help: no tool is working on
@@ -363,17 +363,17 @@ impl Server {
         let mut state = self.0.state();
         let stuck = state.flaws.has(PostgresFlaw::ReplayStuck);
         let flush_lsn = state.directory.as_ref()?.position().flush_lsn;
-        let run = state.running.as_mut().filter(|run| run.side == Side::Standby);
+        let run = state.running.as_mut().filter(|run| run.role == ServerRole::Standby);
         Some(run.map_or(flush_lsn, |run| run.advance_replay(true_now(), stuck)))
     }
 
     /// Whether it is a primary or a standby; `None` if the directory is empty.
     #[must_use]
-    pub fn side(&self) -> Option<Side> {
+    pub fn role(&self) -> Option<ServerRole> {
         let state = self.0.state();
         match (&state.running, &state.directory) {
-            (Some(run), _) => Some(run.side),
-            (None, Some(directory)) => Some(directory.side()),
+            (Some(run), _) => Some(run.role),
+            (None, Some(directory)) => Some(directory.role()),
             (None, None) => None,
         }
     }
@@ -387,9 +387,9 @@ impl Server {
     #[must_use]
     pub fn phase(&self, is_willing: bool) -> ServerPhase {
         let state = self.0.state();
-        let side = state.running.as_ref().map(|run| run.side);
+        let role = state.running.as_ref().map(|run| run.role);
         let is_open = state.running.as_ref().is_some_and(Running::is_writable);
-        ServerPhase::of(self.0.process(&state), side, is_open, is_willing)
+        ServerPhase::of(self.0.process(&state), role, is_open, is_willing)
     }
 
     /// Whether the standby is streaming from `upstream` now.

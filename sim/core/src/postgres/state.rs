@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, Moment, NodeId, Timeline};
-use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin, Upstream};
+use pg_replica_protocol::postgres::{ServerRole, SyncStandbys, TimelineOrigin, Upstream};
 use tokio::sync::{Notify, oneshot};
 
 use super::control::Reply;
@@ -49,7 +49,7 @@ impl State {
     /// too late to change which timelines it knows.
     pub(super) fn standby(&self) -> Option<&Directory> {
         let run = self.running.as_ref()?;
-        let stays = run.side == Side::Standby && run.promotion.is_none();
+        let stays = run.role == ServerRole::Standby && run.promotion.is_none();
         self.directory.as_ref().filter(|_| stays)
     }
 }
@@ -103,7 +103,7 @@ pub(super) struct Running {
     /// How often PostgreSQL was started on this host, this start included.
     pub(super) generation: u64,
     pub(super) phase: Phase,
-    pub(super) side: Side,
+    pub(super) role: ServerRole,
     /// The epoch in which this server writes, if it is a primary.
     pub(super) epoch: Epoch,
     /// The synchronous standbys for which commits really wait.

@@ -12,7 +12,7 @@ use futures_util::future::{Either, select};
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, SystemId};
 use pg_replica_protocol::postgres::{
-    PostgresError, RewindReport, SOURCE_TIMEOUT, Side, Unusable, Upstream,
+    PostgresError, RewindReport, SOURCE_TIMEOUT, ServerRole, Unusable, Upstream,
 };
 use tokio::sync::oneshot;
 
@@ -269,8 +269,8 @@ impl Core {
 
 impl Directory {
     /// Whether a server in this directory is a primary or a standby.
-    pub(super) fn side(&self) -> Side {
-        if self.standby_signal { Side::Standby } else { Side::Primary }
+    pub(super) fn role(&self) -> ServerRole {
+        if self.standby_signal { ServerRole::Standby } else { ServerRole::Primary }
     }
 
     /// Why no server can be started here.

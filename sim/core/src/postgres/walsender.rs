@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::Lsn;
-use pg_replica_protocol::postgres::{KEEPALIVE, Side, Upstream, WAL_SENDER_TIMEOUT};
+use pg_replica_protocol::postgres::{KEEPALIVE, ServerRole, Upstream, WAL_SENDER_TIMEOUT};
 
 use super::durable::Record;
 use super::process::RunningServer;
@@ -28,7 +28,8 @@ impl Running {
     /// Whether a commit would wait, because too few of the synchronous standbys are connected.
     pub(super) fn lacks_standbys(&self) -> bool {
         let connected = self.walsenders.values().filter(|walsender| self.counts(walsender));
-        self.side == Side::Primary && (connected.count() as u64) < self.sync.confirmations.into()
+        self.role == ServerRole::Primary
+            && (connected.count() as u64) < self.sync.confirmations.into()
     }
 }
 
@@ -147,7 +148,7 @@ impl RunningServer<'_> {
                 } else if is_due || walsender.due_at() <= self.now {
                     walsender.reply_requested |= is_due;
                     walsender.last_sent = self.now;
-                    let in_recovery = self.run.side == Side::Standby;
+                    let in_recovery = self.run.role == ServerRole::Standby;
                     let keepalive = ReplicationMessage::Keepalive { reply: is_due, in_recovery };
                     walsender.link.send_to_standby(keepalive);
                 }
@@ -174,7 +175,7 @@ impl RunningServer<'_> {
     pub(super) fn on_copy(&mut self, request: CopyRequest) {
         let result = if self.run.phase != Phase::Up {
             Err("the source is not up".to_owned())
-        } else if request.primary_only && self.run.side == Side::Standby {
+        } else if request.primary_only && self.run.role == ServerRole::Standby {
             Err("the source is in recovery".to_owned())
         } else {
             Ok(self.dir.backup())
@@ -198,7 +199,7 @@ impl RunningServer<'_> {
             return Err((why.to_owned(), false));
         }
         let is_of_other_epoch = |upstream: &Upstream| upstream.epoch != request.epoch;
-        if self.run.side == Side::Standby
+        if self.run.role == ServerRole::Standby
             && self.dir.upstream.as_ref().is_some_and(is_of_other_epoch)
         {
             return Err(("this server follows the primary of another epoch".to_owned(), false));

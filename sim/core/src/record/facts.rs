@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, SystemId, Timeline};
-use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin};
+use pg_replica_protocol::postgres::{ServerRole, SyncStandbys, TimelineOrigin};
 
 /// A row that a client wrote. It is unique in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,7 +117,7 @@ pub enum Fact {
     ProcessEnded {
         server: NodeId,
         /// Whether it was a primary or a standby.
-        side: Side,
+        role: ServerRole,
         /// What ended it.
         by: &'static str,
     },

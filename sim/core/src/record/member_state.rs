@@ -4,7 +4,7 @@
 
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Epoch, Term};
-use pg_replica_protocol::postgres::{Process, Side};
+use pg_replica_protocol::postgres::{Process, ServerRole};
 
 /// Whether a host or a process runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,19 +52,19 @@ impl ServerPhase {
     #[must_use]
     pub fn of(
         process: Process,
-        side: Option<Side>,
+        role: Option<ServerRole>,
         accepts_clients: bool,
         can_acknowledge: bool,
     ) -> Self {
-        match (process, side) {
+        match (process, role) {
             (Process::Down { .. }, _) => Self::Down,
             (Process::Starting, _) => Self::Starting,
             (Process::Stopping, _) => Self::Stopping,
             (Process::Hung, _) => Self::Hung,
-            (Process::Up, Some(Side::Primary)) if can_acknowledge => Self::AcceptsWrites,
-            (Process::Up, Some(Side::Primary)) if accepts_clients => Self::CommitsWait,
-            (Process::Up, Some(Side::Primary)) => Self::RejectsClients,
-            (Process::Up, Some(Side::Standby) | None) => Self::Standby,
+            (Process::Up, Some(ServerRole::Primary)) if can_acknowledge => Self::AcceptsWrites,
+            (Process::Up, Some(ServerRole::Primary)) if accepts_clients => Self::CommitsWait,
+            (Process::Up, Some(ServerRole::Primary)) => Self::RejectsClients,
+            (Process::Up, Some(ServerRole::Standby) | None) => Self::Standby,
         }
     }
 }

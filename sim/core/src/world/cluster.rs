@@ -12,7 +12,7 @@ use pg_replica_protocol::control::{
     HISTORY_MAX, Member, MemberKind, MemberTags, Release, Settings,
 };
 use pg_replica_protocol::ids::{NodeId, StoreId, SystemId};
-use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
+use pg_replica_protocol::postgres::{Process as ServerProcess, ServerRole};
 use pg_replica_protocol::rules::Rules;
 
 use crate::env::clock::{sleep, true_now};
@@ -494,7 +494,7 @@ impl World {
                 could_acknowledge: server.could_acknowledge_now(),
                 primary_epoch: server.primary_epoch(),
                 synchronous,
-                side: server.side().unwrap_or(Side::Standby),
+                role: server.role().unwrap_or(ServerRole::Standby),
                 up: server.process() == ServerProcess::Up,
                 position,
                 streaming_from: primary.filter(|primary| self.gets_wal_of(server, *primary)),

@@ -60,8 +60,8 @@ impl WorldFacts {
                     rows.len()
                 ),
             ),
-            Fact::ProcessEnded { server, side, by } => {
-                line(*server, format_args!("PostgreSQL ({side:?}) has stopped: {by}"));
+            Fact::ProcessEnded { server, role, by } => {
+                line(*server, format_args!("PostgreSQL ({role:?}) has stopped: {by}"));
             }
             Fact::DirectoryReplaced { server, lost, retained, .. } => line(
                 *server,

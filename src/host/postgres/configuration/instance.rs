@@ -64,7 +64,7 @@ pub struct PostgresInstance {
     /// Server parameters that apply until the cluster has set its own.
     pub parameters: BTreeMap<String, String>,
     /// Whether parameters that run commands keep their local values regardless of cluster settings.
-    pub locks_programs: bool,
+    pub restrict_commands: bool,
 }
 
 impl PostgresInstance {

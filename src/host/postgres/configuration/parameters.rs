@@ -47,7 +47,7 @@ pub(crate) fn allowed(
     instance: &PostgresInstance,
     mut parameters: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    if instance.locks_programs {
+    if instance.restrict_commands {
         parameters
             .retain(|name, value| !runs_programs(name) || is_own_archive_command(name, value));
         parameters

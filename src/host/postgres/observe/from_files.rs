@@ -2,7 +2,7 @@
 
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, Process, Side, TimelineOrigin, Unusable,
+    Observation, PostgresError, Process, ServerRole, TimelineOrigin, Unusable,
 };
 
 use crate::postgres::configuration::hba::accepts_clients;
@@ -76,7 +76,7 @@ async fn read_files(
         is_adopted: epochs.is_adopted,
         ever_started: epochs.started,
         process: if is_down { Process::Down { clean: control.clean } } else { process },
-        side: if is_standby { Side::Standby } else { Side::Primary },
+        role: if is_standby { ServerRole::Standby } else { ServerRole::Primary },
         complete: missing == Missing::Nothing,
         restored: missing == Missing::RecentCommits,
         history: without_unreached_timelines(epochs.origins(&history), flush_lsn),

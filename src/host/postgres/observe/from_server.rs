@@ -7,7 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::{
-    AttachedStandby, Details, Observation, Process, ServerFacts, Side, SyncStandbys, WalReceiver,
+    AttachedStandby, Details, Observation, Process, ServerFacts, ServerRole, SyncStandbys,
+    WalReceiver,
 };
 
 use crate::postgres::configuration::conninfo::{address_in, value_of};
@@ -60,9 +61,9 @@ pub(super) fn interpret(
     settled: Option<SettledSync>,
 ) -> io::Result<Observation> {
     let standby = state.standby();
-    let (side, flush_lsn) = match &state.role {
-        RoleState::Primary { flush_lsn, .. } => (Side::Primary, Some(*flush_lsn)),
-        RoleState::Standby(standby) => (Side::Standby, end_of_wal(standby, at_end_of_wal)),
+    let (role, flush_lsn) = match &state.role {
+        RoleState::Primary { flush_lsn, .. } => (ServerRole::Primary, Some(*flush_lsn)),
+        RoleState::Standby(standby) => (ServerRole::Standby, end_of_wal(standby, at_end_of_wal)),
     };
     let history = TimelineHistory::read(&instance.data, timeline)?;
     let epochs = TimelineEpochs::observe(&instance.data, &history, state.in_recovery())?;
@@ -76,7 +77,7 @@ pub(super) fn interpret(
         is_adopted: epochs.is_adopted,
         ever_started: true,
         process: Process::Up,
-        side,
+        role,
         complete: true,
         restored: missing == Missing::RecentCommits,
         history: without_unreached_timelines(origins, flush_lsn),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side};
+use pg_replica_protocol::postgres::{Observation, PostgresError, Process, ServerRole};
 
 use crate::guard::KnownServer;
 
@@ -158,7 +158,7 @@ fn with_pending_promotion(
     mut seen: Observation,
 ) -> Result<Observation, PostgresError> {
     // On a primary, the promotion is complete.
-    if seen.side == Side::Standby {
+    if seen.role == ServerRole::Standby {
         seen.promoting = pending_promotion::epoch(instance, server).map_err(transient)?;
     }
     Ok(seen)

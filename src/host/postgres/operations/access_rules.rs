@@ -24,7 +24,7 @@ pub struct ServerAccess {
 impl ServerAccess {
     /// Checks that this host could use these rules as the cluster's `hba` setting.
     pub async fn check_rules(&self, rules: &[String]) -> Result<(), Diagnostic> {
-        if self.server.instance().locks_programs && !rules.is_empty() {
+        if self.server.instance().restrict_commands && !rules.is_empty() {
             return Err("postgres.restrict_commands is enabled on this host; add the rules to \
                  postgres.hba in each host's configuration file instead"
                 .into());

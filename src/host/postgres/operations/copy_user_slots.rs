@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pg_replica_protocol::ids::Lsn;
-use pg_replica_protocol::postgres::{PostgresError, Side};
+use pg_replica_protocol::postgres::{PostgresError, ServerRole};
 use rustix::process::{Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
@@ -179,7 +179,7 @@ impl UserSlotCopier {
         let seen = postgres.observation().await?;
         let Some(server) = postmaster(&instance.data) else { return Ok(None) };
         // An election may have begun since the slots were compared.
-        let may_restart = seen.side == Side::Standby
+        let may_restart = seen.role == ServerRole::Standby
             && seen.promoting.is_none()
             && seen.receiver.is_some()
             && !seen.details.serves_backup;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pg_replica_protocol::postgres::{PostgresError, Side, Upstream};
+use pg_replica_protocol::postgres::{PostgresError, ServerRole, Upstream};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ impl OsPostgres {
         if self.server().is_stuck_in_startup() {
             return self.follow_while_stuck(upstream);
         }
-        let in_recovery = seen.side == Side::Standby;
+        let in_recovery = seen.role == ServerRole::Standby;
         let before = self.server().settings().sync.clone();
         let sync =
             if in_recovery { SyncStandbyNames::of_standby(info.is_async) } else { before.clone() };

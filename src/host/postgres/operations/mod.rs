@@ -47,7 +47,7 @@ use pg_replica_node::event_log::RecentHistory;
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
-    Check, CheckFailure, Details, Observation, PostgresError, Process, RewindReport, Side,
+    Check, CheckFailure, Details, Observation, PostgresError, Process, RewindReport, ServerRole,
     StartMode, StopMode, SyncStandbys, TimelineOrigin, UpgradeWork, Upstream,
 };
 use serde_json::Value;
@@ -280,7 +280,7 @@ impl OsPostgres {
         } else {
             None
         };
-        if seen.process == Process::Up && seen.side == Side::Primary {
+        if seen.process == Process::Up && seen.role == ServerRole::Primary {
             // This cannot be part of the promotion, which may outlive the node process that
             // requested it.
             run_unlogged_step(self.instance(), UnloggedStep::Finish).await?;
@@ -296,7 +296,7 @@ impl OsPostgres {
             retained_bytes: self.0.directory.retained().total_bytes(),
             promotion_ms: self.0.promotion_time.ms(),
             unlogged_bytes: self.0.unlogged_size.bytes(),
-            archive: if seen.side == Side::Primary { self.0.archive.state() } else { None },
+            archive: if seen.role == ServerRole::Primary { self.0.archive.state() } else { None },
             backup: self.0.backups.backup_state().clone(),
             replaced_binary: self.0.binaries.replaced().map(Diagnostic::private),
             client_limits: self.0.checker.client_limits(),

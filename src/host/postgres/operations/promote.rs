@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::Epoch;
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, ReplayHold, Side, SyncStandbys, TimelineOrigin,
+    Observation, PostgresError, ReplayHold, ServerRole, SyncStandbys, TimelineOrigin,
     timeline_of_promotion,
 };
 use rustix::process::{Signal, kill_process};
@@ -47,7 +47,7 @@ impl OsPostgres {
         let seen = self.observation().await?;
         let newest = newest_timeline_of(&seen, epoch);
         if let Some(origin) = newest
-            && seen.side == Side::Primary
+            && seen.role == ServerRole::Primary
         {
             return Ok(origin);
         }

@@ -57,7 +57,7 @@ impl ParameterManager {
         changes: &BTreeMap<String, Option<String>>,
     ) -> Result<(), Diagnostic> {
         let is_locked =
-            |name: &&String| self.server.instance().locks_programs && runs_programs(name);
+            |name: &&String| self.server.instance().restrict_commands && runs_programs(name);
         if let Some(name) = changes.keys().find(is_locked) {
             return Err(diagnostic!(
                 "{} can run commands, and postgres.restrict_commands is enabled on this host; \

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::{Lsn, Timeline};
-use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side, StartMode};
+use pg_replica_protocol::postgres::{Observation, PostgresError, Process, ServerRole, StartMode};
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{remove_file, sync_directory, transient};
@@ -215,7 +215,7 @@ fn unreached_history(
     instance: &PostgresInstance,
     seen: &Observation,
 ) -> Result<Option<UnreachedHistory>, PostgresError> {
-    let is_standby = seen.side == Side::Standby && seen.promoting.is_none();
+    let is_standby = seen.role == ServerRole::Standby && seen.promoting.is_none();
     if seen.process != Process::Up || !is_standby {
         return Ok(None);
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pg_replica_protocol::ids::Lsn;
-use pg_replica_protocol::postgres::{Observation, Process, Side};
+use pg_replica_protocol::postgres::{Observation, Process, ServerRole};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -54,7 +54,7 @@ impl UnloggedSize {
     /// Starts a new measurement in the background if one is due.
     pub(super) fn update(&self, data: &Path, seen: &Observation) {
         let Ok(mut last) = self.last.clone().try_lock_owned() else { return };
-        if seen.side == Side::Standby {
+        if seen.role == ServerRole::Standby {
             self.bytes.store(0, Ordering::Relaxed);
             return;
         }

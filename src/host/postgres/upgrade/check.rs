@@ -6,7 +6,7 @@ use std::{fs, io};
 use pg_replica_protocol::control::UpgradePlan;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::postgres::{PostgresError, Side};
+use pg_replica_protocol::postgres::{PostgresError, ServerRole};
 
 use crate::mounts::is_mount_point;
 use crate::postgres::OsPostgres;
@@ -168,7 +168,7 @@ async fn check_next_archive(
                unarchived WAL; set the command, or turn archive_mode off";
     require(!command.is_empty() || facts.is_true("has_library"), why)?;
     let mixes = Diagnostic::from("old and new WAL must not share an archive");
-    let can_change = !facts.is_true("has_library") && !postgres.instance().locks_programs;
+    let can_change = !facts.is_true("has_library") && !postgres.instance().restrict_commands;
     require(can_change, diagnostic!("{}; disable archiving until after the upgrade", mixes))?;
     let is_other = plan.archive_command.as_ref().is_some_and(|new| new != command);
     require(is_other, diagnostic!("{}; specify a new archive with --archive-command", mixes))
@@ -189,7 +189,7 @@ async fn check_replication(
     if let Some(origin) = facts.text("origin") {
         require(plan.lose_slots, would_be_lost("origin", origin))?;
     }
-    let is_primary = postgres.observation().await?.side == Side::Primary;
+    let is_primary = postgres.observation().await?.role == ServerRole::Primary;
     for slot in user_slots::read(&*postgres.server().session().await?).await? {
         let why = would_be_lost("slot", &slot.name);
         require(!is_primary || plan.lose_slots || (slot.logical && keeps_logical), why)?;

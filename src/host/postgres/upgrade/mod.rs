@@ -23,7 +23,7 @@ use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::{ClusterId, CommandId, Epoch, SystemId};
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, SecondDirectory, Side, Unusable, UpgradeWork, Upstream,
+    Observation, PostgresError, SecondDirectory, ServerRole, Unusable, UpgradeWork, Upstream,
 };
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio_util::task::AbortOnDropHandle;
@@ -187,7 +187,7 @@ impl Upgrader {
             self.on_files(|old| second_of_version(old, major_version_of(&second(old))?)).await?;
         let why = "the shutdown did not finish in time; if archiving is slow, raise --max-pause";
         require(!old.data.join("postmaster.pid").exists(), why)?;
-        self.require_archived(Side::Primary).await?;
+        self.require_archived(ServerRole::Primary).await?;
         let files_before = self.on_files(RelationFiles::record).await?;
         let before = ControlFile::read(old).await?;
         let system_id = before.system_id.0.to_string();
@@ -219,14 +219,14 @@ impl Upgrader {
 
     /// The old directory is deleted with its WAL. A clean shutdown does not prove that the WAL has
     /// been archived, because the archiver exits after three failed attempts.
-    async fn require_archived(&self, side: Side) -> Result<(), PostgresError> {
+    async fn require_archived(&self, role: ServerRole) -> Result<(), PostgresError> {
         let Some(file) = self.on_files(|old| unarchived_file(&old.data)).await? else {
             return Ok(());
         };
         let mode = run(self.instance().server_command(&["-C", "archive_mode"])).await?.stdout;
         let archives = match mode.trim() {
             "off" => false,
-            "on" => side == Side::Primary,
+            "on" => role == ServerRole::Primary,
             _ => true,
         };
         let why = diagnostic!(
@@ -238,7 +238,7 @@ impl Upgrader {
     }
 
     async fn relink(&self, source: &Upstream, system_id: SystemId) -> Result<(), PostgresError> {
-        self.require_archived(Side::Standby).await?;
+        self.require_archived(ServerRole::Standby).await?;
         self.make_empty_second().await?;
         bundle::fetch(self.instance(), source, system_id, &second(self.instance())).await?;
         let unpacked = self.on_files(|old| Ok(bundle::unpack(old, &second(old)))).await?;

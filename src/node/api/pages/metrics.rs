@@ -7,7 +7,7 @@ use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::health::{Health, Verdict};
 use pg_replica_protocol::ids::Moment;
-use pg_replica_protocol::postgres::{Observation, Process, Side};
+use pg_replica_protocol::postgres::{Observation, Process, ServerRole};
 use strum::VariantArray;
 
 use super::patroni::{self, PATRONI_VERSION, dcs_last_seen, own_lag};
@@ -143,12 +143,12 @@ impl MetricsPage<'_> {
     fn patroni_lsns(&self, out: &mut MetricSet) {
         let Some((observed, _)) = &self.snapshot.observed else { return };
         let flush_lsn = observed.flush_lsn.map(|lsn| lsn.0);
-        match observed.side {
-            Side::Primary => {
+        match observed.role {
+            ServerRole::Primary => {
                 let help = "The flush LSN of the primary, in bytes.";
                 out.optional_gauge("patroni_xlog_location", help, flush_lsn);
             }
-            Side::Standby => {
+            ServerRole::Standby => {
                 let help = "The flush LSN of the standby, in bytes.";
                 out.optional_gauge("patroni_xlog_received_location", help, flush_lsn);
                 let replay_lsn = observed.replay_lsn.map(|lsn| lsn.0);
@@ -254,7 +254,7 @@ impl MetricsPage<'_> {
             own_lag(self.snapshot, self.reports),
         );
         let Some((observed, _)) = &self.snapshot.observed else { return };
-        if observed.side != Side::Primary {
+        if observed.role != ServerRole::Primary {
             return;
         }
         let Some(flush_lsn) = observed.flush_lsn else {

@@ -6,7 +6,7 @@ use pg_replica_protocol::control::{ClusterEvent, ControlState, HistoryEntry, Mem
 use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Moment, NodeId, UnixTime};
-use pg_replica_protocol::postgres::{Observation, Process, Side};
+use pg_replica_protocol::postgres::{Observation, Process, ServerRole};
 use serde_json::{Value, json};
 
 use super::probes;
@@ -28,7 +28,7 @@ pub(super) fn member(
     let control = &snapshot.control;
     let observed = snapshot.observed.as_ref().map(|(observed, _)| &**observed);
     let server = observed.and_then(|it| it.server);
-    let on = |side| observed.filter(|it| it.side == side);
+    let on = |role| observed.filter(|it| it.role == role);
     without_nulls(json!({
         "state": state(snapshot).0,
         "role": role(snapshot, now),
@@ -38,8 +38,8 @@ pub(super) fn member(
         "postmaster_start_time": server.map(|it| UnixTime(it.started_ms).to_string()),
         "pending_restart": flag(observed.is_some_and(|it| !it.details.pending_restart.is_empty())),
         "xlog": observed.map(xlog),
-        "replication": on(Side::Primary).map(|it| replication(control, it)),
-        "replication_state": on(Side::Standby).and_then(|it| it.receiver).map(|_| "streaming"),
+        "replication": on(ServerRole::Primary).map(|it| replication(control, it)),
+        "replication_state": on(ServerRole::Standby).and_then(|it| it.receiver).map(|_| "streaming"),
         "quorum_standby": flag(is_synchronous(control, snapshot.node)),
         "dcs_last_seen": dcs_last_seen(snapshot, now, wall_ms),
         "pause": flag(control.settings.paused),
@@ -86,7 +86,7 @@ fn replication(control: &ControlState, primary: &Observation) -> Value {
 /// How many bytes of WAL this standby has yet to replay; `None` on a primary.
 pub(super) fn own_lag(snapshot: &Snapshot, reports: &ClusterReports) -> Option<u64> {
     let (observed, _) = snapshot.observed.as_ref()?;
-    if observed.side == Side::Primary { None } else { reports.lag(observed.replay_lsn) }
+    if observed.role == ServerRole::Primary { None } else { reports.lag(observed.replay_lsn) }
 }
 
 /// The Unix time, in seconds, of the Raft leader's last response to this node.
@@ -127,9 +127,9 @@ fn role(snapshot: &Snapshot, now: Moment) -> &'static str {
 
 fn xlog(observed: &Observation) -> Value {
     let flush_lsn = observed.flush_lsn.map(|lsn| lsn.0);
-    match observed.side {
-        Side::Primary => json!({ "location": flush_lsn }),
-        Side::Standby => json!({
+    match observed.role {
+        ServerRole::Primary => json!({ "location": flush_lsn }),
+        ServerRole::Standby => json!({
             "received_location": flush_lsn,
             "replayed_location": observed.replay_lsn.map(|lsn| lsn.0),
             "replayed_timestamp": observed

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Lsn, Moment};
-use pg_replica_protocol::postgres::{CheckFailure, Observation, Process, Side};
+use pg_replica_protocol::postgres::{CheckFailure, Observation, Process, ServerRole};
 use pg_replica_protocol::units::duration_text;
 
 use super::reports::ClusterReports;
@@ -165,7 +165,7 @@ pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let observed = running(snapshot, now)?;
     let epoch = snapshot.control.elected.epoch;
     let timeline_epoch = observed.history.last().map(|origin| origin.epoch);
-    if observed.side != Side::Primary || timeline_epoch != Some(epoch) {
+    if observed.role != ServerRole::Primary || timeline_epoch != Some(epoch) {
         bail!("PostgreSQL has not been promoted for epoch {} yet", epoch.0);
     }
     if !observed.accepts_clients {
@@ -220,7 +220,7 @@ fn running(snapshot: &Snapshot, now: Moment) -> anyhow::Result<&Observation> {
         bail!("pg_replica last checked PostgreSQL {age} ago");
     }
     match observed.process {
-        Process::Up if observed.side == Side::Standby && !observed.accepts_clients => {
+        Process::Up if observed.role == ServerRole::Standby && !observed.accepts_clients => {
             Err(anyhow!("this standby will not accept clients until it has contacted the primary"))
         }
         Process::Up => Ok(observed),
@@ -241,7 +241,7 @@ fn replica(
         bail!("{} is not a standby (role {})", snapshot.node, snapshot.role);
     }
     let observed = running(snapshot, now)?;
-    if observed.side != Side::Standby {
+    if observed.role != ServerRole::Standby {
         bail!("PostgreSQL is not running as a standby");
     }
     if filter.streaming && observed.receiver.is_none() {

@@ -11,7 +11,7 @@ use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ha::{Forecaster, Report, report_limit};
 use pg_replica_protocol::health::{ClusterView, HealthCode, missing_majority};
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId, WalPosition};
-use pg_replica_protocol::postgres::Side;
+use pg_replica_protocol::postgres::ServerRole;
 use tokio::sync::Mutex;
 
 use crate::api::board::{Snapshot, StatusBoard};
@@ -111,7 +111,8 @@ impl ClusterReports {
 
     fn note_primary(&mut self, snapshot: &Snapshot) {
         let Some(primary) = snapshot.control.elected.primary else { return };
-        let report = self.latest.get(&primary).filter(|(report, _)| report.side == Side::Primary);
+        let report =
+            self.latest.get(&primary).filter(|(report, _)| report.role == ServerRole::Primary);
         let told = snapshot.own_report.as_ref().and_then(|(own, _)| own.primary_position);
         let reported = report.and_then(|(report, _)| report.position);
         self.primary_position = self.primary_position.max(reported).max(told);

@@ -8,7 +8,9 @@ use pg_replica_protocol::control::{ClusterRequest, Command, Member, MemberKind};
 use pg_replica_protocol::ha::{Event, FailedCheck, Report};
 use pg_replica_protocol::health::HealthCode;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
-use pg_replica_protocol::postgres::{Check, CheckFailure, Details, Observation, Process, Side};
+use pg_replica_protocol::postgres::{
+    Check, CheckFailure, Details, Observation, Process, ServerRole,
+};
 use serde_json::json;
 
 use crate::api::{MemberRole, PostgresState, Status};
@@ -46,7 +48,7 @@ async fn primary_is_503_while_postgres_is_down_hung_or_closed_to_clients() {
     let closed = Observation { accepts_clients: false, ..primary(1_000) };
     let down = Observation { process: Process::Down { clean: false }, ..primary(1_000) };
     let hung = Observation { process: Process::Hung, ..primary(1_000) };
-    let promoting = Observation { side: Side::Standby, ..primary(1_000) };
+    let promoting = Observation { role: ServerRole::Standby, ..primary(1_000) };
     for (seen, why) in
         [(closed, "clients"), (down, "preparing"), (hung, "respond"), (promoting, "preparing")]
     {

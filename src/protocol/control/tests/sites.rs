@@ -18,7 +18,7 @@ fn recovered(control: &ControlState, lost: &[u64]) -> ControlState {
     let lost = lost.iter().copied().map(NodeId).collect();
     let mut numbers = 1_000..;
     let random = || numbers.next().unwrap();
-    control.recovered(&lost, ("an operator", UnixTime(2)), random, Rules::ALL_KEPT)
+    control.with_forced_quorum(&lost, ("an operator", UnixTime(2)), random, Rules::ALL_KEPT)
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_forced_quorum_shares_no_store_epoch_or_version_with_the_lost_members() {
     let mut before = cluster_with_primary(&[1, 2, 3, 4, 5], Mode::QuorumSync);
     assert_done(&mut before, &tag(1, 5, Some(true), Some(60)));
     let after = recovered(&before, &[1, 2, 3]);
-    assert!(after.is_recovering() && after.has_no_primary() && after.is_candidate(NodeId(5)));
+    assert!(after.is_forcing_quorum() && after.has_no_primary() && after.is_candidate(NodeId(5)));
     assert!(after.members.iter().all(|(node, it)| it.store_id != before.members[node].store_id));
     assert!(after.version > u32::MAX.into() && after.elected.epoch == Epoch(101));
     assert_eq!((after.removed_members.len(), after.settings.mode), (3, Mode::QuorumSync));

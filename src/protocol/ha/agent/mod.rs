@@ -21,7 +21,7 @@ use std::time::Duration;
 use crate::control::ControlState;
 use crate::diagnostic::Diagnostic;
 use crate::ids::{ActionId, Epoch, Moment};
-use crate::postgres::{Observation, Process, Side};
+use crate::postgres::{Observation, Process, ServerRole};
 
 use super::action::Operation;
 use super::context::Context;
@@ -150,7 +150,9 @@ impl Agent {
     pub(super) fn has_sign_of_primary(&self, cx: &Context) -> bool {
         let seen = self.postgres.trusted(cx.now);
         let is_serving = self.has_lease(cx)
-            && seen.is_some_and(|seen| seen.process == Process::Up && seen.side == Side::Primary);
+            && seen.is_some_and(|seen| {
+                seen.process == Process::Up && seen.role == ServerRole::Primary
+            });
         let is_streaming = seen.and_then(|seen| seen.receiver).is_some_and(|receiver| {
             // A member that is cut off from Raft does not learn that the epoch has ended. When the
             // former primary restarts as a standby, the WAL receiver simply reconnects to it.

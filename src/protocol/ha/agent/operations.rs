@@ -6,7 +6,7 @@ use crate::control::{Command, EndReason};
 use crate::diagnostic;
 use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::ids::{ActionId, Epoch, Moment};
-use crate::postgres::{Outcome, PostgresError, Process, Side, StartMode, UpgradeWork};
+use crate::postgres::{Outcome, PostgresError, Process, ServerRole, StartMode, UpgradeWork};
 
 use super::Agent;
 use super::decide::limits::{COPY_BACKOFF, QUICK_COPIES_MAX, max_backoff};
@@ -86,7 +86,7 @@ impl Agent {
         let restarts_crashed_primary =
             matches!(operation, Operation::Start(StartMode::Standby { .. }))
                 && cx.control.elected.end_reason == Some(EndReason::PostgresStopped)
-                && self.postgres.last().is_some_and(|seen| seen.side == Side::Primary);
+                && self.postgres.last().is_some_and(|seen| seen.role == ServerRole::Primary);
         if restarts_crashed_primary {
             self.retry.crashes.rotate_right(1);
             self.retry.crashes[0] = Some(since);

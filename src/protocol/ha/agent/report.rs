@@ -8,7 +8,7 @@ use crate::control::{MemberKind, Release};
 use crate::diagnostic;
 use crate::health::{Finding, HealthCode};
 use crate::ids::{Epoch, Moment, UnixTime, millis};
-use crate::postgres::{Observation, Process, Side};
+use crate::postgres::{Observation, Process, ServerRole};
 
 use super::Agent;
 use crate::ha::action::{Action, Operation};
@@ -53,7 +53,7 @@ impl Agent {
             may_be_first: seen.is_some_and(|it| it.is_adopted && it.is_usable() && !it.restored),
             checked_upgrade: self.checked_upgrade(),
             process: seen.map_or(Process::Down { clean: true }, |seen| seen.process),
-            side: seen.map_or(Side::Standby, |seen| seen.side),
+            role: seen.map_or(ServerRole::Standby, |seen| seen.role),
             origin: seen.and_then(|seen| seen.history.last().copied()),
             position: detached.map_or(position, |detached| detached.position),
             has_caught_up: self.continuity.has_caught_up(),

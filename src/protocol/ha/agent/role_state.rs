@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::ids::{Lsn, Moment, WalPosition, millis};
-use crate::postgres::{Observation, Process, Side};
+use crate::postgres::{Observation, Process, ServerRole};
 
 use super::knowledge::streaming::{StreamRefusal, StreamWatch};
 use crate::ha::context::Context;
@@ -121,8 +121,9 @@ impl PrimaryState {
     /// closed to clients. The position of a stopped server is of no use here, because its data
     /// directory could be replaced before the next start.
     pub(super) fn note_recovered_wal(&mut self, seen: &Observation) {
-        let is_closed_primary =
-            seen.process == Process::Up && seen.side == Side::Primary && !seen.accepts_clients;
+        let is_closed_primary = seen.process == Process::Up
+            && seen.role == ServerRole::Primary
+            && !seen.accepts_clients;
         if !is_closed_primary {
             self.recovered_wal_end = None;
         } else if self.recovered_wal_end.is_none() {

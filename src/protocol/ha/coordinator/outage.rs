@@ -11,7 +11,7 @@ use itertools::Itertools;
 
 use crate::control::{Command, ControlState, Writes};
 use crate::ids::{Lsn, Moment, NodeId, millis};
-use crate::postgres::{Process, Side};
+use crate::postgres::{Process, ServerRole};
 
 use super::{Coordinator, note_since};
 use crate::ha::agent::CheckPace;
@@ -429,13 +429,13 @@ fn writes_stopped(control: &ControlState, why: OutageCause, down: Duration) -> C
 /// Why the primary could not acknowledge a commit right now, however fast its disk and network are.
 pub(super) fn why_closed(report: &Report, control: &ControlState) -> Option<OutageCause> {
     let committed = committed_lsn(report, control);
-    match report.side {
+    match report.role {
         _ if report.process != Process::Up => Some(OutageCause::NotUp(report.process)),
-        Side::Standby => Some(OutageCause::NotPromoted),
-        Side::Primary if !report.leased => Some(OutageCause::NoLease),
-        Side::Primary if committed.is_none() => Some(OutageCause::TooFewStandbys),
-        Side::Primary if !report.accepts_clients => Some(OutageCause::NoClients),
-        Side::Primary => None,
+        ServerRole::Standby => Some(OutageCause::NotPromoted),
+        ServerRole::Primary if !report.leased => Some(OutageCause::NoLease),
+        ServerRole::Primary if committed.is_none() => Some(OutageCause::TooFewStandbys),
+        ServerRole::Primary if !report.accepts_clients => Some(OutageCause::NoClients),
+        ServerRole::Primary => None,
     }
 }
 

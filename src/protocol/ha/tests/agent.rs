@@ -9,7 +9,7 @@ use crate::ha::{
     Action, Event, GuardDeadline, HeartbeatReply, Lease, Operation, OperationResult, RaftView, Role,
 };
 use crate::ids::{Epoch, Lsn, NodeId, Term};
-use crate::postgres::{Observation, Outcome, Process, Side, StartMode, StopMode};
+use crate::postgres::{Observation, Outcome, Process, ServerRole, StartMode, StopMode};
 
 pub(super) fn hears_leader(bench: &mut Bench, ms: u64, leader: u64) {
     let view = RaftView { term: Term(1), leader: Some(NodeId(leader)), ..RaftView::default() };
@@ -147,7 +147,7 @@ fn the_guard_is_disarmed_after_postgresql_was_seen_down() {
     bench.actions.clear();
     let down = Observation {
         process: Process::Down { clean: false },
-        side: Side::Primary,
+        role: ServerRole::Primary,
         flush_lsn: None,
         ..standby(100)
     };
@@ -249,8 +249,11 @@ fn diverged_wal_is_announced_before_it_is_retained() {
         &mut control,
         &Command::Promoted { epoch: Epoch(2), system_id: SYSTEM, history: history.clone() },
     );
-    let tail =
-        Observation { process: Process::Down { clean: true }, side: Side::Primary, ..standby(160) };
+    let tail = Observation {
+        process: Process::Down { clean: true },
+        role: ServerRole::Primary,
+        ..standby(160)
+    };
     let tells = |seen: &Observation| {
         let mut bench = Bench::new(1, control.clone());
         bench.sees(10, seen.clone()).confirmed(12);
@@ -628,8 +631,11 @@ fn adopted(flush_lsn: u64) -> Observation {
 #[test]
 fn an_adopted_database_is_promoted_like_any_other() {
     let mut bench = leased_first_primary();
-    let down =
-        Observation { process: Process::Down { clean: true }, side: Side::Primary, ..adopted(100) };
+    let down = Observation {
+        process: Process::Down { clean: true },
+        role: ServerRole::Primary,
+        ..adopted(100)
+    };
     bench.sees(10, down);
     assert_eq!(bench.operations(), [Operation::Start(StartMode::Standby { upstream: None })]);
     finish(&mut bench, 20);

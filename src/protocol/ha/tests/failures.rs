@@ -15,7 +15,9 @@ use crate::ha::{
     OperationResult, RaftView, RequestId, Role,
 };
 use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId};
-use crate::postgres::{Observation, Outcome, PostgresError, Process, Side, StartMode, StopMode};
+use crate::postgres::{
+    Observation, Outcome, PostgresError, Process, ServerRole, StartMode, StopMode,
+};
 
 fn fails() -> Outcome<OperationResult> {
     Outcome::Failed(PostgresError::Transient("no".into()))
@@ -450,7 +452,7 @@ fn no_directory_is_replaced_on_an_outdated_control_state() {
 fn of_other_cluster() -> Observation {
     Observation {
         system_id: Some(SystemId(5)),
-        side: Side::Primary,
+        role: ServerRole::Primary,
         history: vec![origin(1, 0, 0)],
         ..standby(9)
     }
@@ -497,7 +499,7 @@ fn only_a_database_that_this_cluster_has_created_is_replaced() {
 fn a_primary_of_an_unrecorded_epoch_is_fenced() {
     let mut bench = Bench::new(2, with_primary(3, Mode::Async));
     let own = Observation {
-        side: Side::Primary,
+        role: ServerRole::Primary,
         history: vec![origin(1, 1, 0), origin(2, 7, 50)],
         flush_lsn: Some(Lsn(60)),
         ..standby(60)

@@ -14,7 +14,7 @@ use crate::ids::{
     Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
 };
 use crate::postgres::{
-    Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin, WalReceiver,
+    Observation, Outcome, Process, ServerRole, SyncStandbys, TimelineOrigin, WalReceiver,
 };
 use crate::rules::Rules;
 
@@ -154,7 +154,7 @@ pub(super) fn streaming_from(upstream: u64, epoch: u64, flush_lsn: u64) -> Obser
 
 pub(super) fn primary(control: &ControlState, flush_lsn: u64) -> Observation {
     Observation {
-        side: Side::Primary,
+        role: ServerRole::Primary,
         sync: control.sync.target().cloned().expect("a target"),
         ..standby(flush_lsn)
     }
@@ -172,7 +172,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         may_be_first: false,
         zone: None,
         process: Process::Up,
-        side: Side::Standby,
+        role: ServerRole::Standby,
         origin: Some(origin(1, 1, 0)),
         position: Some(position(1, flush_lsn)),
         replay_lsn: Some(position(1, flush_lsn)),

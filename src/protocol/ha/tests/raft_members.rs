@@ -30,7 +30,7 @@ fn hearing(control: &ControlState, admits_from: u64, ms: u64) -> Coordinator {
         for node in control.members.keys() {
             let mut report = Report { detached: None, ..detached(node.0, 100) };
             if control.elected.primary == Some(*node) {
-                report.side = crate::postgres::Side::Primary;
+                report.role = crate::postgres::ServerRole::Primary;
                 report.accepts_clients = now >= admits_from;
             }
             coordinator.on_report(report, at(now));

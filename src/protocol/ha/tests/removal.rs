@@ -6,7 +6,7 @@ use crate::control::{
 };
 use crate::ha::Report;
 use crate::ids::{CommandId, Epoch, Lsn, NodeId};
-use crate::postgres::{AttachedStandby, Side};
+use crate::postgres::{AttachedStandby, ServerRole};
 
 /// A five-member cluster with pending requests to remove `nodes`. Each request's ID is the member's
 /// ID.
@@ -31,7 +31,7 @@ fn run(control: &mut ControlState, ms: u64, streams: &[(u64, u64)]) {
     for now in (0..=ms).step_by(100).map(at) {
         let primary = Report {
             detached: None,
-            side: Side::Primary,
+            role: ServerRole::Primary,
             leased: true,
             version: control.version,
             sync: control.sync.target().cloned().expect("a set"),

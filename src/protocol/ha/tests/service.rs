@@ -10,7 +10,7 @@ use crate::control::{Command, ControlState, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
 use crate::ha::{FailedCheck, Forecast, Forecaster, ReceiverReport, Report, ZoneLoss};
 use crate::ids::{Epoch, Lsn, NodeId, Term, UnixTime, WalPosition};
-use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, Side};
+use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, ServerRole};
 use crate::rules::Rules;
 
 /// The reports of a healthy, idle cluster whose primary is n1.
@@ -20,7 +20,7 @@ pub(super) fn healthy(nodes: u64) -> Vec<Report> {
     let attached =
         |node| AttachedStandby { node: NodeId(node), epoch: Epoch(1), flush_lsn: Lsn(100) };
     reports[0].attached_standbys = (2..=nodes).map(attached).collect();
-    reports[0].side = Side::Primary;
+    reports[0].role = ServerRole::Primary;
     reports[0].leased = true;
     reports
 }

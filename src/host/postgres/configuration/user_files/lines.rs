@@ -45,7 +45,7 @@ pub(super) fn configured_rules(instance: &PostgresInstance) -> Result<Vec<Line>,
     let cluster_file = instance.cluster_hba_file();
     // Under `restrict_commands`, ignore the cluster's rules. An admin could otherwise add a rule to
     // log in as a superuser and run commands.
-    if cluster_file.exists() && !instance.locks_programs {
+    if cluster_file.exists() && !instance.restrict_commands {
         let rules = instance.read_text(&cluster_file);
         let rules = rules.map_err(|why| reader.cannot_read(&cluster_file, "hba", &why))?;
         lines.extend(reader.expand(&rules, "cluster setting hba", &instance.home)?);

@@ -4,7 +4,7 @@
 use crate::control::{Command, EndReason, UpgradeStep};
 use crate::diagnostic::Audience;
 use crate::ids::CommandId;
-use crate::postgres::{CheckFailure, Process, Side, StartMode, StopMode, SyncStandbys};
+use crate::postgres::{CheckFailure, Process, ServerRole, StartMode, StopMode, SyncStandbys};
 
 use super::limits::SLOW_FSYNC;
 use super::reconcile::{
@@ -59,12 +59,14 @@ impl Situation<'_> {
         if cx.control.settings.wait_for_all && awaits_promotion && !agent.has_stood_for_election {
             return self.step_down("pg_replica has restarted since the election");
         }
-        match (seen.process, seen.side) {
+        match (seen.process, seen.role) {
             (Process::Hung | Process::Starting | Process::Stopping, _) => OBSERVE_LATER,
             (Process::Down { .. }, _) => self.start_primary(state),
-            (Process::Up, Side::Standby) if self.may_receive() => NextStep::Run(Operation::Detach),
-            (Process::Up, Side::Standby) => self.promote(state),
-            (Process::Up, Side::Primary) => self.keep_primary(state),
+            (Process::Up, ServerRole::Standby) if self.may_receive() => {
+                NextStep::Run(Operation::Detach)
+            }
+            (Process::Up, ServerRole::Standby) => self.promote(state),
+            (Process::Up, ServerRole::Primary) => self.keep_primary(state),
         }
     }
 
@@ -126,7 +128,7 @@ impl Situation<'_> {
         let Self { agent, cx, seen } = *self;
         // Before the first promotion there are no commits that could be lost.
         let may_lose_wal = cx.control.has_had_primary() && cx.rules.elect_after_crash();
-        if seen.side == Side::Primary && agent.newest_epoch() == Some(cx.epoch()) {
+        if seen.role == ServerRole::Primary && agent.newest_epoch() == Some(cx.epoch()) {
             let is_whole = agent.continuity.may_resume() || !may_lose_wal;
             if is_whole { LastRun::StoppedCleanly } else { LastRun::Crashed }
         } else if may_lose_wal && cx.control.primary_is_promoted() {
@@ -206,7 +208,7 @@ impl Situation<'_> {
         // On a full disk, a checkpoint can crash the server while clients are still committing. A
         // shutdown ends their sessions first, which gives their WAL time to reach the standbys.
         let is_full = matches!(agent.checks.disk_failure(), Some(CheckFailure::Full { .. }));
-        if seen.side != Side::Primary || is_full || !cx.rules.checkpoint_before_shutdown() {
+        if seen.role != ServerRole::Primary || is_full || !cx.rules.checkpoint_before_shutdown() {
             return NextStep::ShutDown(why);
         }
         let Some(requested_at) = agent.checkpoint_since else {

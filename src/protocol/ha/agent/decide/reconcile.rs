@@ -10,7 +10,7 @@ use crate::control::{Command, MemberKind, Writes};
 use crate::diagnostic;
 use crate::diagnostic::Diagnostic;
 use crate::ids::Epoch;
-use crate::postgres::{Observation, Process, ReplayHold, Side, StartMode, StopMode};
+use crate::postgres::{Observation, Process, ReplayHold, ServerRole, StartMode, StopMode};
 
 use super::standby::{base_backup, primary_as_upstream};
 use super::stop::StopReason;
@@ -240,7 +240,7 @@ impl Situation<'_> {
     }
 
     pub(super) fn detach_if_attached(&self) -> NextStep {
-        let is_standby = self.seen.process == Process::Up && self.seen.side == Side::Standby;
+        let is_standby = self.seen.process == Process::Up && self.seen.role == ServerRole::Standby;
         if is_standby && self.may_receive() && self.cx.rules.detach_before_election() {
             return NextStep::Run(Operation::Detach);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::control::EndReason;
 use crate::ids::Moment;
-use crate::postgres::{Observation, Process, Side, StartMode, StopMode};
+use crate::postgres::{Observation, Process, ServerRole, StartMode, StopMode};
 
 use super::limits::ANSWER_LIMIT;
 use super::standby::upstream_to_follow;
@@ -228,7 +228,7 @@ fn kill_start_with_stale_upstream(agent: &Agent, cx: &Context) -> Option<Remedy>
     };
     let is_stale = has_other_upstream
         && (cx.control.has_no_primary() || cx.control.primary_is_promoted())
-        && seen.side == Side::Standby
+        && seen.role == ServerRole::Standby
         && cx.rules.restart_standby_of_former_primary();
     // If WAL is missing while no `Start` is running, the upstream was chosen some time ago and may
     // be wrong by now.

@@ -4,7 +4,7 @@
 use crate::diagnostic;
 use crate::diagnostic::Diagnostic;
 use crate::ids::{Epoch, NodeId};
-use crate::postgres::{Process, Side, StartMode, Unusable, Upstream};
+use crate::postgres::{Process, ServerRole, StartMode, Unusable, Upstream};
 
 use super::reconcile::{NextStep, OBSERVE_LATER, Situation};
 use super::rejoin::{Relation, Repair, compare};
@@ -72,7 +72,7 @@ impl Situation<'_> {
         if self.is_configured(&upstream) {
             return NextStep::Nothing;
         }
-        let is_standby = self.seen.process == Process::Up && self.seen.side == Side::Standby;
+        let is_standby = self.seen.process == Process::Up && self.seen.role == ServerRole::Standby;
         let own = self.seen.position();
         let has_no_more = own.zip(self.cx.control.elected.wal_end).is_some_and(|(own, end)| {
             (own.epoch, own.timeline) == (end.epoch, end.timeline) && own.flush_lsn <= end.flush_lsn

@@ -9,7 +9,7 @@
 //! has since served as the primary of that epoch. Promoting it again would give the epoch two
 //! histories, so the node first compares its state with that of the other members.
 
-use crate::postgres::Side;
+use crate::postgres::ServerRole;
 
 use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
@@ -40,7 +40,7 @@ impl Agent {
     pub(super) fn receives_as_clone(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.current() else { return false };
         matches!(self.standing, Standing::Copy(_))
-            && seen.side == Side::Standby
+            && seen.role == ServerRole::Standby
             && self.may_receive(seen, cx)
             && !self.is_of_other_cluster(cx)
             && cx.rules.stream_only_as_member()

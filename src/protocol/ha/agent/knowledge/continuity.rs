@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use crate::ids::{Lsn, Moment, WalPosition};
-use crate::postgres::{Observation, Process, Side};
+use crate::postgres::{Observation, Process, ServerRole};
 
 /// A directory left unused for longer than this could have been unmounted or restored. The node
 /// normally restarts a server much sooner, while the kernel still holds everything that the server
@@ -45,7 +45,7 @@ impl Continuity {
     /// `is_starting` is true while the node is preparing to start the server.
     pub(crate) fn update(&mut self, seen: &Observation, is_starting: bool, now: Moment) {
         let is_down = seen.process.is_down();
-        let is_primary = seen.side == Side::Primary;
+        let is_primary = seen.role == ServerRole::Primary;
         self.primary_at = match seen.process {
             Process::Up if is_primary => seen.position(),
             Process::Stopping | Process::Hung => self.primary_at,
@@ -142,7 +142,7 @@ mod tests {
     }
 
     fn primary(flush: u64) -> Observation {
-        Observation { side: Side::Primary, ..standby(flush) }
+        Observation { role: ServerRole::Primary, ..standby(flush) }
     }
 
     fn streaming(flush: u64, upstream_end: u64) -> Observation {

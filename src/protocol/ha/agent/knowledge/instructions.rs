@@ -3,7 +3,7 @@
 //! attempts.
 
 use crate::ids::Epoch;
-use crate::postgres::{Observation, Side, StartMode, SyncStandbys, Upstream};
+use crate::postgres::{Observation, ServerRole, StartMode, SyncStandbys, Upstream};
 
 use crate::ha::action::Operation;
 
@@ -104,7 +104,7 @@ impl Instructions {
             self.upstream = ConfiguredUpstream::None;
         }
         let is_final = self.promotion.is_some_and(|promotion| !promotion.may_still_happen);
-        let is_settled = observation.side == Side::Primary || down || is_final;
+        let is_settled = observation.role == ServerRole::Primary || down || is_final;
         if is_settled && !operation.is_some_and(Operation::makes_primary) {
             self.promotion = None;
         }

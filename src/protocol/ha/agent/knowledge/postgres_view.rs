@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::diagnostic::Diagnostic;
 use crate::ids::{ActionId, Lsn, Moment, millis};
-use crate::postgres::{Observation, Process, Side};
+use crate::postgres::{Observation, Process, ServerRole};
 
 use crate::ha::agent::decide::limits::ANSWER_LIMIT;
 
@@ -116,7 +116,7 @@ impl PostgresView {
     /// Whether the last observation shows a primary that accepts clients.
     pub(crate) fn serves_clients(&self) -> bool {
         self.last().is_some_and(|seen| {
-            seen.process == Process::Up && seen.side == Side::Primary && seen.accepts_clients
+            seen.process == Process::Up && seen.role == ServerRole::Primary && seen.accepts_clients
         })
     }
 

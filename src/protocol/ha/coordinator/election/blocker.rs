@@ -118,7 +118,7 @@ pub enum ElectionBlocker {
          off its host and run `pg_replica force-quorum --lost` again for that member",
         _0.iter().join(", ")
     )]
-    RecoveryAwaits(BTreeSet<NodeId>),
+    AwaitingRemainingMembers(BTreeSet<NodeId>),
     /// Most voters have restarted, and a quorum may have been forced on these members in the
     /// meantime.
     #[display(
@@ -127,7 +127,7 @@ pub enum ElectionBlocker {
          if you are sure that no quorum was forced",
         _0.iter().join(", ")
     )]
-    MayHaveRecovered(BTreeSet<NodeId>),
+    MayHaveForcedQuorum(BTreeSet<NodeId>),
     /// Most voters have restarted, and a TLS failure prevents asking this member whether a quorum
     /// was forced.
     #[display(

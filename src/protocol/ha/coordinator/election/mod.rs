@@ -92,7 +92,7 @@ impl Election<'_> {
             return Err(ElectionBlocker::Upgrade);
         }
         self.await_all_after_forced_quorum()?;
-        self.exclude_recovery()?;
+        self.rule_out_forced_quorum()?;
         self.await_other_reports()?;
         self.await_primary_of_switchover()?;
         self.await_last_primary()?;
@@ -125,7 +125,8 @@ impl Election<'_> {
     fn is_left_out(&self, node: NodeId) -> bool {
         // A forced quorum skips the evidence check, so nothing would protect the WAL of a member
         // that is left out.
-        let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_forced_quorum();
+        let ranks_all =
+            self.control.is_forcing_quorum() && self.rules.rank_all_after_forced_quorum();
         let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
         // Logins to the old primary of a switchover fail only because it was shut down.
         let is_unresponsive =
@@ -173,7 +174,7 @@ impl Election<'_> {
     fn check_pause(&self, primary: NodeId) -> Result<(), ElectionBlocker> {
         let is_allowed = self.control.switchover.is_some()
             || self.control.elected.end_reason == Some(EndReason::Operator)
-            || self.control.is_recovering()
+            || self.control.is_forcing_quorum()
             || self.control.elected.last_primary == Some(primary);
         if self.control.settings.paused && !is_allowed {
             Err(ElectionBlocker::Paused)
@@ -290,7 +291,7 @@ impl Coordinator {
             rules,
         };
         let elected = election.decide();
-        if matches!(elected, Err(ElectionBlocker::RecoveryAwaits(_))) {
+        if matches!(elected, Err(ElectionBlocker::AwaitingRemainingMembers(_))) {
             // L4: until a survivor has reported, it may still be renewing leases together with the
             // lost members.
             self.leases.note_renewal(now + longest);

@@ -33,7 +33,7 @@ impl Election<'_> {
     /// and a member that has not switched to the new Raft group yet could form a majority with lost
     /// members that come back.
     pub(super) fn await_all_after_forced_quorum(&self) -> Result<(), ElectionBlocker> {
-        if !self.control.is_recovering() || !self.rules.await_all_after_forced_quorum() {
+        if !self.control.is_forcing_quorum() || !self.rules.await_all_after_forced_quorum() {
             return Ok(());
         }
         let has_reported = |node: &NodeId| {
@@ -45,7 +45,11 @@ impl Election<'_> {
         };
         let missing = self.control.members.keys().copied().filter(|node| !has_reported(node));
         let missing: BTreeSet<NodeId> = missing.collect();
-        if missing.is_empty() { Ok(()) } else { Err(ElectionBlocker::RecoveryAwaits(missing)) }
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(ElectionBlocker::AwaitingRemainingMembers(missing))
+        }
     }
 
     /// I1: after most voters have restarted, waits for the members on which a quorum may have been
@@ -56,7 +60,7 @@ impl Election<'_> {
     /// The three voters still form a majority and have no record of being declared lost, so they
     /// would elect a second primary. They must wait until n4 responds or an operator requests a
     /// failover.
-    pub(super) fn exclude_recovery(&self) -> Result<(), ElectionBlocker> {
+    pub(super) fn rule_out_forced_quorum(&self) -> Result<(), ElectionBlocker> {
         let control = self.control;
         let voters = control.voters();
         let with_data: Vec<NodeId> =
@@ -88,7 +92,7 @@ impl Election<'_> {
             });
             silent.retain(|node| far.values().any(|zone| zone.contains(node)));
         }
-        if silent.is_empty() { Ok(()) } else { Err(ElectionBlocker::MayHaveRecovered(silent)) }
+        if silent.is_empty() { Ok(()) } else { Err(ElectionBlocker::MayHaveForcedQuorum(silent)) }
     }
 
     /// If every standby is unfit, gives the former primary time to come back. A restart takes
