@@ -70,7 +70,10 @@ impl<E: NodeEnv> NodeLoop<E> {
                 }
             }),
             // The observer has already logged these actions.
-            Action::AnnounceRole { .. } | Action::AnnounceDivergence(_) | Action::Log(_) => {}
+            Action::AnnounceRole { .. }
+            | Action::AnnounceDivergence(_)
+            | Action::Log(_)
+            | Action::Warn(_) => {}
         }
     }
 

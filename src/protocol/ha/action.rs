@@ -150,6 +150,8 @@ pub enum Action {
     },
     /// Write a line to the node's log.
     Log(String),
+    /// Log a line that needs an operator's attention.
+    Warn(String),
     /// Log a change of this member's role.
     AnnounceRole {
         /// The previous role.
@@ -302,7 +304,7 @@ impl fmt::Display for Action {
             Self::ChangeVoters { voters } => {
                 write!(f, "raft: make {} the voters", voters.iter().format(", "))
             }
-            Self::Log(line) => f.write_str(line),
+            Self::Log(line) | Self::Warn(line) => f.write_str(line),
             Self::AnnounceRole { from, to, epoch } => {
                 write!(f, "role: {from} -> {to} (epoch {})", epoch.0)
             }

@@ -53,6 +53,10 @@ impl Context {
         Duration::from_millis(self.timing().heartbeat_ms)
     }
 
+    pub(super) fn warn(&mut self, line: impl Into<String>) {
+        self.actions.push(Action::Warn(line.into()));
+    }
+
     pub(super) fn log(&mut self, line: impl Into<String>) {
         self.actions.push(Action::Log(line.into()));
     }

@@ -68,7 +68,13 @@ impl std::fmt::Debug for CopyObserver {
 impl Observer for CopyObserver {
     fn stepped(&self, _now: Moment, _event: &Event, actions: &[Action], _core: &Core) {
         let has_line = |action: &&Action| {
-            matches!(action, Action::Log(_) | Action::AnnounceRole { .. } | Action::Postgres { .. })
+            matches!(
+                action,
+                Action::Log(_)
+                    | Action::Warn(_)
+                    | Action::AnnounceRole { .. }
+                    | Action::Postgres { .. }
+            )
         };
         for action in actions.iter().filter(has_line) {
             let text = format_args!("its copy: {action}");

@@ -106,7 +106,8 @@ impl EventLog {
             | Action::ChangeVoters { .. }
             | Action::AnswerOperator { .. }
             | Action::AnnounceRole { .. }
-            | Action::Log(_) => self.push(Some(node), format_args!("{action}")),
+            | Action::Log(_)
+            | Action::Warn(_) => self.push(Some(node), format_args!("{action}")),
             // A line of the log says the same.
             Action::AnnounceDivergence(_)
             | Action::Observe { .. }

@@ -283,7 +283,8 @@ impl MemberObserver {
             | Action::Propose { .. }
             | Action::ChangeVoters { .. }
             | Action::AnnounceRole { .. }
-            | Action::Log(_) => {}
+            | Action::Log(_)
+            | Action::Warn(_) => {}
         }
     }
 }
@@ -322,6 +323,7 @@ fn action_has_line(action: &Action) -> bool {
         | Action::AnswerOperator { .. }
         | Action::AnnounceRole { .. }
         | Action::Log(_)
+        | Action::Warn(_)
         | Action::AnnounceDivergence(_) => true,
         Action::Observe { .. }
         | Action::Check { .. }

@@ -271,6 +271,7 @@ impl StatusBoard {
                     let reason = change.map_or("", |change| &change.reason);
                     tracing::info!(member = %node, role = %to, %epoch, "{action}: {reason}");
                 }
+                Action::Warn(line) => tracing::warn!(member = %node, "{line}"),
                 Action::Log(line) => tracing::info!(member = %node, "{line}"),
                 Action::Postgres { .. } => tracing::debug!(member = %node, "{action}"),
                 Action::Observe { .. }

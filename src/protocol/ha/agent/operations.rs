@@ -226,7 +226,7 @@ impl Agent {
         // Log only new errors, because the same one can recur for hours, for example on a full
         // disk.
         if !self.problem.as_ref().is_some_and(|last| words(last).eq(words(&sentence))) {
-            cx.log(format!("{}; next attempt in {retry_ms} ms", sentence.reveal()));
+            cx.warn(format!("{}; next attempt in {retry_ms} ms", sentence.reveal()));
         }
         self.problem = Some(sentence);
     }

@@ -100,8 +100,8 @@ fn a_hung_primary_that_answers_again_before_its_lease_ends_goes_on() {
         bench.sees(ms, hung.clone());
     }
     assert_eq!(bench.core.role(), Role::Fencing);
-    let why = "killing PostgreSQL: it has not answered for 1 s";
-    assert!(bench.actions.contains(&Action::Log(why.into())), "{:?}", bench.actions);
+    let why = "killing PostgreSQL: it has not responded for 1 s";
+    assert!(bench.actions.contains(&Action::Warn(why.into())), "{:?}", bench.actions);
     finish_as(&mut bench, 2_260, fails());
     bench.sees(2_270, seen);
     assert_eq!(bench.core.role(), Role::Primary);
@@ -407,7 +407,7 @@ fn a_rewind_that_keeps_failing_is_announced_once_and_keeps_its_role() {
     let count = |is: fn(&&Action) -> bool| bench.actions.iter().filter(is).count();
     assert_eq!(count(|it| matches!(it, Action::AnnounceDivergence(_))), 1);
     assert_eq!(count(|it| matches!(it, Action::AnnounceRole { .. })), 1);
-    assert_eq!(count(|it| matches!(it, Action::Log(line) if line.contains("failed"))), 1);
+    assert_eq!(count(|it| matches!(it, Action::Warn(line) if line.contains("failed"))), 1);
 }
 
 /// Restarting for crash recovery would only lead to another slow shutdown.

@@ -296,7 +296,7 @@ impl Agent {
                 self.instructions.upstream = ConfiguredUpstream::Unknown;
             }
             Remedy::BaseBackup => {
-                cx.log("PostgreSQL is still not streaming after a restart");
+                cx.warn("PostgreSQL is still not streaming after a restart");
                 self.directory.needs_base_backup = true;
             }
             Remedy::StepDown(why) => {

@@ -97,15 +97,12 @@ impl Agent {
 
     /// Requests the stop, preempting any operation in progress.
     pub(super) fn stop(&mut self, how: StopMode, why: StopReason, cx: &mut Context) {
-        let verb = match how {
-            StopMode::Fast => "shutting down",
-            StopMode::Immediate if matches!(why, StopReason::Fenced(_)) => "fencing",
-            StopMode::Immediate => "killing",
-        };
-        cx.log(format!("{verb} PostgreSQL: {why}"));
         if how == StopMode::Fast {
+            cx.log(format!("shutting down PostgreSQL: {why}"));
             cx.review_agent_at(cx.now + Duration::from_millis(cx.timing().stop_ms));
         } else {
+            let verb = if matches!(why, StopReason::Fenced(_)) { "fencing" } else { "killing" };
+            cx.warn(format!("{verb} PostgreSQL: {why}"));
             self.directory.shutdown_interrupted |= self.postgres.is(Process::Stopping)
                 || self.operation() == Some(&Operation::Stop(StopMode::Fast));
             if matches!(self.operation(), Some(Operation::Initdb(_)))

@@ -105,7 +105,7 @@ impl Agent {
         let was_back = self.went_back(cx).is_some();
         self.remember(observation, requested, cx);
         if !was_back && let Some(why) = self.went_back(cx) {
-            cx.log(why);
+            cx.warn(why);
         }
         if is_harmless && self.writable_epoch(cx).is_none() {
             self.disarm_guard(cx);
