@@ -138,7 +138,7 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
     assert!(
         cluster.run("alice", "purge n2 --yes").unwrap_err().contains("requires the admin role")
     );
-    let recorded = "certificate alice.c.pg-replica at 127.0.0.1 (claims to be";
+    let recorded = r#"certificate \"alice.c.pg-replica\" at 127.0.0.1 (claims to be"#;
     within(LIMIT, "the history has the request", || {
         let history = cluster.must("n1", "history --json");
         history.lines().any(|line| line.contains(recorded) && line.contains("reload n2"))
@@ -200,7 +200,7 @@ fn strangers_get_nowhere(cluster: &SecureCluster) {
         let set = || cluster.run(who, "config set parameters.archive_command=/bin/evil");
         assert!(set().expect_err(who).contains("this operation requires the"), "{who}");
     }
-    let refusal = "refused PATCH /config from certificate printer.c.pg-replica at 127.0.0.1";
+    let refusal = "refused PATCH /config from certificate \"printer.c.pg-replica\" at 127.0.0.1";
     assert!(cluster.log(3).contains(refusal));
     let request = b"POST /switchover HTTP/1.0\r\n\r\n";
     assert!(send_plain(cluster.hosts[1].api, request).starts_with("HTTP/1.0 401"));

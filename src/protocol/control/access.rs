@@ -81,10 +81,10 @@ pub enum Credential {
     #[display("a caller without credentials")]
     None,
     /// A certificate with this name, signed by a trusted CA.
-    #[display("certificate {_0}")]
+    #[display("certificate {_0:?}")]
     Certificate(String),
     /// The token that was granted under this name.
-    #[display("token {_0}")]
+    #[display("token {_0:?}")]
     Token(String),
     /// The token configured locally on the node that received the request.
     #[display("the token in api.token_file")]

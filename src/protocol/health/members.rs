@@ -124,7 +124,7 @@ fn replication(report: &Report, view: &ClusterView<'_>) -> Vec<Finding> {
     }
     let forecaster = view.forecaster();
     let mut findings = forecaster.blockers_of(report);
-    let missing_slots = forecaster.missing_slots(report).join(", ");
+    let missing_slots = forecaster.missing_slots(report).map(|slot| format!("{slot:?}")).join(", ");
     if findings.is_empty() && !missing_slots.is_empty() {
         let detail = format!("has not copied {missing_slots} from the primary yet");
         findings.push(HealthCode::SlotsNotCopied.on(member, detail));

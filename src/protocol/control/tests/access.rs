@@ -20,7 +20,7 @@ fn a_request_that_was_on_its_way_when_its_author_was_revoked_is_refused_and_reco
     let late = control.apply(&of_alice(4, ClusterRequest::Resume), UnixTime(0), Rules::ALL_KEPT);
     assert!(matches!(late, Applied::Refused(_)) && control.settings.paused, "{late}");
     let recorded = &control.history.back().unwrap().what;
-    assert!(recorded.starts_with("certificate alice requested: resume"), "{recorded}");
+    assert!(recorded.starts_with("certificate \"alice\" requested: resume"), "{recorded}");
 }
 
 #[test]
