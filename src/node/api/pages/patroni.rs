@@ -29,6 +29,7 @@ pub(super) fn member(
     let observed = snapshot.observed.as_ref().map(|(observed, _)| &**observed);
     let server = observed.and_then(|it| it.server);
     let on = |role| observed.filter(|it| it.role == role);
+    let receiver = on(ServerRole::Standby).and_then(|it| it.receiver);
     without_nulls(json!({
         "state": state(snapshot).0,
         "role": role(snapshot, now),
@@ -39,7 +40,7 @@ pub(super) fn member(
         "pending_restart": flag(observed.is_some_and(|it| !it.details.pending_restart.is_empty())),
         "xlog": observed.map(xlog),
         "replication": on(ServerRole::Primary).map(|it| replication(control, it)),
-        "replication_state": on(ServerRole::Standby).and_then(|it| it.receiver).map(|_| "streaming"),
+        "replication_state": receiver.map(|_| "streaming"),
         "quorum_standby": flag(is_synchronous(control, snapshot.node)),
         "dcs_last_seen": dcs_last_seen(snapshot, now, wall_ms),
         "pause": flag(control.settings.paused),
