@@ -80,7 +80,7 @@ struct ExploreArgs {
     #[command(flatten)]
     options: RunnerOptions,
     /// The directory with the actions. Default: `chaos/actions` in the source code of this program.
-    #[arg(long, value_name = "DIRECTORY", default_value = explore::ACTIONS, hide_default_value = true)]
+    #[arg(long, value_name = "DIR", default_value = explore::ACTIONS, hide_default_value = true)]
     actions: PathBuf,
 }
 

@@ -129,7 +129,8 @@ fn check_rights(cluster: &Cluster) {
         let statement = format!("begin; create role someone; {rights}; set role someone; {call}");
         cluster.try_psql(1, &statement).unwrap_or_else(|error| error)
     };
-    let requests = "replica.switchover('n2'), replica.failover('n2'), replica.add_node('n4', 'h:1'), \
+    let requests = "replica.switchover('n2'), replica.failover('n2'), replica.add_node('n4', \
+         'h:1'), \
                   replica.remove_node('n3'), replica.request('GET', '/')";
     for call in requests.split("), ") {
         let call = format!("select {})", call.trim_end_matches(')'));

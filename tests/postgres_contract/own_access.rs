@@ -137,7 +137,7 @@ fn a_certificate_of_the_ca_logs_in_only_while_it_is_that_of_a_member() {
         let (primary, login) = (cluster.server(1), Check::Login(NodeId(1), cluster.address(1)));
         cluster.server(2).check(&login).await.unwrap();
         let only_first = [NodeId(1)].into();
-        primary.update_logins(&only_first).unwrap();
+        primary.access().update_logins(&only_first).unwrap();
         let client = cluster.client(1).await.unwrap();
         for _ in 0..50 {
             // It also fails to drop the slot while that is in use.
@@ -168,7 +168,7 @@ fn sessions_of_members_end_when_a_ca_is_not_trusted_any_more() {
         let secret = SharedSecret::new("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp").unwrap();
         let [other, ..] = secret.issue("other", "n1", &[]).unwrap().pem();
         std::fs::write(&trusted, [std::fs::read(&trusted).unwrap(), other.text].concat()).unwrap();
-        primary.update_logins(&members).unwrap();
+        primary.access().update_logins(&members).unwrap();
         for _ in 0..60 {
             primary.maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
             let now = sessions().await;

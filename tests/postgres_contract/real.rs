@@ -175,7 +175,7 @@ pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealClu
                 parameters: parameters.clone(),
             };
             let server = OsPostgres::new(instance.clone()).unwrap();
-            server.update_logins(&wanted.nodes.iter().copied().collect()).unwrap();
+            server.access().update_logins(&wanted.nodes.iter().copied().collect()).unwrap();
             (instance, server)
         });
         let (servers, relays) = (servers.collect(), BTreeMap::new());

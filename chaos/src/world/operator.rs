@@ -64,8 +64,8 @@ impl RequestChannel for World {
             let (answered_at, answer) = (self.now(), end.clone());
             evidence.requests.push(SentClusterRequest { id, sent_at, answered_at, answer });
         }
-        if let ClusterRequest::Member { target: Target::Node(node), request: MemberRequest::Purge } =
-            request
+        if let ClusterRequest::Member { target: Target::Node(node), request } = request
+            && *request == MemberRequest::Purge
             && !matches!(end, RequestAnswer::Known(RequestOutcome::Refused(_)))
         {
             evidence.purged.insert(*node);

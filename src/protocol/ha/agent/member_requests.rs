@@ -92,7 +92,7 @@ impl Agent {
             },
             MemberRequest::Restart if self.could_not_reopen(cx) => refuse(format!(
                 "the primary {me} might not come back from a restart, because one of its disks is \
-                 full or not writable; fix the disk that `pg_replica status` reports, or switch over"
+                 full or not writable; fix the disk that `pg_replica status` shows, or switch over"
             )),
             MemberRequest::Restart => Ok(format!("{me} is restarting PostgreSQL")),
             MemberRequest::Reload => Ok(format!("{me} is reloading the PostgreSQL configuration")),
