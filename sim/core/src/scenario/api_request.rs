@@ -15,10 +15,15 @@ use serde_json::json;
 use super::request::ClusterRequest;
 use super::target::Target;
 
+fn upgrade(keep: Option<String>, max_pause: Option<Duration>) -> MajorUpgrade {
+    let max_pause_seconds = max_pause.map(|it| it.as_secs());
+    MajorUpgrade { version: 18, max_pause_seconds, keep, ..MajorUpgrade::default() }
+}
+
 impl ClusterRequest {
-    /// The request for this request, after the nemesis has replaced a target such as `standby` by a
-    /// member. `began` is the wall clock at the plan's time 0. `host` returns the addresses and the
-    /// priority of a new member, which depend on the world.
+    /// The HTTP call for this request, once the nemesis has resolved a target such as `standby` to
+    /// a member. `began` is the wall clock at the plan's time 0. `host` returns the addresses and
+    /// the priority of a new member, which depend on the world.
     #[must_use]
     pub fn to_request(&self, began: UnixTime, host: impl Fn(NodeId) -> AddMember) -> ApiRequest {
         let member = self.target().map(name_of);
@@ -35,16 +40,7 @@ impl ClusterRequest {
             Self::Failover { accept_data_loss, .. } => {
                 Failover { candidate: node, accept_data_loss: *accept_data_loss }.into()
             }
-            Self::Upgrade { max_pause, .. } => {
-                let max_pause_seconds = max_pause.map(|it| it.as_secs());
-                MajorUpgrade {
-                    version: 18,
-                    max_pause_seconds,
-                    keep: member,
-                    ..MajorUpgrade::default()
-                }
-                .into()
-            }
+            Self::Upgrade { max_pause, .. } => upgrade(member, *max_pause).into(),
             Self::CancelUpgrade => CancelUpgrade.into(),
             Self::FinalizeRelease => FinalizeRelease.into(),
             Self::UseNextLevel => {

@@ -210,7 +210,7 @@ impl fmt::Display for ClusterRequest {
             Self::Upgrade { keep: None, .. } => f.write_str("upgrade"),
             Self::Upgrade { keep: Some(keep), .. } => write!(f, "upgrade, and keep {keep}"),
             Self::CancelUpgrade => f.write_str("cancel the upgrade"),
-            Self::FinalizeRelease => f.write_str("finish the update"),
+            Self::FinalizeRelease => f.write_str("finalize the release"),
             Self::UseNextLevel => f.write_str("change a setting of the next release"),
             Self::Pause => f.write_str("pause automatic failover"),
             Self::Resume => f.write_str("resume automatic failover"),

@@ -260,10 +260,7 @@ impl World {
                 change(SettingsChange { backup, ..unchanged })
             }
             ClusterRequest::SetParameter { parameter, value } => set_parameter(parameter, value),
-            ClusterRequest::Grant { holder } => {
-                let grant = Grant { role: AccessRole::Operator, token_hash: None };
-                ControlRequest::Grant { name: holder.clone(), grant }
-            }
+            ClusterRequest::Grant { holder } => grant_operator(holder),
             ClusterRequest::Revoke { holder } => ControlRequest::Revoke { name: holder.clone() },
             &ClusterRequest::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
                 let (priority, no_failover) = (Some(priority), Some(no_failover));
@@ -331,4 +328,9 @@ fn upgrade(keep: Option<NodeId>, max_pause: Option<Duration>) -> ControlRequest 
         keep,
         ..UpgradePlan::default()
     })
+}
+
+fn grant_operator(name: &str) -> ControlRequest {
+    let grant = Grant { role: AccessRole::Operator, token_hash: None };
+    ControlRequest::Grant { name: name.into(), grant }
 }
