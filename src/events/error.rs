@@ -19,8 +19,8 @@ pub enum Error {
     Disconnected(String),
     /// The tables or functions are missing.
     #[error(
-        "a database object is missing or out of date: {0}; if it belongs to schema \
-         \"replica\", run `migrate` as a superuser to create or update the event log"
+        "a database object is missing or out of date: {0}; if the object is in schema \"replica\", \
+         run `migrate` as a superuser to create or update the event log"
     )]
     Schema(String),
     /// An event or table was written by a newer version of this application.

@@ -10,8 +10,8 @@
 //! After a failover, an [`EventLog`] reconnects to the new primary and retries, using event IDs to
 //! avoid duplicates. See `docs/reference/events.md` for a guide, and `examples/control_plane.rs`
 //! for a complete application.
-#![allow(clippy::disallowed_methods, reason = "it waits for a real database")]
-#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by a panic"))]
+#![allow(clippy::disallowed_methods, reason = "this crate uses a real database and real timeouts")]
+#![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests report failure by panicking"))]
 
 mod command;
 mod error;

@@ -68,7 +68,7 @@ pub async fn migrate(client: &mut Client) -> Result<(), Error> {
     }
     let newest = "select 1 from replica.migrations where component = 'events' and version >= ";
     let is_current = texts(client, &format!("{newest}{}", SCRIPTS.len())).await?;
-    let outdated = || Error::Schema("the event log schema is an older version".into());
+    let outdated = || Error::Schema("the event log schema is out of date".into());
     is_current.first().map(drop).ok_or_else(outdated)
 }
 

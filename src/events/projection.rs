@@ -195,7 +195,7 @@ impl Rows {
 
 fn key_column<P: Projection>(table: &str) -> &'static str {
     let found = P::TABLES.iter().find(|known| known.name == table);
-    found.expect("a projection reads its own tables only").key
+    found.expect("a projection may only read its own tables").key
 }
 
 /// Applies new events to a projection's tables, in batches of up to 1,000. Returns whether any

@@ -74,8 +74,8 @@ pub enum AuthorityError {
     },
     /// An existing certificate belongs to another member or cluster.
     #[error(
-        "{0}; use a separate directory for each cluster, or move the file elsewhere to \
-         generate a new one"
+        "{0}; use a separate directory for each cluster, or move the file elsewhere so that a new \
+         one can be generated"
     )]
     Foreign(#[from] TlsError),
     /// The existing CA belongs to another cluster.
@@ -209,7 +209,7 @@ fn derive(secret: &str, cluster: &str, purpose: &str) -> [u8; 32] {
     let mut value = [0; 32];
     key.expand(&[purpose.as_bytes(), b" of ", cluster.as_bytes()], hkdf::HKDF_SHA256)
         .and_then(|output| output.fill(&mut value))
-        .expect("the output has the length of one hash");
+        .expect("the output is exactly one hash long");
     value
 }
 

@@ -48,7 +48,7 @@ number!(
 
 /// A string that is neither a member ID (`n2`) nor a plain number.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a valid member ID, such as \"n2\"")]
+#[error("{0:?} is not a valid member ID; expected a value such as \"n2\"")]
 pub struct ParseNodeIdError(String);
 
 impl FromStr for NodeId {
@@ -215,8 +215,8 @@ impl fmt::Display for UnixTime {
 /// A string that is not an ISO 8601 timestamp with a time zone, or is earlier than 1970.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is not a valid timestamp with time zone, such as \"2026-12-24 03:00+01:00\" or \
-     \"2026-12-24 02:00Z\""
+    "{0:?} is not a valid timestamp with time zone; expected a value such as \"2026-12-24 \
+     03:00+01:00\" or \"2026-12-24 02:00Z\""
 )]
 pub struct ParseTimeError(String);
 

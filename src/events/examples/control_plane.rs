@@ -9,7 +9,7 @@
 //! ```text
 //! cargo run -p pg_replica_events --example control_plane -- --database 'postgresql://…'
 //! ```
-#![allow(clippy::disallowed_methods, reason = "it runs against a real database")]
+#![allow(clippy::disallowed_methods, reason = "this example runs against a real database")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

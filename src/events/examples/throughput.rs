@@ -4,7 +4,7 @@
 //! cargo run --release -p pg_replica_events --example throughput -- \
 //!     --database 'host=… user=postgres'
 //! ```
-#![allow(clippy::disallowed_methods, reason = "it measures a real database")]
+#![allow(clippy::disallowed_methods, reason = "this benchmark runs against a real database")]
 
 use std::time::Duration;
 
@@ -80,8 +80,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     println!("{} events per second from {clients} clients", appended / seconds);
     println!(
-        "the subscriber read {} of {appended}; it was {} ms behind (median), {} ms (99 %), {} ms \
-         (longest)",
+        "the subscriber read {} of {appended} events; lag: median {} ms, p99 {} ms, max {} ms",
         delays.len(),
         delay(50),
         delay(99),

@@ -273,8 +273,8 @@ where
                 RequestEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last_error}"))
             }
             RequestProgress::MaybeSent | RequestProgress::Accepted => RequestEnd::Unknown(format!(
-                "the outcome of request {} is unknown ({last_error}); to find out, retry with \
-                 the same id, which will not execute the request twice",
+                "the outcome of request {} is unknown ({last_error}); retry with the same id to \
+                 get the result (the request will not be executed twice)",
                 id.0
             )),
         }
@@ -484,8 +484,8 @@ where
             match self.network.call(&peer, Request::Hello, REQUEST_DEADLINE).await {
                 Ok(Response::Hello { initialised: true, .. }) if self.member(node).is_none() => {
                     Err(anyhow!(
-                        "pg_replica at {} already has Raft state from a cluster; a new member \
-                         needs an unused number and an empty state directory",
+                        "pg_replica at {} already has Raft state; a new member needs an unused \
+                         member number and an empty state directory",
                         peer.address
                     ))
                 }
@@ -497,8 +497,8 @@ where
                 Ok(Response::Refused(why)) => Err(anyhow!("{node} at {}: {why}", peer.address)),
                 Ok(_) => Err(anyhow!("{} (address {})", unexpected_response(node), peer.address)),
                 Err(NetworkError::Unreachable(_)) => Err(anyhow!(
-                    "{node} is not responding at {}; start it first, configured with the same \
-                     cluster name and member number {}",
+                    "{node} is not responding at {}; start it first, using this cluster's name and \
+                     member number {}",
                     peer.address,
                     node.0
                 )),

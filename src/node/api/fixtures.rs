@@ -1,7 +1,7 @@
 //! Test fixtures: a three-member cluster, a node that runs without PostgreSQL, and a backend with
 //! canned responses.
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, reason = "only for tests")]
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variant of interest")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -268,7 +268,7 @@ impl TestNode {
             }
             _ => None,
         });
-        let (to, sent, epoch) = asked.expect("an elected primary asks for renewal");
+        let (to, sent, epoch) = asked.expect("an elected primary should request a lease renewal");
         let lease_ms = self.core.control().lease_ms();
         let answer = HeartbeatReply {
             leader: Some(to),
@@ -284,7 +284,7 @@ impl TestNode {
             Action::ArmGuard { id, lease, .. } => Some((*id, *lease)),
             _ => None,
         });
-        let (id, lease) = armed.expect("the guard gets every renewed lease");
+        let (id, lease) = armed.expect("every renewed lease should be sent to the guard");
         self.step(ms, Event::GuardArmed { id, lease, ok: true });
     }
 

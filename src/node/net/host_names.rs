@@ -3,7 +3,7 @@
 //! Every new connection performs a fresh lookup, so address changes are picked up immediately. If
 //! the lookup fails or is slow, the last successful result is used instead. The cache is in memory
 //! and process-wide, so Raft and PostgreSQL connections share it.
-#![allow(clippy::disallowed_methods, reason = "the simulator has sockets of its own")]
+#![allow(clippy::disallowed_methods, reason = "the simulator uses its own socket implementation")]
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};

@@ -218,7 +218,7 @@ fn describe_survivors(newest: &ControlState, surveys: &BTreeMap<NodeId, Survey>)
     let lines: String = copies.iter().map(line).collect();
     "These copies of the database remain:\n".to_owned()
         + &lines
-        + "The member with the most WAL will become the primary. Commits that exist only on \
-             the lost members will be lost. Any no_vote and no_failover tags and replay delays \
-             will be removed from the remaining members."
+        + "The member with the most WAL will become the primary. Commits that exist only on the \
+             lost members will be lost. On the remaining members, the no_vote and no_failover tags \
+             will be cleared, and any replay delay will be removed."
 }

@@ -237,7 +237,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         let raft = &self.context.raft;
         // I8: the core acts only on what a restart cannot undo.
         assert!(core.control().version <= raft.control().version, "the core is ahead of the store");
-        assert!(core.raft().term <= raft.term(), "the core knows a term that Raft does not");
+        assert!(core.raft().term <= raft.term(), "the core's term is ahead of Raft's term");
     }
 
     /// Registers a reply channel, and returns the request ID that the core will use to respond.
@@ -250,7 +250,10 @@ impl<E: NodeEnv> NodeLoop<E> {
     /// Sends the core's answer to a request.
     pub(super) fn answer(&mut self, request: RequestId, response: Response) {
         #[cfg(feature = "sim")]
-        assert!(self.pending_replies.contains_key(&request), "an answer without a request");
+        assert!(
+            self.pending_replies.contains_key(&request),
+            "the response has no matching request"
+        );
         if let Some(reply) = self.pending_replies.remove(&request) {
             reply.send(response);
         }

@@ -372,7 +372,10 @@ impl ControlState {
             ));
         }
         if sync.standbys.len() < sync.confirmations as usize {
-            return refuse("there are fewer synchronous standbys than required confirmations");
+            return refuse(
+                "there are too few synchronous standbys to provide the required number \
+                 of confirmations",
+            );
         }
         Ok(())
     }
@@ -407,8 +410,8 @@ impl ControlState {
         // has not reached yet.
         if let Some(later) = history.iter().find(|earlier| earlier.epoch > epoch) {
             return refuse(format!(
-                "the timeline history contains timeline {} of epoch {}, which is later than epoch \
-                 {}",
+                "the timeline history contains timeline {} from epoch {}, which is later than \
+                 epoch {}",
                 later.timeline.0, later.epoch.0, epoch.0
             ));
         }
@@ -478,7 +481,7 @@ impl ControlState {
             return Err(Refusal::SyncHasChanged);
         }
         if !self.sync.is_joint() {
-            return refuse("no change of the synchronous standbys is pending");
+            return refuse("no change to the synchronous standbys is pending");
         }
         let target = self.sync.configs.pop();
         self.sync.configs = target.into_iter().collect();

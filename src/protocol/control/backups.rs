@@ -55,7 +55,7 @@ pub enum BackupSettingError {
     Value(#[from] ParameterError),
     #[error("unknown setting backup.{}; valid settings are {}", .0.escape_debug(), setting_names())]
     Unknown(String),
-    #[error("backup.{0} must not be empty, or start or end with whitespace")]
+    #[error("backup.{0} must not be empty or have leading or trailing whitespace")]
     Blank(String),
     #[error("backup.{0} must be a number from 1 to 3650")]
     Days(&'static str),

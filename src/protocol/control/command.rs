@@ -302,7 +302,7 @@ pub enum Command {
     },
     /// Elects the primary of the next epoch.
     #[display(
-        "{primary} elected primary of epoch {}: {}; commits wait for {}",
+        "{primary} elected primary for epoch {}: {}; commits wait for {}",
         sync.epoch.0,
         election_basis(reports, proof, not_gathered),
         awaited_standbys(sync)
@@ -349,7 +349,7 @@ pub enum Command {
     },
     /// Completes a change of synchronous standbys. The target set now has every acknowledged
     /// commit, so the earlier sets are dropped.
-    #[display("change {version} of the synchronous standbys settled in epoch {}", epoch.0)]
+    #[display("synchronous standby change {version} settled in epoch {}", epoch.0)]
     SettleSync {
         /// The epoch of the primary.
         epoch: Epoch,

@@ -18,12 +18,12 @@ impl ControlState {
         let is_member = |node| self.members.contains_key(node);
         assert_eq!(self.join_order.len(), self.members.len());
         assert!(self.join_order.iter().chain(self.known_wal.keys()).all(is_member));
-        assert!(!self.removed_members.iter().any(is_member), "I6: a removed member is back");
+        assert!(!self.removed_members.iter().any(is_member), "I6: a removed member has reappeared");
 
         let ElectedPrimary { epoch, primary, last_primary, ref end_reason, .. } = self.elected;
         if let Some(primary) = primary {
             assert!(last_primary == Some(primary) && end_reason.is_none());
-            assert!(self.keeps_data(primary), "the primary is no data member");
+            assert!(self.keeps_data(primary), "the primary is not a data member");
             let target = self.sync.target().expect("an election sets the synchronous standbys");
             assert!(target.epoch == epoch && !target.standbys.contains(&primary));
         } else {
@@ -36,7 +36,10 @@ impl ControlState {
         assert!(newest.is_none_or(|origin| origin.epoch <= epoch && self.system_id.is_some()));
         assert!(self.sync.configs.is_sorted_by_key(|set| set.epoch));
         assert!(self.sync.configs.iter().all(|it| it.standbys.len() >= it.confirmations as usize));
-        assert!(self.settings.longest_lease_ms >= self.lease_ms(), "L4: a lease is not waited for");
+        assert!(
+            self.settings.longest_lease_ms >= self.lease_ms(),
+            "L4: longest_lease_ms is shorter than the current lease"
+        );
         if let Some(upgrade) = &self.upgrade {
             assert_eq!(primary.is_none(), self.elected.shut_down_at.is_some());
             assert_eq!(self.outcome_of(upgrade.id), Some(&RequestOutcome::Pending), "I10");

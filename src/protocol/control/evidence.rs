@@ -69,7 +69,7 @@ impl fmt::Display for MissingEvidence {
                 }
                 f.write_str(
                     "; start the missing members, or run `pg_replica failover --accept-data-loss` \
-                     to abandon any commits that only they have",
+                     to abandon any commits that exist only on those members",
                 )
             }
             Self::LeaseOrStop => f.write_str("the former primary's lease may not have expired yet"),

@@ -41,7 +41,7 @@ pub struct HistoryEntry {
 /// these events as JSON, so renaming anything here requires a new event version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-#[allow(missing_docs, reason = "the names say it, and `what` has the sentence")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub enum ClusterEvent {
     ClusterCreated {
         cluster: String,

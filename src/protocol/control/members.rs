@@ -364,7 +364,7 @@ impl ControlState {
         let last = may_vote.last()?;
         Some(format!(
             "; {count} voters would tolerate no more failures than {}, so {last} does not vote \
-             until the total is odd again",
+             until there is an odd number of eligible members",
             count - 1
         ))
     }
@@ -426,8 +426,8 @@ fn check_tags(node: NodeId, member: &Member) -> Result<(), Refusal> {
     }
     if delay_seconds > 0 && !no_vote {
         return refuse(format!(
-            "{node} must be tagged no_vote while it has a replay delay, so that a failover never \
-             waits for it; change the tag and the delay in one command"
+            "{node} must be tagged no_vote while it has a replay delay, so that it cannot hold up \
+             a failover; change the tag and the delay in the same command"
         ));
     }
     if delay_seconds > DELAY_SECONDS_MAX {

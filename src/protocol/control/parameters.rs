@@ -90,7 +90,11 @@ const COUNTS: [&str; 3] = ["max_connections", "max_replication_slots", "max_wal_
 
 /// Duration parameters, each with its allowed range in milliseconds and its error message.
 const DURATIONS: [(&str, RangeInclusive<u64>, &str); 4] = [
-    ("recovery_min_apply_delay", 0..=0, "must be 0, because it would delay every failover"),
+    (
+        "recovery_min_apply_delay",
+        0..=0,
+        "must be 0, because any other value would delay every failover",
+    ),
     ("wal_receiver_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s to avoid disconnects"),
     ("wal_sender_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s to avoid disconnects"),
     ("wal_retrieve_retry_interval", 1..=5_000, "must be at most 5s to keep failovers fast"),
@@ -119,7 +123,10 @@ pub enum ParameterError {
     InvalidDuration(String),
     #[error("{0} must be one line of at most {TEXT_BYTES_MAX} bytes, without control characters")]
     InvalidValue(String),
-    #[error("\"{HIDDEN}\" is a placeholder, not the value of {0}; read the settings as an admin")]
+    #[error(
+        "\"{HIDDEN}\" is a placeholder, not the value of {0}; use the admin role to read the \
+         actual value"
+    )]
     Redacted(String),
     #[error("a cluster can have at most {PARAMETERS_MAX} parameters")]
     TooMany,

@@ -45,7 +45,7 @@ impl ControlState {
         }
         if id.wall_ms().saturating_sub(self.latest_time(at).0) > ID_AHEAD_MAX_MS {
             return Applied::Refused(Refusal::from(format!(
-                "the request ID {} contains a time more than a year after {at}; correct the \
+                "the request ID {} contains a timestamp more than a year after {at}; correct the \
                  client's clock, or omit the ID",
                 id.0
             )));

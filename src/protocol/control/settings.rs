@@ -196,8 +196,9 @@ impl Timing {
         }
         if t.guard_margin_ms >= t.fence_margin_ms {
             let why = format!(
-                "guard_margin_ms is {} and fence_margin_ms is {}, but guard_margin_ms must be \
-                 smaller so that pg_replica can stop PostgreSQL before the guard kills it",
+                "guard_margin_ms is {} and fence_margin_ms is {}; guard_margin_ms must be smaller \
+                 than fence_margin_ms, so that pg_replica has time to stop PostgreSQL before the \
+                 guard intervenes",
                 t.guard_margin_ms, t.fence_margin_ms
             );
             return Err(TimingError { fields: vec!["guard_margin_ms", "fence_margin_ms"], why });
@@ -205,8 +206,8 @@ impl Timing {
         if t.fence_margin_ms + t.heartbeat_ms * 2 > t.lease_ms {
             let why = format!(
                 "lease_ms is {} and fence_margin_ms is {}, but the lease must be at least \
-                 fence_margin_ms plus two heartbeats, or a single lost heartbeat would stop the \
-                 primary",
+                 fence_margin_ms plus two heartbeat intervals; otherwise a single lost heartbeat \
+                 would stop the primary",
                 t.lease_ms, t.fence_margin_ms
             );
             return Err(TimingError { fields: vec!["lease_ms", "fence_margin_ms"], why });
@@ -214,7 +215,7 @@ impl Timing {
         if t.suspect_ms < t.heartbeat_ms * 2 {
             let why = format!(
                 "suspect_ms is {} and heartbeat_ms is {}, but suspect_ms must be at least two \
-                 heartbeats, or a single lost heartbeat would look like a failure",
+                 heartbeat intervals; otherwise a single lost heartbeat would look like a failure",
                 t.suspect_ms, t.heartbeat_ms
             );
             return Err(TimingError { fields: vec!["suspect_ms", "heartbeat_ms"], why });
@@ -224,7 +225,7 @@ impl Timing {
         if t.suspect_ms <= least_ms {
             let why = format!(
                 "suspect_ms is {} and heartbeat_ms is {}, but suspect_ms must be more than \
-                 {least_ms}, because standbys check the primary every {ping_ms} ms and report the \
+                 {least_ms}. Standbys only check the primary every {ping_ms} ms and report the \
                  result one heartbeat later",
                 t.suspect_ms, t.heartbeat_ms
             );
@@ -315,7 +316,9 @@ pub enum InvalidSettings {
     Backup(#[from] BackupSettingError),
     #[error("longest_lease_ms is {0}, but must be at most {DURATION_MAX_MS}")]
     LeaseTooLong(u64),
-    #[error("pg_replica archives WAL itself if backup.repository is set; remove the parameter {0}")]
+    #[error(
+        "pg_replica manages WAL archiving when backup.repository is set; remove the parameter {0}"
+    )]
     ArchivingConflict(&'static str),
 }
 

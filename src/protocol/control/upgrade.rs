@@ -117,15 +117,15 @@ impl UpgradePlan {
 pub enum FormerArchive {
     /// The change sets a command that an earlier version used.
     #[display(
-        "this archive_command belongs to the version before the upgrade, and old and new WAL must \
-         not share an archive; use the command that `pg_replica config show` prints"
+        "this archive_command was used before the upgrade, and two major versions must not share \
+         an archive; use the command that `pg_replica config show` prints"
     )]
     Restored,
     /// The change removes the command, which exposes whatever is set in each host's own
     /// configuration files.
     #[display(
-        "this change removes the archive_command set by the upgrade, so the members would \
-         use the one in their own configuration, which may write to the old version's archive"
+        "this change removes the archive_command set by the upgrade; each member would fall back \
+         to its local archive_command, which may write to the old version's archive"
     )]
     PossiblyRestored,
 }

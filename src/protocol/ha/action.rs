@@ -284,14 +284,14 @@ impl fmt::Display for Action {
             Self::ArmGuard { lease, deadline, .. } => {
                 write!(f, "arm the guard for epoch {} until {deadline}", lease.epoch.0)
             }
-            Self::DisarmGuard { epoch } => write!(f, "disarm the guard of epoch {}", epoch.0),
+            Self::DisarmGuard { epoch } => write!(f, "disarm the guard for epoch {}", epoch.0),
             Self::SendHeartbeat { to, promise: true, ask: Ask::Renewal(epoch), .. } => {
-                write!(f, "ask {to} to promise the lease of epoch {}", epoch.0)
+                write!(f, "ask {to} to promise the lease for epoch {}", epoch.0)
             }
             Self::SendHeartbeat { to, ask, .. } => match ask {
                 Ask::Nothing => write!(f, "report to {to}"),
                 Ask::Renewal(epoch) => {
-                    write!(f, "ask {to} to renew the lease of epoch {}", epoch.0)
+                    write!(f, "ask {to} to renew the lease for epoch {}", epoch.0)
                 }
                 Ask::IsCurrent => write!(f, "ask {to} for the current version"),
             },

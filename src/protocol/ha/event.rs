@@ -233,10 +233,10 @@ impl HeartbeatReply {
 impl fmt::Display for HeartbeatReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.renewed, self.current_version, &self.promise) {
-            (Some(epoch), ..) => write!(f, "renewed the lease of epoch {}", epoch.0),
+            (Some(epoch), ..) => write!(f, "renewed the lease for epoch {}", epoch.0),
             (None, Some(version), _) => write!(f, "says that control state {version} is current"),
             (None, None, Some(promise)) => {
-                write!(f, "promised the lease of epoch {}", promise.epoch.0)
+                write!(f, "promised the lease for epoch {}", promise.epoch.0)
             }
             (None, None, None) => f.write_str("received the report"),
         }
@@ -248,7 +248,7 @@ impl fmt::Display for Event {
         match self {
             Self::Started { armed: Some(armed) } => write!(
                 f,
-                "node started; its guard has a lease of epoch {} until {}",
+                "node started; its guard has a lease for epoch {} until {}",
                 armed.epoch.0, armed.until
             ),
             Self::Started { armed: None } => f.write_str("node started"),
@@ -257,7 +257,7 @@ impl fmt::Display for Event {
                 let epoch = control.elected.epoch.0;
                 write!(f, "control state {}: ", control.version)?;
                 match control.elected.primary {
-                    Some(primary) => write!(f, "{primary} is elected primary of epoch {epoch}"),
+                    Some(primary) => write!(f, "{primary} is elected primary for epoch {epoch}"),
                     None => write!(f, "no elected primary after epoch {epoch}"),
                 }
             }
@@ -289,15 +289,15 @@ impl fmt::Display for Event {
                 write!(f, "{id} interrupted, outcome unknown")
             }
             Self::GuardArmed { lease, ok: true, .. } => {
-                write!(f, "guard has the lease of epoch {} until {}", lease.epoch.0, lease.until)
+                write!(f, "guard has the lease for epoch {} until {}", lease.epoch.0, lease.until)
             }
             Self::GuardArmed { lease, ok: false, .. } => {
-                write!(f, "guard did not accept the lease of epoch {}", lease.epoch.0)
+                write!(f, "guard did not accept the lease for epoch {}", lease.epoch.0)
             }
             Self::Heartbeat { report, ask, .. } => match ask {
                 Ask::Nothing => write!(f, "report from {report}"),
                 Ask::Renewal(epoch) => {
-                    write!(f, "report from {report}, asks to renew its lease of epoch {}", epoch.0)
+                    write!(f, "report from {report}, asks to renew its lease for epoch {}", epoch.0)
                 }
                 Ask::IsCurrent => write!(f, "report from {report}, asks for the current version"),
             },

@@ -319,7 +319,7 @@ mod tests {
         let mut promised = PromisedLeases::new(EPOCH, at(0));
         assert!(promised.promise(EPOCH, at(1_000)));
         assert_eq!(promised.receive(DecisiveEntry::Voters, Rules::ALL_KEPT), at(1_000));
-        assert!(!promised.promise(EPOCH, at(2_000)), "who votes is uncertain");
+        assert!(!promised.promise(EPOCH, at(2_000)), "the voter set is uncertain");
         promised.end_voter_change();
         assert!(promised.promise(EPOCH, at(2_000)));
     }

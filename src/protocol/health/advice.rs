@@ -96,9 +96,9 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
     let is_standby = view.control.elected.primary != Some(member);
     let hint: &str = match finding.code {
         Code::NoQuorum => &format!(
-            "Start the other hosts or repair the network. Writes have stopped, unless {observer} \
-             is merely cut off from a majority that is still running. Keep the data on \
-             {observer}, because it may be the last copy."
+            "Start the other hosts or repair the network. Writes have stopped, unless a majority \
+             is still running and {observer} simply cannot reach it. Keep the data on {observer}, \
+             because it may be the last copy."
         ),
         Code::PrimaryDiskFull => {
             "Free up space or enlarge the disk, but never delete files in pg_wal. If the standbys \
@@ -120,7 +120,9 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
             "Check the primary's disks, its firewall and the standbys. The primary will be \
              replaced automatically if a healthier standby is available."
         }
-        Code::PrimaryReadOnly => "Unless this is intended, reset the parameter where it was set.",
+        Code::PrimaryReadOnly => {
+            "If this is not intended, find where the parameter is set and reset it."
+        }
         Code::XidWraparound => {
             "First commit or roll back old transactions, including prepared transactions, and \
              drop unused replication slots."
@@ -177,7 +179,8 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
             "Correct the file before reloading. The last valid version remains in effect."
         }
         Code::RestartPending | Code::PostgresOutdated => {
-            "The command restarts one member at a time, and switches over to restart the primary."
+            "The command restarts one member at a time. Restarting the primary involves a \
+             switchover."
         }
         Code::BackupFailing => "Fix the underlying problem before starting another backup.",
         Code::NoRecoveryWindow => "This warning clears once a backup has been taken and verified.",

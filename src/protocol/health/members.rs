@@ -74,7 +74,8 @@ fn server(report: &Report) -> Vec<Finding> {
         add(HealthCode::PostgresOutdated, detail);
     }
     if details.cancelled_waits > 0 {
-        let detail = format!("{} cancelled since pg_replica started", details.cancelled_waits);
+        let detail =
+            format!("cancelled waits since pg_replica started: {}", details.cancelled_waits);
         add(HealthCode::CommitsUnconfirmed, detail);
     }
     if details.retained_bytes > 0 {

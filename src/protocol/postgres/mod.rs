@@ -316,7 +316,7 @@ pub enum Check {
     #[display("write to PostgreSQL's disk")]
     Disk,
     /// Open a new session on the local server.
-    #[display("log in to its own PostgreSQL")]
+    #[display("log in to its own PostgreSQL server")]
     OwnLogin,
     /// Open a new session on another member's server, at the given address.
     #[display("log in to PostgreSQL on {_0} ({_1})")]

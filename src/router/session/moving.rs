@@ -308,7 +308,7 @@ impl ClientSession {
             // Example: `SET search_path = a; INSERT ...` committed, but the server crashed before
             // reporting the new setting. The router could restore only the old value.
             Committed::WithState => {
-                close("it also changed the session state, so the session cannot move")
+                close("the request also changed the session state, so the session cannot be moved")
             }
             // The client saw its transaction end, but the settings report that follows never
             // arrived.
@@ -323,7 +323,7 @@ impl ClientSession {
             // Example: `COMMIT; BEGIN; ...` in one request. The router cannot tell which
             // transaction status the client expects now.
             Committed::ByCommit | Committed::WithResult if is_in_transaction => {
-                close("any transaction that it started afterwards was lost")
+                close("any transaction that the request started afterwards was lost")
             }
             // Example: an autocommit `INSERT ... RETURNING id`. The result cannot be reproduced
             // without inserting the row a second time.

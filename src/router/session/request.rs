@@ -51,7 +51,7 @@ pub(super) enum Seen {
 }
 
 #[derive(Debug, Default)]
-#[allow(clippy::struct_excessive_bools, reason = "they are independent facts")]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct ClientRequest {
     /// A copy of the client's messages, for resending. Empty if `not_kept` is set.
     pub(super) messages: Vec<u8>,

@@ -26,7 +26,7 @@ impl Rule {
     }
 
     #[cfg(not(test))]
-    #[allow(clippy::unused_self, reason = "only tests break a rule")]
+    #[allow(clippy::unused_self, reason = "rules can only be disabled in tests")]
     pub(super) const fn holds(self) -> bool {
         true
     }

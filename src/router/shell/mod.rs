@@ -98,7 +98,7 @@ struct Shared {
 impl Shared {
     fn too_many_sessions(&self) -> Problem {
         let most = self.sessions_max;
-        let remedy = "raise --max-sessions, or the limit on open files";
+        let remedy = "raise --max-sessions or the open file limit";
         Problem::new("53300", format!("all {most} sessions are in use; {remedy}"))
     }
 
@@ -213,8 +213,8 @@ fn with_service(socket: TcpListener, mut service: Service) -> (Listener, Service
     if service == Service::Sessions && !at.ip().to_canonical().is_loopback() {
         tracing::warn!(
             "{at} is reachable from other hosts, so the router acts as a plain TCP proxy on that \
-             address and a failover will close its connections; listen on localhost to let \
-             sessions survive a failover"
+             address. A failover will close these connections; listen on localhost to let sessions \
+             survive a failover"
         );
         service = Service::CopyToPrimary;
     }

@@ -43,7 +43,9 @@ pub(super) fn reason(from: Role, core: &Core) -> String {
         Role::Detached => {
             let ended = match (elected.last_primary, &elected.end_reason) {
                 (Some(primary), Some(why)) => {
-                    format!("epoch {epoch}, in which {primary} was the primary, has ended ({why})")
+                    format!(
+                        "epoch {epoch} has ended, and {primary} is no longer the primary ({why})"
+                    )
                 }
                 _ => format!("epoch {epoch} has ended"),
             };
@@ -55,8 +57,8 @@ pub(super) fn reason(from: Role, core: &Core) -> String {
             format!("{me} needs a rewind or a base backup before it can follow the primary{how}")
         }
         Role::Preparing if from == Role::Primary || from == Role::Fencing => format!(
-            "PostgreSQL on {me} is no longer running as the primary; {me} is still elected for \
-             epoch {epoch} and is bringing it back up"
+            "PostgreSQL on {me} is no longer running as the primary; {me} is still the elected \
+             primary for epoch {epoch} and is bringing PostgreSQL back up"
         ),
         Role::Preparing => format!(
             "according to its local state, {me} is the elected primary for epoch {epoch}; it \

@@ -261,8 +261,8 @@ async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError
     // If our view is stale, return a code that makes the client try another member.
     let code = if view.why_stale.is_some() { ErrorCode::NoRaftLeader } else { ErrorCode::Refused };
     let why = format!(
-        "refusing to replace the data on {node}, because no primary is known to be working and \
-         this may be the best remaining copy; run `pg_replica status` to see what to do first"
+        "refusing to replace the data on {node}, which may be the best remaining copy; no primary \
+         is known to be working, so check `pg_replica status` first"
     );
     Err(ApiError::new(code, why))
 }
@@ -296,7 +296,7 @@ async fn check_restart(
     let reports = api.reports().await;
     let report = reports.latest.get(&node).map(|(report, _)| report);
     if only_if_pending && report.is_some_and(|report| report.details.pending_restart.is_empty()) {
-        return unmet(format!("{node} has no parameter changes pending a restart"));
+        return unmet(format!("{node} has no parameter changes that require a restart"));
     }
     Ok(())
 }
@@ -353,8 +353,8 @@ async fn record_member_request(
             .await;
     } else {
         tracing::warn!(
-            "could not record `{request} {node}`, requested by {by}, in the history, because no \
-             Raft leader is responding"
+            "could not add a history entry for `{request} {node}` (requested by {by}): no Raft \
+             leader is responding"
         );
     }
 }

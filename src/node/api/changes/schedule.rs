@@ -30,9 +30,9 @@ pub async fn begin_scheduled_switchovers(
             continue;
         };
         let what = if matches!(request, ClusterRequest::CancelSwitchover { .. }) {
-            "cancelling the scheduled switchover, which could not start within 5 minutes (the \
-             cluster was down, a base backup was running, or no suitable standby had all the \
-             replication slots)"
+            "cancelling the scheduled switchover, which could not start within 5 minutes; possible \
+             causes are cluster downtime, a running base backup, or replication slots missing from \
+             the standbys"
         } else {
             "the scheduled switchover was due"
         };

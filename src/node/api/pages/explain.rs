@@ -59,8 +59,8 @@ impl MemberFacts<'_> {
         let connected = report.attached_standbys.iter();
         let connected = connected.filter(|it| is_synchronous(self.control, it.node)).count();
         if connected >= needed {
-            let what = "synchronous standbys to confirm the WAL written before its promotion or \
-                        recovery; clients cannot connect until then";
+            let what = "synchronous standbys to confirm the WAL written before this member's \
+                 promotion or recovery; clients cannot connect until then";
             return (!report.accepts_clients).then(|| what.into());
         }
         Some(format!("synchronous standbys ({needed} required, {connected} connected)"))

@@ -78,13 +78,13 @@ impl MetricsPage<'_> {
         out.optional_gauge("pg_replica_last_backup_timestamp_seconds", help, last);
 
         let window = backup.and_then(|it| it.recovery_window.as_ref());
-        let help = "Earliest point in time that can be restored, as a Unix time.";
+        let help = "Unix time of the earliest possible recovery target.";
         let start = window.map(|it| it.from.0 / 1_000);
         out.optional_gauge("pg_replica_recovery_window_start_timestamp_seconds", help, start);
-        let help = "Latest point in time that can be restored, as a Unix time.";
+        let help = "Unix time of the latest possible recovery target.";
         let end = window.map(|it| it.to.0 / 1_000);
         out.optional_gauge("pg_replica_recovery_window_end_timestamp_seconds", help, end);
-        let help = "Number of periods within the recovery window that cannot be restored.";
+        let help = "Number of gaps in the recovery window. A time within a gap cannot be restored.";
         out.optional_gauge("pg_replica_recovery_window_gaps", help, window.map(|it| it.gaps.len()));
         let help = "Unix time at which the recovery window was last verified.";
         let verified = window.map(|it| it.verified_at.0 / 1_000);
@@ -168,13 +168,14 @@ impl MetricsPage<'_> {
         let help = "Unix time at which PostgreSQL last started.";
         let started = server.map(|server| seconds(server.started_ms));
         out.optional_gauge("patroni_postmaster_start_time", help, started);
-        let help = "Commit time of the last transaction replayed by this standby, as a Unix time.";
+        let help =
+            "Commit timestamp (Unix time) of the last transaction that this standby replayed.";
         let replayed = server.and_then(|server| server.replayed_ms).map(seconds);
         out.optional_gauge("patroni_xlog_replayed_timestamp", help, replayed);
         let help = "1 if WAL replay is paused on this standby.";
         let paused = server.is_some_and(|server| server.replay_paused);
         out.gauge("patroni_xlog_paused", help, paused);
-        let help = "1 if parameter changes are pending a PostgreSQL restart.";
+        let help = "1 if PostgreSQL must be restarted to apply parameter changes.";
         let pending = observed.is_some_and(|observed| !observed.details.pending_restart.is_empty());
         out.gauge("patroni_pending_restart", help, pending);
         let help = "Always 0; standbys receive WAL only from the primary.";
@@ -224,7 +225,7 @@ impl MetricsPage<'_> {
             out.gauge_series(name, help, &[("verdict", &verdict.to_string())], is_current);
         }
         let name = "pg_replica_health_check";
-        let help = "1 for each failing health check and affected member.";
+        let help = "1 for each failing health check, with one series per affected member.";
         for check in &health.checks {
             let code = check.code.to_string();
             let severity = check.severity.to_string();
@@ -234,11 +235,11 @@ impl MetricsPage<'_> {
             }
         }
         let is_outage = health.verdict == Verdict::NoWrites;
-        out.gauge("pg_replica_outage", "1 while the verdict is NO WRITES.", is_outage);
+        out.gauge("pg_replica_outage", "1 while the health verdict is NO WRITES.", is_outage);
         let forecast = forecast(&view).unwrap_or_default();
         let help = "1 if writes would resume within seconds of a primary failure; see /status.";
         out.gauge("pg_replica_failover_ready", help, forecast.writes_continue);
-        let help = "Estimated time until writes would resume if the primary failed now.";
+        let help = "Estimated write downtime if the primary failed now.";
         out.optional_gauge(
             "pg_replica_failover_expected_seconds",
             help,
@@ -261,7 +262,7 @@ impl MetricsPage<'_> {
             return;
         };
         let name = "pg_replica_standby_flush_lag_bytes";
-        let help = "Bytes of WAL that each standby has not confirmed yet.";
+        let help = "Bytes of WAL not yet confirmed, per standby.";
         let names = self.snapshot.control.names();
         for attached in &observed.attached_standbys {
             let standby = names.of(attached.node);
@@ -287,7 +288,7 @@ impl MetricsPage<'_> {
         out.gauge("pg_replica_raft_applied_index", help, applied);
         if raft.leads && !raft.behind.is_empty() {
             let name = "pg_replica_raft_member_lag_entries";
-            let help = "Number of Raft log entries that each member has not received yet.";
+            let help = "Number of Raft log entries not yet received, per member.";
             let names = self.snapshot.control.names();
             for (node, entries) in &raft.behind {
                 out.gauge_series(name, help, &[("member", &names.of(*node))], *entries);
@@ -321,11 +322,11 @@ impl MetricsPage<'_> {
         for (reason, count) in &counters.epochs_ended {
             out.counter_series(name, help, &[("reason", reason)], *count);
         }
-        let help = "Number of past outages, meaning periods in which no client could commit.";
+        let help = "Number of past outages. An outage is a period in which no client could commit.";
         out.counter("pg_replica_outages_total", help, counters.outages);
         let help = "Total duration of past outages.";
         out.counter("pg_replica_outage_seconds_total", help, seconds(counters.outage_ms));
-        let help = "Duration of the most recent outage that has ended.";
+        let help = "Duration of the last outage, excluding any outage still in progress.";
         out.gauge("pg_replica_last_outage_seconds", help, seconds(counters.last_outage_ms));
         let help = "Number of lease renewals on this member.";
         out.counter("pg_replica_lease_renewals_total", help, counters.renewals);
@@ -337,8 +338,8 @@ impl MetricsPage<'_> {
     fn operation_counters(&self, out: &mut MetricSet) {
         let counters = self.counters;
         let details = self.observed().map(|seen| seen.details.clone()).unwrap_or_default();
-        let help = "Commits whose clients cancelled the wait for synchronous replication. These \
-                    can be lost in a failover.";
+        let help = "Number of commits for which the client stopped waiting for synchronous \
+             replication. Such commits can be lost in a failover.";
         out.counter("pg_replica_cancelled_waits_total", help, details.cancelled_waits);
         let help = "Total size of retained data directories and WAL.";
         out.gauge("pg_replica_retained_bytes", help, details.retained_bytes);
@@ -352,7 +353,8 @@ impl MetricsPage<'_> {
         let help = "1 if archiving failed and has not succeeded since then.";
         let failing = archive.map(|archive| archive.failed_file.is_some());
         out.optional_gauge("pg_replica_archive_failing", help, failing);
-        let help = "Heartbeats from this member that the Raft leader did not respond to.";
+        let help =
+            "Number of heartbeats sent by this member that got no response from the Raft leader.";
         out.counter("pg_replica_heartbeats_unanswered_total", help, counters.unanswered);
         let name = "pg_replica_postgres_operations_total";
         let help = "Operations on PostgreSQL, by name and outcome.";

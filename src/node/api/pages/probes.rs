@@ -186,7 +186,7 @@ pub(super) fn has_lease(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     match snapshot.lease {
         Some(lease) if covered(lease) => Ok(()),
         Some(lease) if lease.epoch == epoch => {
-            Err(anyhow!("the lease of {} for epoch {} has expired", snapshot.node, epoch.0))
+            Err(anyhow!("the lease held by {} for epoch {} has expired", snapshot.node, epoch.0))
         }
         Some(_) | None => Err(anyhow!("{} has no lease for epoch {}", snapshot.node, epoch.0)),
     }

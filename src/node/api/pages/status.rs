@@ -390,7 +390,7 @@ fn zones(view: &ClusterView<'_>) -> Vec<ZoneStatus> {
             ZoneLoss::NeedsForceQuorum => {
                 (false, "the cluster would need `pg_replica force-quorum`")
             }
-            ZoneLoss::EverythingLost => (false, "the data could only be restored from a backup"),
+            ZoneLoss::EverythingLost => (false, "the data would have to be restored from a backup"),
         };
         let members: Vec<String> = members.iter().map(|node| names.of(*node)).collect();
         let summary = format!("If zone {zone:?} ({}) failed now, {what}", members.join(", "));

@@ -249,7 +249,7 @@ async fn settings_and_members_are_changed_by_requests() {
         panic!("a new member")
     };
     assert_eq!((node, member.kind), (NodeId(4), MemberKind::Data));
-    assert_eq!(member.priority, 100, "the default, also for the first members");
+    assert_eq!(member.priority, 100, "the default also applies to initial members");
     assert_eq!(member.store_id, StoreId(400), "the store of the node at that address");
     let change = MemberChange { no_failover: Some(true), ..MemberChange::default() };
     let tagged = ClusterRequest::ChangeMember { node: NodeId(3), change };

@@ -1,5 +1,5 @@
 //! Tests of the HTTP API against a manually stepped node.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variant of interest")]
 
 mod access;
 mod board;

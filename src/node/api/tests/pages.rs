@@ -35,7 +35,7 @@ async fn primary_is_200_only_while_the_lease_is_valid() {
     api.backend.set_time(2_800);
     let (status, body) = api.get("/primary").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(body["error"], "the lease of n1 for epoch 1 has expired");
+    assert_eq!(body["error"], "the lease held by n1 for epoch 1 has expired");
     assert_eq!(body["role"], "replica", "clients must not be sent here for writes");
     assert_eq!(api.code("/leader").await, 503);
     // The probe succeeds again after a renewal.
@@ -243,7 +243,7 @@ async fn the_cluster_page_has_no_witnesses_and_no_lag_without_a_timeline() {
     node.leads(1_100, vec![report(1, &primary(1_000)), empty]);
     let (_, cluster) = TestApi::new(&node, 1_101).get("/cluster").await;
     assert_eq!(cluster["members"].as_array().unwrap().len(), 3, "Patroni has no witnesses");
-    assert_eq!(cluster["members"][2]["lag"], "unknown", "check_patroni reads the timeline, too");
+    assert_eq!(cluster["members"][2]["lag"], "unknown", "check_patroni also reads the timeline");
 }
 
 #[tokio::test]

@@ -114,7 +114,7 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
     #[cfg(feature = "sim")]
     fn assert_consistent(&self) {
         let is_stop = |queued: &QueuedOperation| matches!(queued.operation, Operation::Stop(_));
-        assert!(!self.waiting.iter().any(is_stop), "a stop waits for its turn");
+        assert!(!self.waiting.iter().any(is_stop), "a stop operation must never be queued");
         // IDs reflect the order in which the core issued the operations.
         let ended = self.ended.iter().map(|it| it.0);
         let waiting = self.waiting.iter().map(|it| it.id);

@@ -87,9 +87,9 @@ impl ForcedQuorums {
         let (rival, _) =
             rivals.iter().find(|(_, (first, last))| last.since(*first) > RIVAL_AFTER)?;
         Some(format!(
-            "`pg_replica force-quorum` has split this cluster, and {rival} is running on the \
-             other side, so there may be two primaries with different data; decide which side \
-             to keep, and stop pg_replica on all members of the other side"
+            "`pg_replica force-quorum` has split this cluster, and {rival} is running on the other \
+             side. There may be two primaries with different data. Decide which side to keep, and \
+             stop pg_replica on all members of the other side"
         ))
     }
 }
@@ -105,8 +105,8 @@ pub(crate) fn untrusted_notice<E: NodeEnv>(
         context.forced_quorums.untrusted(now).into_iter().find(|it| lost.contains_key(it))?;
     Some(format!(
         "{node} was declared lost, but pg_replica is still running at its address and the TLS \
-         handshake is failing; it cannot learn of the forced quorum and may be running a \
-         second primary, so stop pg_replica on that host"
+         handshake is failing. That member cannot be notified of the forced quorum and may be \
+         running a second primary; stop pg_replica on that host"
     ))
 }
 

@@ -38,8 +38,8 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 const NOTICE_FOR: Duration = Duration::from_hours(1);
 
 const LACKS_EPOCH: &str = "another member has newer information about the primary, so this member \
-    is waiting for a Raft leader to send the missing entries; start the members that are down, or \
-    restart pg_replica on this member if they are permanently lost";
+     is waiting for a Raft leader to send the missing entries. Start the members that are down. If \
+     they are permanently lost, restart pg_replica on this member";
 
 /// The voters that have not responded since this host booted.
 #[derive(Clone, Debug)]
@@ -106,8 +106,8 @@ fn standing(
         RecallStage::LacksEpoch => Some(LACKS_EPOCH.into()),
         RecallStage::Asking => awaited.map(|AwaitedVoters { silent, limit, .. }| {
             format!(
-                "this host has just booted, and its disk may have been rolled back; waiting up \
-                 to {} s for {} before voting, then continuing automatically",
+                "this host has just booted, and its disk may have been rolled back; waiting up to \
+                 {} s for {} before voting (no action is needed)",
                 limit.as_secs(),
                 silent.iter().join(", ")
             )
@@ -131,11 +131,11 @@ pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Optio
     context.raft.went_back_at().filter(|at| now.since(*at) < NOTICE_FOR)?;
     let state = match context.raft.has_recalled_log() {
         true => "the missing entries have been recovered, and no action is needed",
-        false => "its voting is restricted until a Raft leader sends the missing entries",
+        false => "this member's voting is restricted until a Raft leader sends the missing entries",
     };
     Some(format!(
-        "its Raft store came back older than it was before (was the host restored from a \
-         snapshot?); {state}"
+        "its Raft store has reverted to an older state (was the host restored from a snapshot?); \
+         {state}"
     ))
 }
 

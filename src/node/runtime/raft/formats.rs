@@ -27,7 +27,7 @@ pub struct RaftRequest {
 
 /// The body of a [`RaftRequest`]. In each variant, `last` is the last entry in the sender's log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the fields are those of the Raft paper")]
+#[allow(missing_docs, reason = "the fields are defined in the Raft paper")]
 pub enum RaftCall {
     /// Replicates log entries, or acts as a heartbeat if `entries` is empty.
     Append { previous: Option<EntryId>, entries: Vec<RaftEntry>, committed: Option<EntryId> },
@@ -43,7 +43,7 @@ pub enum RaftCall {
 
 /// The response to a [`RaftRequest`]. Any ballot in it is the responder's own.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the fields are those of the Raft paper")]
+#[allow(missing_docs, reason = "the fields are defined in the Raft paper")]
 pub enum RaftResponse {
     /// `Append` succeeded, and the logs match up to this entry.
     Appended(Option<EntryId>),
@@ -199,7 +199,7 @@ impl From<RaftGroup> for Membership {
         for voter in voters.iter().flatten() {
             nodes.entry(*voter).or_default();
         }
-        Self::new(voters, nodes).expect("every voter has a node")
+        Self::new(voters, nodes).expect("every voter should be in the node list")
     }
 }
 

@@ -174,10 +174,9 @@ impl<E: NodeEnv> RaftHandle<E> {
         if is_news {
             tracing::warn!(
                 member = %self.0.config.node,
-                "this member's Raft store is older than it was before the restart (was the \
-                 host restored from a snapshot?); the member will not stand for election or \
-                 promise a lease until the Raft leader has sent the missing entries; no action \
-                 is needed"
+                "this member's Raft store is older than it was before the restart (was the host \
+                 restored from a snapshot?). The member will not stand for election or promise a \
+                 lease until the Raft leader has sent the missing entries. No action is needed"
             );
         }
         self.change_recall(|recall| recall.went_back_at = Some(now));

@@ -60,13 +60,16 @@ impl<D: Disk> StateMachine<D> {
 
     #[cfg(feature = "sim")]
     fn assert_follows(&self, progress: &AppliedProgress, control: &ControlState) {
-        assert!(progress.group_since <= progress.last_applied, "an unapplied membership");
+        assert!(
+            progress.group_since <= progress.last_applied,
+            "the membership comes from an entry that has not been applied"
+        );
         // I8: a version must identify exactly one state, because the event loop ignores versions
         // that it has already seen.
         let before = self.control();
         assert!(
             control.version > before.version || *control == *before,
-            "a change without a version"
+            "the control state changed without a version increment"
         );
     }
 

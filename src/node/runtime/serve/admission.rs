@@ -73,11 +73,10 @@ impl PeerKind {
             // secrets from the response as necessary.
             Request::LastForcedQuorum { .. } => Ok(()),
             _ if self == Self::Outsider => Err("the sender is not a member of this cluster"),
-            _ if self == Self::NotIntroduced => {
-                Err("the members listed in the configuration file have not confirmed that the \
-                 sender is a member; if this persists, list only current members in \
-                 `[members]`")
-            }
+            _ if self == Self::NotIntroduced => Err(
+                "the peers listed in the configuration file have not confirmed that the sender \
+                     is a member; if this persists, list only current members in `[members]`",
+            ),
             Request::Recall => Ok(()),
             Request::Raft(request) => {
                 let sender = request.from.node;

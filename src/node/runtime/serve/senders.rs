@@ -158,16 +158,15 @@ impl OwnProcess {
         let node = self.node;
         let why = match doubt {
             Doubt::Copy => format!(
-                "this host is a clone of {node}, because {by} has found the real {node} at \
-                 {address}; a clone cannot hold a lease, receive WAL or vote, so stop \
-                 pg_replica on this host"
+                "this host is a clone of {node} ({by} found the real {node} at {address}); a clone \
+                 cannot hold a lease, receive WAL or vote, so stop pg_replica on this host"
             ),
             Doubt::NoAnswerYet => format!("{by} has not reached {node} at {address} yet"),
             Doubt::NoAnswer => format!(
-                "{by} cannot reach this process at {address}, the address of {node}, so it \
-                 cannot hold a lease, receive WAL or vote; open that port, run `pg_replica \
-                 members move` if {node} has moved here, or shut down this host if it is a \
-                 clone"
+                "{by} cannot reach this process at {address}, the address recorded for {node}. As \
+                 a result, this process cannot hold a lease, receive WAL or vote. Check that the \
+                 port is open. If {node} has moved to this host, run `pg_replica members move`. If \
+                 this host is a clone, shut it down"
             ),
         };
         let mut standing = self.standing.lock();
@@ -308,9 +307,9 @@ impl Suspect {
             ),
             Doubt::NoAnswerYet | Doubt::NoAnswer => format!(
                 "a process at {source} claims to be {node}, but {node} is not responding at \
-                 {address}, so the cluster is ignoring that process; open the port, run \
-                 `pg_replica members move` if {node} has moved, or stop the process if it is a \
-                 clone"
+                 {address}, so the cluster is ignoring that process. Check that the port is open. \
+                 If {node} has moved, run `pg_replica members move`. If the process is a clone, \
+                 stop it"
             ),
         }
     }

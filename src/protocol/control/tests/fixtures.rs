@@ -53,7 +53,9 @@ pub(super) fn assert_refused(control: &mut ControlState, command: &Command, part
     let checked = control.check_before_proposal(command, Rules::ALL_KEPT);
     let apply = |()| control.apply(command, UnixTime(1), Rules::ALL_KEPT);
     match checked.map_or_else(Applied::Refused, apply) {
-        Applied::Refused(why) => assert!(why.to_string().contains(part), "`{why}` lacks {part:?}"),
+        Applied::Refused(why) => {
+            assert!(why.to_string().contains(part), "`{why}` does not contain {part:?}")
+        }
         other @ (Applied::Done | Applied::Repeated(_)) => panic!("{command}: {other}"),
     }
 }

@@ -27,7 +27,7 @@ fn a_timeline_history_with_a_later_epoch_is_refused() {
     assert_refused(
         &mut control,
         &promoted(1, &[(1, 1), (2, 5), (3, 1)]),
-        "timeline 2 of epoch 5, which is later than epoch 1",
+        "timeline 2 from epoch 5, which is later than epoch 1",
     );
     assert_done(&mut control, &promoted(1, &[(1, 0), (2, 1)]));
 }

@@ -17,20 +17,26 @@ use crate::ha::role::Role;
 impl Agent {
     pub(crate) fn assert_safe(&self, cx: &Context) {
         let is_fenced = self.must_fence(cx).is_none() || cx.now < self.retry.stop_at;
-        assert!(is_fenced, "I5: only a failed stop delays fencing");
+        assert!(is_fenced, "I5: fencing may only be delayed after a failed stop");
         if self.role == Role::Primary && !self.is_of_other_cluster(cx) {
-            assert!(cx.is_elected() && self.has_lease(cx), "I1: a writable primary has a lease");
+            assert!(cx.is_elected() && self.has_lease(cx), "I1: a writable primary needs a lease");
         }
         for action in &cx.actions {
             if let Action::Postgres { operation, .. } = action {
                 self.assert_may_begin(operation, cx);
             } else if let Action::SendHeartbeat { ask: Ask::Renewal(epoch), .. } = action {
-                assert!(cx.is_elected() && *epoch == cx.epoch(), "L2: only the primary renews");
+                assert!(
+                    cx.is_elected() && *epoch == cx.epoch(),
+                    "L2: only the primary may renew a lease"
+                );
             } else if let Action::ArmGuard { lease, deadline, .. } = action {
-                assert!(*deadline <= lease.until, "I5: the guard kills before the lease expires");
+                assert!(
+                    *deadline <= lease.until,
+                    "I5: the guard's deadline must not be after lease expiry"
+                );
             } else if let Action::DisarmGuard { .. } = action {
                 let is_harmless = self.lease.is_none() && self.writable_epoch(cx).is_none();
-                assert!(is_harmless, "I5: a writable server is always guarded");
+                assert!(is_harmless, "I5: the guard must stay armed while the server is writable");
             }
         }
     }
@@ -40,11 +46,17 @@ impl Agent {
             assert!(cx.is_elected() && self.has_lease(cx), "I1: {operation} needs a lease");
         }
         if operation.connects() {
-            assert!(self.standing == Standing::Member, "I3: a clone never connects");
+            assert!(
+                self.standing == Standing::Member,
+                "I3: a clone must not connect to an upstream"
+            );
         }
         let is_empty = self.postgres.trusted(cx.now).is_some_and(|seen| seen.system_id.is_none());
         if operation.replaces_data() && !is_empty {
-            assert!(self.is_down(cx) && self.leader.is_current(cx), "I7: {operation} is too early");
+            assert!(
+                self.is_down(cx) && self.leader.is_current(cx),
+                "I7: {operation} started too early"
+            );
         }
     }
 
@@ -60,9 +72,15 @@ impl Agent {
             let operation = &running.operation;
             assert_eq!(running.stop_reason.is_some(), matches!(operation, Operation::Stop(_)));
             let is_noted = self.instructions.promotion.is_some_and(|it| it.epoch == running.epoch);
-            assert!(is_noted || !operation.makes_primary(), "I5: a promotion can be fenced");
+            assert!(
+                is_noted || !operation.makes_primary(),
+                "I5: a promotion must be recorded so that the server can be fenced"
+            );
             let is_unknown = self.instructions.upstream == ConfiguredUpstream::Unknown;
-            assert!(is_unknown || !operation.changes_upstream(), "L3: any upstream may be set");
+            assert!(
+                is_unknown || !operation.changes_upstream(),
+                "L3: the upstream must be treated as unknown while it is changing"
+            );
         }
         match &self.state {
             RoleState::Primary(_) => {
@@ -78,12 +96,19 @@ impl Agent {
                 let has_reported = electing.detached.is_some_and(|it| it.position.is_some());
                 let may_change =
                     self.operation().is_some_and(|it| it.connects() || it.makes_primary());
-                assert!(!has_reported || !may_change, "L3: a reported WAL position is final");
+                assert!(
+                    !has_reported || !may_change,
+                    "L3: a reported WAL position must not change"
+                );
             }
         }
         for action in &cx.actions {
             if let Action::Postgres { id, operation, .. } = action {
-                assert_eq!(self.running.as_ref().map(|it| it.id), Some(*id), "one at a time");
+                assert_eq!(
+                    self.running.as_ref().map(|it| it.id),
+                    Some(*id),
+                    "only one operation may run at a time"
+                );
                 assert!(unfinished.is_none() || *operation == Operation::Stop(StopMode::Immediate));
                 assert!(!operation.connects() || self.state.standby().is_some());
             }

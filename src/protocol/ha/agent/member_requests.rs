@@ -104,8 +104,8 @@ impl Agent {
                  election",
             ),
             MemberRequest::Reinitialise => Ok(format!(
-                "{me} is replacing its data directory with a base backup; the old one will be \
-                 retained"
+                "{me} is replacing its data directory with a base backup; the old directory will \
+                 be retained"
             )),
         }
     }

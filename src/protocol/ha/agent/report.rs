@@ -192,7 +192,7 @@ impl Agent {
         let from = self.role;
         let to = self.current_role(cx);
         if from != to {
-            assert!(from.may_become(to), "a {from} may not become {to}");
+            assert!(from.may_become(to), "invalid role transition from {from} to {to}");
             cx.actions.push(Action::AnnounceRole { from, to, epoch: cx.epoch() });
             self.role = to;
         }

@@ -230,8 +230,8 @@ impl<'a> Forecaster<'a> {
             let lacks_members = self.standbys().count() <= confirmations;
             let advice = if lacks_members { "; add another data member" } else { "" };
             return Some(format!(
-                "quorum-sync mode needs {} standbys, one to promote and {confirmations} to confirm \
-                 its commits, but has only {ready}{advice}",
+                "quorum-sync mode needs {} standbys (one to promote and {confirmations} to confirm \
+                 commits), but the cluster has only {ready}{advice}",
                 confirmations + 1
             ));
         }
@@ -246,7 +246,7 @@ impl<'a> Forecaster<'a> {
         Some(match (blocker, restarted) {
             (ElectionBlocker::Evidence(missing), _) => missing.to_string(),
             (ElectionBlocker::Gathering(_), Some(Report { node, .. })) => format!(
-                "{node} has restarted and not caught up yet, so the election would wait \
+                "{node} has restarted and not caught up yet, so the election would wait up to \
                  election_wait_ms for the primary's host"
             ),
             (other, _) => other.to_string(),
@@ -470,6 +470,8 @@ impl<'a> Forecaster<'a> {
 /// How much longer than usual a promotion may take, and why. Any ready standby may be elected.
 fn slowest_promotion(ready: &[&Report]) -> Option<(Duration, String)> {
     let (ms, node) = ready.iter().map(|it| (it.details.promotion_ms, it.node)).max()?;
-    let why = format!("{node} has a slow disk, or many unlogged tables that a promotion must sync");
+    let why = format!(
+        "{node} has a slow disk, or many unlogged tables that must be synced during promotion"
+    );
     Some((Duration::from_millis(ms).checked_sub(ELECTION_TIME)?, why))
 }

@@ -119,7 +119,7 @@ pub(super) enum OutageCause {
     NoLogin,
     #[display("pg_replica on the primary is not responding, and automatic failover is paused")]
     SilentInPause,
-    #[display("commits stopped for a reason that the previous Raft leader could not record")]
+    #[display("commits stopped, but the previous Raft leader could not record the cause")]
     Inherited,
 }
 

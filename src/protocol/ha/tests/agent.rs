@@ -297,7 +297,7 @@ fn a_directory_that_lacks_wal_starts_only_with_a_primary_as_upstream() {
     bench.sees(10, lacking.clone());
     assert_eq!(bench.operations(), []);
     let report = bench.report();
-    assert_eq!((report.detached, report.position), (Some(Epoch(1)), None), "nobody has to wait");
+    assert_eq!((report.detached, report.position), (Some(Epoch(1)), None), "no wait is needed");
     bench.sees(300, Observation { process: Process::Starting, ..lacking });
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
@@ -411,7 +411,7 @@ fn a_restarted_node_interrupts_a_stop_that_never_ends() {
 #[test]
 fn a_stopped_primary_does_not_say_which_wal_clients_wait_for() {
     let mut bench = leased_primary(100);
-    let mut down = bench.core.postgres().cloned().expect("it was observed");
+    let mut down = bench.core.postgres().cloned().expect("PostgreSQL was observed");
     down.process = Process::Down { clean: true };
     down.flush_lsn = Some(Lsn(9_000));
     down.accepts_clients = false;
@@ -493,7 +493,7 @@ fn a_late_observation_is_dropped() {
     assert_ne!(given_up, asked_again);
     let outcome = Outcome::Done(Box::new(down()));
     bench.step(3_310, Event::Observed { id: given_up, outcome });
-    assert!(bench.core.postgres().expect("it was observed").may_write());
+    assert!(bench.core.postgres().expect("PostgreSQL was observed").may_write());
 }
 
 #[test]

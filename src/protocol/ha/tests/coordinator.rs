@@ -36,9 +36,9 @@ fn a_failover_needs_two_signals() {
     let control = with_primary(3, Mode::Async);
     assert!(
         !ends_epoch(decide_after(&control, 4_900, 10).as_ref()),
-        "the node and PostgreSQL are heard"
+        "both the node and PostgreSQL are responding"
     );
-    assert!(!ends_epoch(decide_after(&control, 4_900, 9_000).as_ref()), "the node is heard");
+    assert!(!ends_epoch(decide_after(&control, 4_900, 9_000).as_ref()), "the node is responding");
     assert!(!ends_epoch(decide_after(&control, 4_000, 10).as_ref()), "a standby receives WAL");
     assert!(ends_epoch(decide_after(&control, 4_000, 900).as_ref()), "both signals");
     assert!(ends_epoch(decide_after(&control, 1_000, 10).as_ref()), "its lease has expired");
@@ -120,7 +120,7 @@ fn a_new_leader_waits_for_the_leases_of_earlier_leaders() {
     assert_eq!(leases.expired_at(Epoch(1), longest, Rules::ALL_KEPT), at(6_050));
     leases.note_renewal(at(9_020));
     let end = leases.expired_at(Epoch(1), longest, Rules::ALL_KEPT);
-    assert_eq!(end, at(9_020), "the leases of earlier leaders have long been over");
+    assert_eq!(end, at(9_020), "leases from earlier leaders expired long ago");
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn a_first_primary_that_creates_no_database_is_replaced() {
         coordinator.on_control(control.clone().into(), at(ms));
         next_command(&mut coordinator, ms)
     };
-    assert_eq!(next(&control, 19_000), None, "initdb may take long");
+    assert_eq!(next(&control, 19_000), None, "initdb can be slow");
     let end_epoch = Command::EndEpoch { epoch: Epoch(1), why: EndReason::NotPromoted, down_ms: 0 };
     assert_eq!(next(&control, 20_100), Some(end_epoch.clone()));
     do_it(&mut control, &end_epoch);
@@ -277,5 +277,5 @@ fn an_async_election_waits_for_a_voter_that_may_have_promised_leases() {
     };
     assert!(!elects_after(2, control.version, Some(Epoch(1))), "one of three");
     assert!(!elects_after(3, control.version - 1, None), "it may have promised a lease since");
-    assert!(elects_after(3, control.version, None), "its PostgreSQL need not answer");
+    assert!(elects_after(3, control.version, None), "its PostgreSQL server need not respond");
 }

@@ -63,7 +63,7 @@ impl Given {
     fn elected(&self) -> (NodeId, FencingProof) {
         match self.decide() {
             Ok(Command::Elect { primary, proof, .. }) => (primary, proof),
-            other => panic!("nobody was elected: {other:?}"),
+            other => panic!("no member was elected: {other:?}"),
         }
     }
 }
@@ -97,7 +97,7 @@ fn a_primary_that_failed_by_itself_ranks_last_among_equals() {
         BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), would_fail_again: false })]);
     assert_eq!(given.elected().0, NodeId(2));
     given.reports[0] = detached(1, 101);
-    assert_eq!(given.elected().0, NodeId(1), "more WAL comes first");
+    assert_eq!(given.elected().0, NodeId(1), "the most WAL wins");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn a_refusal_names_the_tag_that_bars_the_member_with_the_commits() {
     let reports = vec![detached(2, 900), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
     given.control.members.get_mut(&NodeId(2)).expect("a member").no_failover = true;
-    let refusal = given.decide().expect_err("n3 lacks commits").to_string();
+    let refusal = given.decide().expect_err("n3 is missing commits").to_string();
     assert!(refusal.ends_with("`pg_replica members tag n2 --no-failover false`"), "{refusal}");
 }
 
@@ -189,7 +189,7 @@ fn a_refusal_names_the_tag_no_vote_of_a_former_synchronous_standby() {
     let reports = vec![detached(2, 900), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
     given.control.members.get_mut(&NodeId(2)).expect("a member").tags.no_vote = true;
-    let refusal = given.decide().expect_err("n3 lacks commits").to_string();
+    let refusal = given.decide().expect_err("n3 is missing commits").to_string();
     assert!(refusal.ends_with("`pg_replica members tag n2 --no-vote false`"), "{refusal}");
 }
 
@@ -233,7 +233,7 @@ fn after_epoch_2(report: Report) -> Report {
 fn behind(given: &Given) -> u64 {
     match given.decide() {
         Err(ElectionBlocker::TooFarBehind { behind_bytes, .. }) => behind_bytes,
-        other => panic!("nobody is too far behind: {other:?}"),
+        other => panic!("no member is too far behind: {other:?}"),
     }
 }
 
@@ -333,7 +333,7 @@ fn the_last_primary_may_return_while_failover_is_paused() {
         BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), would_fail_again: false })]);
     assert_eq!(given.elected().0, NodeId(1));
     given.reports[0] = detached(1, 99);
-    assert_eq!(given.decide(), Err(ElectionBlocker::Paused), "more WAL comes first");
+    assert_eq!(given.decide(), Err(ElectionBlocker::Paused), "the most WAL wins");
 }
 
 #[test]
@@ -412,7 +412,7 @@ fn a_former_primary_may_be_elected_in_spite_of_its_tag() {
     given.control.members.get_mut(&NodeId(1)).expect("a member").no_failover = true;
     assert_eq!(given.elected().0, NodeId(1));
     given.reports = vec![detached(1, 900), detached(2, 900)];
-    assert_eq!(given.elected().0, NodeId(2), "the tag decides among equals");
+    assert_eq!(given.elected().0, NodeId(2), "the tag breaks ties");
 }
 
 #[test]

@@ -94,7 +94,7 @@ fn a_failed_stop_is_tried_again_after_a_short_wait() {
 #[test]
 fn a_hung_primary_that_answers_again_before_its_lease_ends_goes_on() {
     let mut bench = leased_primary(1_000);
-    let seen = bench.core.postgres().cloned().expect("it was observed");
+    let seen = bench.core.postgres().cloned().expect("PostgreSQL was observed");
     let hung = Observation { process: Process::Hung, ..seen.clone() };
     for ms in [1_220, 1_700, 2_250] {
         bench.sees(ms, hung.clone());
@@ -156,7 +156,7 @@ fn a_node_that_has_just_started_learns_from_the_leader_when_the_outage_began() {
 #[test]
 fn a_primary_steps_down_if_its_restart_takes_too_long() {
     let mut bench = leased_primary(1_000);
-    let seen = bench.core.postgres().cloned().expect("it was observed");
+    let seen = bench.core.postgres().cloned().expect("PostgreSQL was observed");
     bench.sees(1_210, shut_down(seen.clone()));
     assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
     let starting = Observation { process: Process::Starting, flush_lsn: None, ..seen.clone() };
@@ -178,7 +178,7 @@ fn a_primary_steps_down_if_its_restart_takes_too_long() {
 #[test]
 fn the_restart_limit_of_a_hung_server_begins_with_its_end() {
     let mut bench = leased_primary_in(Mode::QuorumSync, 1_000);
-    let seen = bench.core.postgres().cloned().expect("it was observed");
+    let seen = bench.core.postgres().cloned().expect("PostgreSQL was observed");
     let hung = Observation { process: Process::Hung, ..seen.clone() };
     for ms in [1_220, 1_700, 2_250] {
         bench.sees(ms, hung.clone());
@@ -198,7 +198,7 @@ fn the_restart_limit_of_a_hung_server_begins_with_its_end() {
 #[test]
 fn a_primary_that_neither_restarts_nor_stops_renews_no_lease() {
     let mut bench = leased_primary(1_000);
-    let seen = bench.core.postgres().cloned().expect("it was observed");
+    let seen = bench.core.postgres().cloned().expect("PostgreSQL was observed");
     let stopping = Observation { process: Process::Stopping, ..seen };
     stay_down(&mut bench, 1_400, 6_200, &stopping);
     assert!(renews(&bench));
@@ -216,7 +216,7 @@ fn a_primary_that_neither_restarts_nor_stops_renews_no_lease() {
 #[test]
 fn a_primary_whose_step_down_is_blocked_renews_no_lease() {
     let mut bench = leased_primary(1_000);
-    let seen = bench.core.postgres().cloned().expect("it was observed");
+    let seen = bench.core.postgres().cloned().expect("PostgreSQL was observed");
     bench.sees(1_210, shut_down(seen.clone()));
     assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
     stay_down(&mut bench, 1_400, 8_200, &down(false, seen.clone()));
@@ -302,7 +302,7 @@ fn a_restarted_node_that_cannot_observe_its_primary_steps_down() {
         [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
     ));
     fail_observation(&mut bench, 1_101);
-    assert_eq!(bench.operations(), [], "nothing runs any more");
+    assert_eq!(bench.operations(), [], "nothing is still running");
 }
 
 #[test]
@@ -490,7 +490,7 @@ fn only_a_database_that_this_cluster_has_created_is_replaced() {
         bench.operations()
     };
     assert!(matches!(operations(Some(control.id))[..], [Operation::BaseBackup(_)]));
-    assert_eq!(operations(Some(ClusterId(77))), [], "another young cluster has created it");
+    assert_eq!(operations(Some(ClusterId(77))), [], "created by another new cluster");
     assert_eq!(operations(None), [], "no node has created it");
 }
 
@@ -531,11 +531,7 @@ fn the_first_primary_may_take_long_to_create_its_database() {
     bench.sees(8_010, made);
     let operations = bench.operations();
     let started = matches!(operations.last(), Some(Operation::Start(StartMode::Primary { .. })));
-    assert!(
-        started,
-        "it is not released for having taken long: {operations:?} {:?}",
-        bench.commands()
-    );
+    assert!(started, "slowness alone must not release it: {operations:?} {:?}", bench.commands());
 }
 
 #[test]
@@ -596,6 +592,6 @@ fn the_voters_renew_the_lease_while_no_raft_leader_answers() {
             _ => None,
         })
     };
-    assert_eq!(promises(1), None, "one of three is no majority");
-    assert_eq!(promises(3), Some(at(2_300)), "the lease counts from the request");
+    assert_eq!(promises(1), None, "one of three is not a majority");
+    assert_eq!(promises(3), Some(at(2_300)), "the lease is measured from the time of the request");
 }

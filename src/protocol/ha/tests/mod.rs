@@ -1,7 +1,7 @@
 //! Tests of the actions that the core emits in a given state.
 
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
-#![allow(clippy::type_complexity, reason = "a script is a literal table")]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variant of interest")]
+#![allow(clippy::type_complexity, reason = "test scripts are written as literal tables")]
 
 mod agent;
 mod coordinator;

@@ -259,7 +259,7 @@ fn commits_that_only_the_primarys_own_host_can_make_do_not_shorten_an_outage() {
         outage_times(commands)
     };
     assert_eq!(began(4_000), [4_000]);
-    assert_eq!(began(u64::MAX), [6_000], "only open sessions went on");
+    assert_eq!(began(u64::MAX), [6_000], "only existing sessions kept working");
 }
 
 #[test]
@@ -402,7 +402,7 @@ fn the_forecast_knows_what_the_election_would_wait_for() {
     reports.iter_mut().for_each(|report| report.has_caught_up = false);
     assert!(
         !writes_continue(&control, position(1, 100), &reports),
-        "the far zone may have gone on"
+        "the remote zone may have continued"
     );
 }
 
@@ -437,7 +437,11 @@ fn the_forecast_names_what_a_rehearsal_has_found() {
     assert_eq!(why, "n2: it has 1023 MB of WAL to replay first, which would take about 31 s");
     let hangs = |ms| move |all: &mut Vec<Report>| all[1].failed_checks.push(dead(Check::Disk, ms));
     assert!(blockers(5, Mode::QuorumSync, hangs(4_000)).starts_with("n2: it cannot write"));
-    assert_eq!(blockers(5, Mode::QuorumSync, hangs(15_000)), "", "the election leaves it out");
+    assert_eq!(
+        blockers(5, Mode::QuorumSync, hangs(15_000)),
+        "",
+        "the election excludes the member"
+    );
 }
 
 #[test]

@@ -116,8 +116,11 @@ impl RaftLogCache {
             return;
         };
         assert_eq!(last.index - first.index + 1, self.entries.len() as u64, "the log has a gap");
-        assert!(first <= last, "the terms in the log go back");
-        assert!(self.purged.is_none_or(|it| it.index < first.index), "a purged entry is back");
+        assert!(first <= last, "terms in the log must not decrease");
+        assert!(
+            self.purged.is_none_or(|it| it.index < first.index),
+            "a purged entry has reappeared"
+        );
     }
 
     fn contains(&self, id: LogId) -> bool {
@@ -331,7 +334,10 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
         #[cfg(feature = "sim")]
-        assert!(self.cache().vote.is_none_or(|before| before <= vote), "the vote goes back");
+        assert!(
+            self.cache().vote.is_none_or(|before| before <= vote),
+            "the new vote is older than the saved vote"
+        );
         if self.store.rules.persist_vote() {
             self.save(VOTE, serde_json::to_vec(&Ballot::from(vote))?).await?;
         }

@@ -25,7 +25,7 @@ pub enum FenceReason {
     #[display("epoch {} has ended", _0.0)]
     EpochEnded(Epoch),
     /// Another member was elected.
-    #[display("{_0} is the elected primary of epoch {}", _1.0)]
+    #[display("{_0} is the elected primary for epoch {}", _1.0)]
     OtherPrimary(NodeId, Epoch),
     /// The lease is about to expire, and the remaining time is needed to stop the server.
     #[display("its lease expires in {} ms and was not renewed", _0.as_millis())]

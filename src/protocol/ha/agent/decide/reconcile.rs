@@ -33,7 +33,7 @@ pub(super) const START_DETACHED: NextStep =
     NextStep::Run(Operation::Start(StartMode::Standby { upstream: None }));
 
 #[derive(Debug, PartialEq)]
-#[allow(clippy::large_enum_variant, reason = "it is returned, and never stored")]
+#[allow(clippy::large_enum_variant, reason = "values are only returned, never stored")]
 pub(super) enum NextStep {
     /// Everything is as it should be.
     Nothing,
@@ -206,8 +206,8 @@ impl Situation<'_> {
             && !is_early
         {
             return NextStep::NeedsOperator(
-                "the data directory contains an unrelated database; create the cluster from it \
-                 (`pg_replica adopt`), or empty the directory"
+                "the data directory contains an unrelated database; create the cluster from that \
+                 database (`pg_replica adopt`), or empty the directory"
                     .into(),
             );
         }

@@ -131,8 +131,8 @@ impl Situation<'_> {
             let refusal = state.refusal.permanent.as_ref().map(Diagnostic::public);
             let why = self.seen.damage().cloned().or(refusal);
             return NextStep::NeedsOperator(diagnostic!(
-                "this member is still not streaming after repeated base backups ({}); more would \
-                 fill the disk, so an operator must request the next one",
+                "this member is still not streaming after repeated base backups ({}); further \
+                 attempts would fill the disk, so an operator must request the next base backup",
                 why.unwrap_or("see the pg_replica log".into())
             ));
         }

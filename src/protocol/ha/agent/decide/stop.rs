@@ -41,7 +41,7 @@ pub enum StopReason {
 pub(crate) enum Symptom {
     #[display("an operation has made no progress")]
     NoProgress,
-    #[display("an operator's request cannot wait for the operation in progress")]
+    #[display("an operator's request takes priority over the operation in progress")]
     Overruled,
     #[display("the election needs this member's WAL position")]
     BlocksElection,
@@ -49,19 +49,19 @@ pub(crate) enum Symptom {
     UpgradeAborted,
     #[display("the upstream is no longer sending WAL")]
     UpstreamLost,
-    #[display("another member can take over sooner, because this primary has been down")]
+    #[display("a failover is faster than waiting for this primary, which has been down")]
     PrimaryDown,
     #[display("cannot observe PostgreSQL")]
     Unobservable,
     #[display("it has not accepted new connections")]
     NoLogin,
-    #[display("this host is a clone of the member's host, and must not receive WAL")]
+    #[display("this host is a clone and must not receive WAL")]
     CloneHasUpstream,
     #[display("it has not responded")]
     Hung,
     #[display("its shutdown has made no progress")]
     StuckShutdown,
-    #[display("its startup is waiting for WAL from an upstream that may be stale")]
+    #[display("startup is waiting for WAL from an upstream that may be stale")]
     OldUpstream,
     #[display("it has not streamed from the primary")]
     NoStream,

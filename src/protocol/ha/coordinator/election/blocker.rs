@@ -32,14 +32,14 @@ pub enum ElectionBlocker {
     /// This member was the primary during a switchover in async mode, and has not reported yet.
     #[display(
         "waiting for {_0} to recover from the switchover, because it may have commits that no \
-         standby has; to continue without them, run `pg_replica failover`"
+         standby has; to continue without those commits, run `pg_replica failover`"
     )]
     AwaitingOldPrimary(NodeId),
     /// L6: without reports from these members, the election cannot rule out that a restarted member
     /// has lost commits.
     #[display(
-        "waiting for {} to boot (up to election_wait_ms) and finish crash recovery, because other \
-         members have restarted and their disks may have lost recent commits",
+        "waiting for {} to boot (up to election_wait_ms) and finish crash recovery; other members \
+         have restarted, and their disks may have lost recent commits",
         _0.iter().join(", ")
     )]
     Gathering(BTreeSet<NodeId>),
@@ -47,14 +47,14 @@ pub enum ElectionBlocker {
     /// is tagged `no_failover`.
     #[display(
         "{_0} has more WAL than the restarted members, but is tagged no_failover; run `pg_replica \
-         members tag {_0} --no-failover false` now, or another member will be elected after \
-         election_wait_ms and any commits that only {_0} has will be lost"
+         members tag {_0} --no-failover false` now. Otherwise, another member will be elected \
+         after election_wait_ms, and commits that exist only on {_0} will be lost"
     )]
     GatheringFromBarred(NodeId),
     /// No electable member has reported.
     #[display(
-        "no member that is eligible for promotion has reported its WAL position; start one, or \
-         remove the no_failover tag from a running one"
+        "no member that is eligible for promotion has reported its WAL position; start an eligible \
+         member, or remove the no_failover tag from a running member"
     )]
     NoCandidate,
     /// The member that an operator requested as the next primary has not reported.
@@ -94,7 +94,7 @@ pub enum ElectionBlocker {
     /// Bootstrap: these data members have not reported yet.
     #[display(
         "the cluster cannot bootstrap until every data directory has been inspected; start \
-         pg_replica on {}, or check its log if it is already running",
+         pg_replica on {}, or check the log if pg_replica is already running",
         _0.iter().join(", ")
     )]
     BootstrapAwaits(BTreeSet<NodeId>),
@@ -107,8 +107,9 @@ pub enum ElectionBlocker {
     /// Bootstrap: no live member has the database that the cluster is adopting.
     #[display(
         "the cluster is adopting the database with system identifier {}, but no running member has \
-         a complete copy prepared by `pg_replica adopt`; start the member that has one, or stop \
-         pg_replica on the member with the best copy and run `pg_replica adopt` there",
+         a complete copy prepared by `pg_replica adopt`. Start the member that has the prepared \
+         copy. Alternatively, stop pg_replica on the member with the best copy and run `pg_replica \
+         adopt` there",
         _0.0
     )]
     NothingToAdopt(SystemId),
@@ -122,8 +123,8 @@ pub enum ElectionBlocker {
     /// Most voters have restarted, and a quorum may have been forced on these members in the
     /// meantime.
     #[display(
-        "most voters have restarted, and there is no response from {}, where `pg_replica \
-         force-quorum` may have been run; restore the network link, or run `pg_replica failover` \
+        "most voters have restarted, and there is no response from {}. Someone may have run \
+         `pg_replica force-quorum` there. Restore the network link, or run `pg_replica failover` \
          if you are sure that no quorum was forced",
         _0.iter().join(", ")
     )]
@@ -131,8 +132,8 @@ pub enum ElectionBlocker {
     /// Most voters have restarted, and a TLS failure prevents asking this member whether a quorum
     /// was forced.
     #[display(
-        "most voters have restarted, and TLS connections to {_0} are failing, so someone may have \
-         run `pg_replica force-quorum` there and replaced the CA; fix the certificates, or run \
+        "most voters have restarted, and TLS connections to {_0} are failing. Someone may have run \
+         `pg_replica force-quorum` there and replaced the CA. Fix the certificates, or run \
          `pg_replica failover` if you are sure that no quorum was forced"
     )]
     Untrusted(NodeId),

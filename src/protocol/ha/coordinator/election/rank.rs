@@ -124,13 +124,13 @@ impl Election<'_> {
             let why = match proof {
                 FencingProof::StandbysDetached => "its synchronous standbys no longer follow it",
                 FencingProof::LeaseExpired => "its lease has expired",
-                FencingProof::PrimaryStopped => "its PostgreSQL has stopped",
+                FencingProof::PrimaryStopped => "its PostgreSQL server has stopped",
             };
             reasons.push(format!(
                 "the former primary, {last}, cannot acknowledge commits because {why}"
             ));
         }
-        format!("electing {primary} as primary of epoch {}: {}", epoch.0, reasons.join("; "))
+        format!("electing {primary} as primary for epoch {}: {}", epoch.0, reasons.join("; "))
     }
 }
 
@@ -146,12 +146,12 @@ impl Rank {
             return format!("{name} has {bytes} bytes less WAL");
         }
         if self.position < other.position {
-            return format!("{name} has more WAL, but an operator accepted its loss");
+            return format!("{name} has more WAL, but an operator accepted the data loss");
         }
-        let in_pause = "may not take over while failover is paused";
+        let in_pause = "cannot take over while failover is paused";
         let differences = [
             (self.may_return_in_pause != other.may_return_in_pause, in_pause),
-            (self.is_requested != other.is_requested, "was not requested"),
+            (self.is_requested != other.is_requested, "is not the requested candidate"),
             (self.is_not_leaving != other.is_not_leaving, "is stepping down"),
             (self.is_candidate != other.is_candidate, "is tagged no_failover"),
             (self.has_not_failed != other.has_not_failed, "failed within the last minute"),
