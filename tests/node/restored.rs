@@ -53,5 +53,5 @@ fn a_copy_of_a_host_is_refused_and_a_restored_host_catches_up() {
     cluster.start(&[3]);
     cluster.await_log(3, "this member's Raft store is older than it was");
     cluster.await_log(3, "pause automatic failover");
-    await_status(&cluster, 1, "n3: its Raft store has reverted to an older state");
+    await_status(&cluster, 1, "n3: its Raft store is now older than it was");
 }

@@ -134,8 +134,8 @@ pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Optio
         false => "this member's voting is restricted until a Raft leader sends the missing entries",
     };
     Some(format!(
-        "its Raft store has reverted to an older state (was the host restored from a snapshot?); \
-         {state}"
+        "its Raft store is now older than it was before the restart (was the host restored from a \
+         snapshot?); {state}"
     ))
 }
 
