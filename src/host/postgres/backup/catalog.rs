@@ -1,12 +1,13 @@
 //! The record of what has been verified in a stanza.
 //!
-//! Rereading a terabyte of backups on every check would be too expensive, so each result is stored
-//! with a *fingerprint* of the names, sizes and modification times of the files that it covers. A
-//! check lists the repository, and reads only files that are new or have changed.
+//! Rereading a terabyte of backups on every check would be too expensive. Each verification result
+//! is therefore stored with a *fingerprint*, which is a hash of the files' names, sizes and
+//! modification times. A check lists the repository, and reads only files that are new or have
+//! changed.
 //!
 //! The primary stores the catalog in the repository, where later primaries and restores can use it.
-//! If the catalog is lost, everything is verified again, but the loss of the newest WAL files can
-//! no longer be detected.
+//! If the catalog is lost, everything is verified again. Without the old catalog, however, we
+//! cannot tell whether the newest WAL files have disappeared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -41,21 +42,22 @@ const SMALL_STANZA_BYTES: u64 = 10 << 30;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Catalog {
     segment_bytes: Option<u64>,
-    /// Keyed by pgBackRest's archive directories, each of which holds up to 4 GB of one timeline's
-    /// WAL.
+    /// Keyed by directory name. pgBackRest splits the archive into directories that each hold up to
+    /// 4 GB of WAL from a single timeline.
     pub(super) directories: BTreeMap<String, VerifiedDirectory>,
     /// The history files of the timelines that have WAL.
     pub(super) histories: BTreeMap<Timeline, VerifiedHistory>,
     backups: BTreeMap<String, VerifiedBackup>,
-    /// The latest time up to which the primary has confirmed that all commits are archived.
+    /// The primary's most recent confirmation that all commits up to a certain time are archived.
     pub(super) complete_until: Option<CompleteUntil>,
-    /// The newest commit ever seen in the archive, used to detect the loss of the last segments.
+    /// The newest commit ever seen in the archive. If this commit disappears, we know that the
+    /// newest segments have been lost.
     pub(super) newest_commit: Option<(Timeline, TimedLsn)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct VerifiedDirectory {
-    /// The fingerprint covers the first `files` files.
+    /// The number of files covered by `fingerprint`, counting from the start of the directory.
     files: usize,
     fingerprint: String,
     /// The paths of the files that are unreadable or fail their checksum.
@@ -97,8 +99,9 @@ pub(super) struct VerifiedBackup {
     has_bundles: bool,
 }
 
-/// All commits up to `time` are in the WAL before `archived_to`. This extends the recovery window
-/// of an idle database beyond its last commit.
+/// A confirmation from the primary that every commit up to `time` is in the archived WAL, which
+/// ends at `archived_to`. This extends the recovery window of an idle database beyond its last
+/// commit.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct CompleteUntil {
     pub(super) timeline: Timeline,
@@ -106,7 +109,8 @@ pub(super) struct CompleteUntil {
     pub(super) time: Timestamp,
 }
 
-/// The verification status of a backup's files, including those of the backups that it depends on.
+/// The verification status of a backup. It also covers any earlier backups that are needed to
+/// restore this backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
@@ -169,7 +173,6 @@ impl SegmentFile {
 }
 
 impl Inventory {
-    /// Whether the stanza is small enough to verify in full.
     pub(super) fn is_small(&self) -> bool {
         self.bytes <= SMALL_STANZA_BYTES
     }
@@ -189,8 +192,8 @@ impl Catalog {
         let path = format!("{directory}/{FILE}");
         let mut text = repository.get(&path).await;
         if text.is_err() {
-            // Do not mistake a repository outage for a damaged catalog, or all WAL would be read
-            // again.
+            // Check that the repository is reachable. If we mistook an outage for a damaged
+            // catalog, we would have to read all the WAL again.
             repository.info().await?;
             text = repository.get(&path).await;
         }
@@ -247,7 +250,8 @@ impl Catalog {
         info: &StanzaInfo,
         inventory: &mut Inventory,
     ) -> Result<()> {
-        // `info` still lists backups whose files were deleted manually. These get no fingerprint.
+        // `info` still lists backups whose files were deleted manually. We do not compute a
+        // fingerprint for such backups.
         let mut fingerprints = BTreeMap::new();
         let mut unbundled = BTreeSet::new();
         for Backup { label, .. } in &info.backups {
@@ -257,8 +261,8 @@ impl Catalog {
             if listing.contains_key("backup.manifest") {
                 fingerprints.insert(label, fingerprint(listing.iter()));
             }
-            // The bundles themselves may be missing, so check whether a small file is stored
-            // separately.
+            // We cannot detect bundling by looking for the bundles, because they may have been
+            // lost. Instead, check whether the small `pg_control` file is stored separately.
             if listing.keys().any(|path| path.starts_with("pg_data/global/pg_control")) {
                 unbundled.insert(label);
             }
@@ -284,8 +288,8 @@ impl Catalog {
     }
 
     /// `pgbackrest verify` reports an incremental backup as valid even if it needs a damaged bundle
-    /// from an earlier backup. We therefore treat all backups that depend on a damaged, bundled
-    /// backup as damaged.
+    /// from an earlier backup. If a bundled backup is damaged, we therefore assume that all its
+    /// dependent backups are damaged too.
     fn last_result(&self, backup: &Backup) -> Integrity {
         let mut references = backup.references.iter().filter_map(|label| self.backups.get(label));
         if references.any(|it| it.has_bundles && !it.is_intact) {
@@ -310,7 +314,8 @@ impl Catalog {
         let directory = self.directories.entry(name.to_owned()).or_default();
         let mut has_changed = directory.fingerprint != fingerprint_of(directory.files);
         if !has_changed && let Some(damaged) = directory.damaged.first() {
-            // Retry the file, because the cause may have been temporary, such as wrong permissions.
+            // Read the damaged file again, because the earlier failure may have had a temporary
+            // cause such as incorrect permissions.
             has_changed = repository.read_wal(damaged, &mut RecordReader::default()).await?;
         }
         if has_changed {
@@ -436,8 +441,8 @@ pub(super) struct VerifyRequest {
 }
 
 impl VerifyRequest {
-    /// Verifies just the backup named by `only` if the installed pgBackRest supports that, and
-    /// otherwise the whole stanza.
+    /// If `only` names a backup, just that backup is verified. Older pgBackRest versions do not
+    /// support this, and always verify the whole stanza.
     pub(super) fn new(catalog: &Catalog, inventory: &Inventory, only: Option<String>) -> Self {
         let mut damaged = catalog.directories.values().flat_map(|directory| &directory.damaged);
         Self {
@@ -462,8 +467,9 @@ impl VerifyRequest {
         Ok(first)
     }
 
-    /// pgBackRest aborts without naming the file if the first segment that it reads is damaged.
-    /// Deleting that file is left to the operator, because it may be unreadable only on this host.
+    /// If the first segment that pgBackRest reads is damaged, it aborts without naming the file, so
+    /// we add the name to the error. We do not delete the file automatically, because other hosts
+    /// may still be able to read it.
     fn explain(&self, error: anyhow::Error) -> anyhow::Error {
         let Some(path) = &self.first_damaged_segment else {
             return error.context("could not verify the backups");
@@ -482,8 +488,8 @@ async fn verify_once(
 ) -> Result<Verification> {
     let mut command = repository.command(&["verify", "--output=text", "--verbose"]);
     command.arg("--log-level-stderr=info");
-    // Only the first retry is immediate. The second waits 15 s for each unreadable file, which adds
-    // up to hours for one truncated bundle on S3.
+    // Allow only one retry. pgBackRest waits 15 s per unreadable file before a second retry, so a
+    // single truncated bundle on S3 could delay verification for hours.
     command.arg("--job-retry=1");
     let help = repository.run(repository.command(&["help", "verify"])).await?.stdout;
     if let Some(label) = only
@@ -557,7 +563,7 @@ fn directory_of(segment: &str) -> &str {
     &segment[..DIRECTORY_NAME_LENGTH]
 }
 
-/// The timeline in the name of a segment, or of one of pgBackRest's directories.
+/// Extracts the timeline from a segment name or an archive directory name.
 pub(super) fn timeline_of(name: &str) -> Timeline {
     let digits = name.get(..8).unwrap_or_default();
     Timeline(u32::from_str_radix(digits, 16).unwrap_or_default())
@@ -571,7 +577,8 @@ pub(super) fn hash(text: &str) -> String {
     hex(digest::digest(&digest::SHA256, text.as_bytes()))
 }
 
-/// The current time, read through the C library so that it matches PostgreSQL and pgBackRest.
+/// Returns the current time. It is read through the C library, so that we see the same clock as
+/// PostgreSQL and pgBackRest.
 pub(super) fn now() -> UnixTime {
     UnixTime(millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()))
 }
@@ -580,7 +587,7 @@ pub(super) fn now() -> UnixTime {
 pub(super) mod fixtures {
     use super::*;
 
-    /// A stanza with these verified backups, and the complete segments with these names.
+    /// Builds an inventory in which all `backups` are verified and all `segments` are complete.
     pub(in super::super) fn inventory(backups: Vec<Backup>, segments: &[String]) -> Inventory {
         let listed = |backup| ListedBackup {
             backup,

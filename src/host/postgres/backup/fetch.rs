@@ -1,5 +1,5 @@
 //! Executes a [`RestorePlan`]. The restore is staged next to the data directory, so that a failed
-//! or interrupted restore does not leave a partial database in its place.
+//! or interrupted restore never leaves a partial database in the data directory itself.
 
 use std::process::Stdio;
 use std::{fs, io};
@@ -81,7 +81,8 @@ impl RestorePlan {
             ("restore_command", self.restore_command(repository)),
             ("recovery_target_timeline", self.end.timeline.0.to_string()),
         ];
-        // A standby needs no target, because it replays the whole archive and streams the rest.
+        // A standby does not need a recovery target, because it replays the whole archive and then
+        // streams the remaining WAL from the primary.
         if self.purpose == Purpose::NewCluster {
             wanted.push(("recovery_target_lsn", self.end.lsn.to_string()));
             wanted.push(("recovery_target_inclusive", self.end.is_inclusive.to_string()));
@@ -93,8 +94,9 @@ impl RestorePlan {
     }
 
     fn restore_command(&self, repository: &Repository) -> String {
-        // PostgreSQL treats any exit code up to 125 as "file not found", but pgBackRest uses only 1
-        // for that. Map other failures to 255, so that they abort recovery.
+        // PostgreSQL treats any exit code up to 125 as "file not found", but pgBackRest reports a
+        // missing file only with exit code 1. Map other failures to 255, so that they abort
+        // recovery.
         let get = format!(
             "pgbackrest --config={} --stanza={} archive-get %f %p || exit $(($? == 1 ? 1 : 255))",
             shell_word(repository.config.path()),
@@ -103,7 +105,8 @@ impl RestorePlan {
         if self.purpose == Purpose::Standby {
             return get;
         }
-        // PostgreSQL reads ahead, and a damaged segment beyond the target must not abort recovery.
+        // PostgreSQL may read ahead past the target. Report the first unusable segment as missing,
+        // so that it cannot abort recovery.
         let (_timeline, number) = self.first_unusable_segment.split_at(8);
         format!("case %f in *{number}) exit 1;; esac; {get}")
     }
@@ -123,7 +126,8 @@ impl RestorePlan {
             if file.own_rules(work).as_deref() != Some(rules) {
                 replace_file(&work.data.join(file.name()), rules.as_bytes())?;
             }
-            // Remove the last good version, which holds the outdated rules from the backup.
+            // Remove the last known good copy of the file, because it still contains the outdated
+            // rules from the backup.
             remove_file(&file.copy(work))?;
         }
         Ok(())
@@ -150,8 +154,8 @@ async fn copy(
 }
 
 /// The backup's `postgresql.conf` may contain a typo that the running cluster tolerated, or include
-/// a file that is missing on this host. Reverting fixes both problems, because the last good
-/// version has its includes expanded.
+/// a file that is missing on this host. Reverting to the last known good copy fixes both problems,
+/// because that copy has the included files inlined.
 async fn revert_broken_parameters(
     work: &PostgresInstance,
     report: impl Fn(&str),

@@ -4,7 +4,7 @@
 //! Reading the repository:
 //! - `repository`: pgBackRest's configuration, its commands, and their output
 //! - `catalog`: which backups and WAL segments have been verified, and the commit times in them
-//! - `archive_map`: the resulting recovery window, and where a restore must stop
+//! - `archive_map`: computes the recovery window and the point at which a restore must stop
 //!
 //! In a running cluster:
 //! - `tasks`: what each member does, depending on its role
@@ -16,8 +16,8 @@
 //! - `plan`: chooses the backup, the timeline and the last record, without changing anything
 //! - `fetch`: executes the plan
 //!
-//! The protocol only stores the backup settings, and never waits for this module, so a failing or
-//! unresponsive repository cannot delay a failover.
+//! The failover protocol stores the backup settings but never waits for this module. A failing or
+//! unresponsive repository therefore cannot delay a failover.
 
 mod archive_map;
 pub(super) mod catalog;

@@ -1,8 +1,8 @@
 //! Archives the WAL that a primary left unarchived when it stopped.
 //!
 //! PostgreSQL archives its final WAL only during a clean shutdown. If the standbys are stopped
-//! first, the primary is fenced instead, and there is no successor to archive that WAL, so the node
-//! archives it.
+//! first, the primary is fenced instead of being shut down cleanly. No successor is available to
+//! archive that WAL either, so the node has to do it.
 //!
 //! The last segment is incomplete. If the same server starts again, it will complete the segment,
 //! and pgBackRest would reject this second version. The node therefore stores the incomplete
@@ -30,8 +30,8 @@ use super::tasks::{BackupTasks, may_block};
 /// An unresponsive repository must not prevent the node from shutting down.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(20);
 
-/// Whether this member was the most recent primary, in which case its WAL is the newest and cannot
-/// be in the middle of a rewind.
+/// Whether this member was the most recent primary. If so, it has the newest WAL, and its data
+/// directory cannot be in the middle of a rewind.
 fn is_last_primary(seen: &Snapshot) -> bool {
     let control = &seen.control;
     control.elected.last_primary == Some(seen.node)
@@ -90,7 +90,8 @@ impl BackupTasks {
     }
 }
 
-/// The archive names of the files that still need archiving, oldest first.
+/// Lists the files that still need archiving, oldest first. The names are those that the files will
+/// have in the archive.
 fn unarchived_files(data: &Path) -> io::Result<Vec<String>> {
     let status = status_directory(data);
     let mut names = Vec::new();

@@ -35,13 +35,15 @@ use crate::priority::make_program_usual;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for transferring a WAL segment, or for listing hundreds of thousands of files.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(10);
-/// pgBackRest reads the passphrase from this variable, but ignores it without a cipher type.
+/// pgBackRest reads the passphrase from this variable, but ignores it unless a cipher type is
+/// configured.
 const PASSPHRASE_VARIABLE: &str = "PGBACKREST_REPO1_CIPHER_PASS";
 /// The file name extensions of compressed WAL, and the matching decompression commands.
 const DECOMPRESSORS: [(&str, &str); 4] =
     [("gz", "gzip"), ("zst", "zstd"), ("lz4", "lz4"), ("bz2", "bzip2")];
 
-/// Access to one stanza, through a temporary configuration file that is deleted on drop.
+/// A handle to one stanza. It owns a temporary pgBackRest configuration file, which is deleted on
+/// drop.
 pub struct Repository {
     pub(super) plan: BackupPlan,
     pub(super) stanza: String,
@@ -63,7 +65,8 @@ impl PgBackRestError {
         self.message.starts_with("[050]")
     }
 
-    /// Whether the label of an earlier backup, even of a deleted one, sorts after the new label.
+    /// Whether pgBackRest rejected the new backup label because it sorts before an existing label.
+    /// The comparison includes the labels of deleted backups.
     pub(super) fn is_label_too_early(&self) -> bool {
         self.message.contains("not later than latest backup")
     }
@@ -185,7 +188,8 @@ impl Repository {
         const MISSING_DATA: u64 = 3;
         const UNREADABLE: u64 = 99;
         let text = self.run_short(&["info", "--output=json"]).await?;
-        // Without the passphrase, pgBackRest may quote the encrypted file in its JSON.
+        // If the passphrase is missing, pgBackRest may include encrypted bytes in its output, which
+        // makes the JSON invalid.
         let Ok(stanzas) = serde_json::from_str::<Value>(&text) else {
             bail!("the stanza is damaged or is encrypted with a different passphrase");
         };
@@ -234,9 +238,9 @@ impl Repository {
         within(TRANSFER_TIMEOUT, self.run(command)).await.map(drop)
     }
 
-    /// The stanza's WAL directory, such as `archive/main-1f2e3d4c/17-1`. There is only one, because
-    /// we never reuse a stanza for another database. Returns `None` until something has been
-    /// archived.
+    /// The stanza's WAL directory, such as `archive/main-1f2e3d4c/17-1`. A stanza has only one such
+    /// directory, because we never reuse a stanza for another database. Returns `None` until
+    /// something has been archived.
     pub(super) async fn archive_directory(&self) -> Result<Option<String>> {
         let parent = format!("archive/{}", self.stanza);
         let names = self.run_short(&["repo-ls", "--filter=^[0-9]+-1$", &parent]).await?;
@@ -248,23 +252,24 @@ impl Repository {
         self.run_short(&["repo-get", path]).await
     }
 
-    /// Stores a file in the WAL archive. We use `archive-push` because it is the only way to store
-    /// a single file that works in all pgBackRest versions. Existing files are overwritten, except
-    /// for WAL segments.
+    /// Stores a file in the WAL archive. We use `archive-push` because no other command can store a
+    /// single file in every pgBackRest version. Existing files are overwritten, except for WAL
+    /// segments.
     pub(super) async fn put(&self, name: &str, bytes: &[u8], options: &[&str]) -> Result<()> {
         let failed = || format!("could not prepare {name} for upload to the repository");
         let parent = self.config.path().with_file_name("");
         let directory = tempfile::tempdir_in(parent).with_context(failed)?;
         let file = directory.path().join(name);
         std::fs::write(&file, bytes).with_context(failed)?;
-        // With a full queue, pgBackRest would drop the file and report success.
+        // Disable the queue limit. Otherwise, if the queue were full, pgBackRest would drop the
+        // file and still report success.
         let mut command = self.command(&["archive-push", "--reset-archive-push-queue-max"]);
         command.args(["--no-archive-async", "--io-timeout=5"]).args(options).arg(file);
         within(RESPONSE_TIMEOUT, self.run(command)).await.map(drop)
     }
 
-    /// Streams an archived segment to `reader`, and returns whether it is readable and matches the
-    /// checksum in its name. An error means that this host could not perform the check.
+    /// Streams an archived segment to `reader`. Returns whether the segment is readable and matches
+    /// the checksum in its file name. An error means that this host could not perform the check.
     pub(super) async fn read_wal(&self, path: &str, reader: &mut RecordReader) -> Result<bool> {
         let file = path.rsplit('/').next().unwrap_or(path);
         let (stem, extension) = file.split_once('.').unwrap_or((file, ""));
@@ -302,7 +307,7 @@ impl Repository {
     /// Runs a command that should finish quickly, with a short timeout, and returns its output.
     pub(super) async fn run_short(&self, arguments: &[&str]) -> Result<String> {
         let mut command = self.command(arguments);
-        // Otherwise pgBackRest retries for minutes before it reports the error.
+        // With the default timeout, pgBackRest retries for minutes before it reports the error.
         command.arg("--io-timeout=5");
         Ok(within(RESPONSE_TIMEOUT, self.run(command)).await?.stdout)
     }
@@ -325,8 +330,8 @@ impl Repository {
         }
     }
 
-    /// Makes an error safe to log by redacting secrets and keeping only the first line, since later
-    /// lines may contain HTTP request headers.
+    /// Makes an error safe to log. Secrets are redacted, and only the first line is kept because
+    /// later lines may contain HTTP request headers.
     fn error(&self, text: &str) -> PgBackRestError {
         let first = text.lines().next().unwrap_or_default().trim_end_matches(':');
         let hide = |text: String, secret: &String| text.replace(secret, HIDDEN);
@@ -394,7 +399,8 @@ fn spawn(command: &mut Command) -> Result<Child> {
     Ok(child)
 }
 
-/// Returns the SHA-1 of the stream, which is what pgBackRest puts into the name of a segment.
+/// Feeds the stream to `reader` and returns its SHA-1 checksum. pgBackRest includes the same
+/// checksum in the segment's file name.
 async fn read_pages(stream: impl AsyncRead + Unpin, reader: &mut RecordReader) -> Result<String> {
     let mut stream = BufReader::with_capacity(16 * PAGE_BYTES, stream);
     let mut checksum = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);
@@ -422,7 +428,7 @@ async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Re
 }
 
 impl Backup {
-    /// The labels of all backups needed to restore this one, including its own.
+    /// The labels of this backup and of every backup that it depends on.
     pub(super) fn labels(&self) -> impl Iterator<Item = &String> {
         self.references.iter().chain([&self.label])
     }
@@ -451,8 +457,8 @@ impl Backup {
 /// Builds the pgBackRest configuration file. Two options that are enabled by default are unsafe in
 /// a cluster:
 ///
-/// - `resume` would let a new primary continue a backup under the same label, while the frozen
-///   former primary can still wake up and overwrite its files.
+/// - `resume` would let a new primary continue a backup under the same label. If the former primary
+///   was only frozen, it could wake up and overwrite the backup's files.
 /// - `expire-auto` would delete old backups before the new one has been verified.
 pub(super) fn config_text(instance: &PostgresInstance, plan: &BackupPlan, stanza: &str) -> String {
     let mut options = plan.options.clone();

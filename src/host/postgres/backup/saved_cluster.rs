@@ -1,9 +1,9 @@
 //! The parts of the control state that are saved with the backups: settings, access rules and
 //! members.
 //!
-//! These are not restored to the target time, because that would bring back access that has been
-//! revoked since. Each stanza holds only the newest version, and a restore from an earlier stanza
-//! takes the access rules from the later ones.
+//! A restore does not roll this state back to the target time, because that would reinstate access
+//! that has since been revoked. Each stanza holds only the newest version of the state. When an
+//! older stanza is restored, the access rules are taken from the cluster's newest stanza.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -25,10 +25,10 @@ use super::repository::{ListedFile, Repository};
 const FILE: &str = "pg_replica.json";
 /// The files in the data directory that grant access.
 pub(super) const ACCESS_FILES: [UserFile; 2] = [UserFile::Hba, UserFile::Ident];
-/// Substitutes for an empty `pg_hba.conf`, which PostgreSQL would reject.
+/// Used in place of an empty `pg_hba.conf`, which PostgreSQL would reject.
 const ONLY_LOCAL_LOGINS: &str = "local all all peer\n";
-/// Recovery fails if this parameter is lower than when the WAL was written, so we save the highest
-/// value that it has ever had.
+/// Recovery fails if this parameter is lower than it was when the WAL was written. We therefore
+/// save the highest value ever configured.
 const MAX_PREPARED: &str = "max_prepared_transactions";
 
 /// The content of `pg_replica.json` in a stanza.
@@ -48,7 +48,7 @@ pub struct SavedCluster {
     /// The timeline of the primary that wrote the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) timeline: Option<Timeline>,
-    /// The timelines whose promotion may have lost acknowledged commits.
+    /// The timelines created by failovers that may have lost acknowledged commits.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) lossy_timelines: BTreeSet<Timeline>,
     /// PostgreSQL's system identifier.
@@ -66,16 +66,18 @@ pub struct SavedCluster {
     /// The IDs of removed members, whose certificates may still be valid.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed_members: BTreeSet<NodeId>,
-    /// Hashes of the public keys of the CAs that the members trust.
+    /// Identifies the CAs that the members trust. Each entry is the hash of a CA's public key.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     authorities: BTreeSet<String>,
-    /// Every tablespace location that was ever used. WAL replay writes to these directories
-    /// regardless of their contents.
+    /// Every tablespace location that was ever used. WAL replay writes to these directories even if
+    /// they already contain other data.
     pub tablespaces: BTreeSet<PathBuf>,
-    /// Whether the cluster has stopped using this stanza, so that the file is no longer updated.
+    /// Whether the cluster has stopped using this stanza. If so, this file is no longer kept up to
+    /// date.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_superseded: bool,
-    /// Set during a restore if the cluster later stopped using this repository or passphrase.
+    /// Set during a restore if the saved backup settings are stale, because the cluster later
+    /// stopped using this repository or passphrase.
     #[serde(skip)]
     pub has_outdated_backup_settings: bool,
 }
@@ -90,17 +92,18 @@ pub enum AccessSource {
         /// When the rules were last saved.
         saved_at: UnixTime,
     },
-    /// The available rules may have been revoked since they were saved, so none are restored.
+    /// No access rules are restored, because the saved rules may grant access that has since been
+    /// revoked.
     Unknown {
-        /// The stanza with the newest rules that are known to belong to this cluster.
+        /// The newest stanza that is known to belong to this cluster.
         known: String,
-        /// Why those rules may be outdated.
+        /// Why the rules in that stanza may be outdated.
         reason: String,
     },
 }
 
-/// The state that the primary is about to save, before it is merged with the stanza's existing
-/// file.
+/// The state that the primary is about to save. It has not yet been merged with the file in the
+/// stanza.
 #[derive(Clone, PartialEq)]
 pub(super) struct CurrentCluster {
     cluster: SavedCluster,
@@ -113,7 +116,8 @@ impl CurrentCluster {
         let mut settings = control.configured_settings();
         settings.backup.retain(|name, _| !is_backup_secret(name));
         let rules_of = |file: &UserFile| Some((file.name().to_owned(), file.own_rules(instance)?));
-        // Skip broken files, which are not in effect and would block a restore.
+        // Skip invalid files. PostgreSQL is not using their rules, and they would make a restore
+        // fail.
         let good_files = ACCESS_FILES.iter().filter(|file| file.is_good(instance));
         let mut members = control.members.clone();
         members.values_mut().for_each(|member| member.store_id = StoreId::default());
@@ -139,7 +143,8 @@ impl CurrentCluster {
         Ok(Self { cluster, last_lossy_epoch: control.last_lossy_epoch })
     }
 
-    /// Merges in the history that is recorded only in the stanza.
+    /// Combines the current state with the historical information that exists only in the saved
+    /// file, such as former tablespace locations.
     pub(super) fn merged_with(&self, saved: Option<&SavedCluster>) -> SavedCluster {
         let mut merged = self.cluster.clone();
         if let Some(saved) = saved {
@@ -166,9 +171,9 @@ impl CurrentCluster {
 }
 
 impl SavedCluster {
-    /// Whether this host has the saved cluster's name and trusts one of its CAs. If so, the
-    /// certificates of the saved cluster's members, including removed ones, are valid in this
-    /// host's cluster.
+    /// Whether this host uses the same cluster name as the saved cluster and trusts one of the same
+    /// CAs. If so, the new cluster will accept the old members' certificates, including those of
+    /// removed members.
     #[must_use]
     pub fn shares_identity_with(&self, instance: &PostgresInstance) -> bool {
         self.cluster == instance.cluster && !self.authorities.is_disjoint(&authorities_of(instance))
@@ -256,8 +261,8 @@ impl Repository {
         Ok(Some(SavedFile { stanza: self.stanza.clone(), saved_at, content }))
     }
 
-    /// Like [`Self::saved_file`], but if the file is missing, estimates when the stanza was last
-    /// used from its other files.
+    /// Like [`Self::saved_file`], but also handles a stanza in which the file is missing. In that
+    /// case, the save time is estimated from the stanza's other files.
     async fn saved_file_or_trace(&self) -> Result<Option<SavedFile>> {
         if let Some(file) = self.saved_file().await? {
             return Ok(Some(file));
@@ -306,7 +311,8 @@ impl Repository {
     }
 
     /// Returns this stanza's settings, combined with the newest membership and access rules found
-    /// here or in `others`. `access_from` selects the access rules of a specific stanza instead.
+    /// in any of the cluster's stanzas. `access_from` selects the access rules of a specific stanza
+    /// instead.
     pub(super) async fn cluster_to_restore(
         &self,
         others: &[Repository],
@@ -331,7 +337,8 @@ impl Repository {
     }
 }
 
-/// `files` must cover every stanza with the same cluster name as `own`, including that of `own`.
+/// Updates `own` with the newest membership and access rules. `files` must have an entry for every
+/// stanza with this cluster name, including the stanza being restored.
 fn with_newest_access(
     own: SavedCluster,
     mut files: Vec<SavedFile>,
@@ -412,8 +419,8 @@ mod tests {
         serde_json::from_value(file).unwrap()
     }
 
-    /// The names that keep their access. The files are named `0`, `1` and so on, in the order in
-    /// which they were saved. `own` is the first.
+    /// Returns the names that still have access after the restore. The stanzas are named `0`, `1`
+    /// and so on in chronological order, starting with `own`.
     fn restored_with(
         own: SavedCluster,
         later: Vec<Result<SavedCluster>>,

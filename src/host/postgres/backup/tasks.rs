@@ -1,5 +1,5 @@
-//! The background tasks for backups. They run for the lifetime of the node on every member except
-//! witnesses, and what they do depends on the member's role.
+//! The background tasks for backups. They run continuously on every member except witnesses. What
+//! they do depends on the member's role.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -34,10 +34,10 @@ pub(super) const TICK: Duration = Duration::from_secs(1);
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// The initial retry backoff, which doubles after each failure.
 const RETRY_MIN: Duration = Duration::from_secs(3);
-/// The number of consecutive failures that go unreported, since a new primary may not be ready yet.
+/// A new primary may not be ready yet, so the first few consecutive failures are not reported.
 pub(super) const FAILURES_EXPECTED: u32 = 2;
-/// Maximum number of attempts to mark the previous stanza as superseded. Its repository may be
-/// gone.
+/// Maximum number of attempts to mark the previous stanza as superseded. We give up eventually,
+/// because the old repository may no longer exist.
 const SUPERSEDE_ATTEMPTS: u32 = 12;
 
 /// A member's current responsibility for backups. The task restarts whenever this changes.
@@ -111,7 +111,8 @@ impl BackupTasks {
         let mut state = self.backup_state();
         let before = state.take().unwrap_or_default();
         let interrupted = "the backup was interrupted by a change of primary or repository";
-        // A primary reports the last backup only after its own check of the repository.
+        // A new primary does not report the time of the last backup until it has checked the
+        // repository itself.
         let is_primary = matches!(duty, Duty::MakeBackups { .. });
         *state = (*duty != Duty::None).then(|| BackupState {
             last_at: if is_primary { None } else { before.last_at },
@@ -129,8 +130,8 @@ impl BackupTasks {
             OsClock.tick(TICK).await;
             let tasks = self.clone();
             let control = board.snapshot().control.clone();
-            // Errors can be ignored here, because they cause archiving failures that `status`
-            // reports.
+            // It is safe to ignore a write error here. Archiving will fail as a result, and
+            // `status` reports that failure.
             drop(briefly_blocking(move || tasks.write_config(&control)).await);
             if condition(&board.snapshot()) {
                 return;
@@ -218,9 +219,9 @@ impl BackupTasks {
         state.problem = problem;
     }
 
-    /// Saves changes to the settings, access rules and tablespaces to the repository within a
-    /// second or two. Errors are left to the scheduler, which saves the same data during every
-    /// check.
+    /// Watches the settings, access rules and tablespaces, and saves any change in the repository
+    /// within a second or two. Errors are not reported here, because the scheduler saves the same
+    /// data during every check and reports them itself.
     pub(crate) async fn save_changes(self, board: Arc<StatusBoard>) {
         let mut saved = None;
         let mut previous: Option<Arc<ControlState>> = None;
@@ -289,8 +290,8 @@ pub(super) fn retry_pause(failures: u32) -> Duration {
     RETRY_MIN * (1 << failures.saturating_sub(1).min(16))
 }
 
-/// Converts an error for `status`. It is private, because it may quote the repository's address or
-/// credentials.
+/// Converts an error for `status`. The diagnostic is marked private, because it may quote the
+/// repository's address or credentials.
 pub(super) fn describe(error: &anyhow::Error) -> Diagnostic {
     Diagnostic::private(format!("{error:#}"))
 }

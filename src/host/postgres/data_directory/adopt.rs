@@ -31,8 +31,8 @@ use super::{check_startable, unneeded_file};
 
 /// Where Debian keeps `postgresql.conf`, in a directory per version and cluster.
 const DEBIAN_DIRECTORY: &str = "/etc/postgresql";
-/// Parameters that hold host-specific paths. They are commented out because the configuration is
-/// copied to other members along with the data directory, and the server does not need them.
+/// Parameters that hold host-specific paths. The configuration is copied to other members along
+/// with the data directory, so we comment these parameters out. The server does not need them.
 const PATH_PARAMETERS: [&str; 4] =
     ["data_directory", "hba_file", "ident_file", "external_pid_file"];
 
@@ -96,7 +96,8 @@ pub async fn adopt(
     Ok(Adopted { system_id: control.system_id, timeline, is_standby, lacks_commits, kept })
 }
 
-/// Writes the node's configuration files, and returns the values that override its defaults.
+/// Writes the node's configuration files, and returns the existing parameter values that are kept
+/// in place of the node's defaults.
 async fn configure(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -120,8 +121,8 @@ async fn configure(
 }
 
 /// Finds the existing settings that exceed our defaults, because adoption must never lower a limit.
-/// The control file is consulted as well as the configuration files, since it also records values
-/// that were passed on the server's command line.
+/// We also check the control file, because it records values that were passed on the server's
+/// command line.
 async fn values_above_defaults(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -155,8 +156,9 @@ async fn has_all_commits(
     Ok(wal.ends_with_shutdown(timeline, control.checkpoint, start_lsn).await?)
 }
 
-/// Whether the node's role exists on a stopped standby. There is no server to query, but role names
-/// are stored verbatim in a shared catalog, so searching the files in `global` is enough.
+/// Whether the node's database role exists on a stopped standby. There is no server to query, but
+/// role names are stored verbatim in a shared catalog, so searching the files in `global` is
+/// enough.
 fn has_role(data: &Path) -> io::Result<bool> {
     let name = format!("{NODE_ROLE}\0");
     for entry in fs::read_dir(data.join("global"))? {
@@ -195,8 +197,8 @@ pub(super) async fn check(instance: &PostgresInstance) -> anyhow::Result<(Contro
              --print-sql` on the primary"
         );
     }
-    // An unclean state is acceptable after an interrupted adoption, because the single-user server
-    // that creates the roles will perform crash recovery.
+    // An interrupted adoption may have left the database in a crashed state. That is acceptable,
+    // because crash recovery runs when we start the single-user server to create the roles.
     if !control.clean && !was_prepared && !is_standby {
         bail!(
             "PostgreSQL was not shut down cleanly in {data}; start it the way you normally do, \

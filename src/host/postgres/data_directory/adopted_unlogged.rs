@@ -1,7 +1,8 @@
 //! Preserves the unlogged tables of an adopted primary across its first promotion.
 //!
 //! An adopted server starts as a standby, and recovery [resets](super::unlogged) unlogged tables.
-//! Their files are valid, however, because the server was shut down cleanly and replays nothing.
+//! The reset is unnecessary in this case, because the server was shut down cleanly and has no WAL
+//! to replay.
 //!
 //! 1. Before the server starts, each file is saved under a hard link that recovery does not delete.
 //! 2. Before the promotion, the files are renamed back. The init forks are hidden, so that
@@ -9,8 +10,8 @@
 //! 3. After the promotion, the init forks are restored. Until then, clients are rejected and the
 //!    promotion is not reported, so nothing can modify the tables or start a base backup.
 //!
-//! If the server follows another member instead, or crashes in between, the links are discarded and
-//! the tables end up empty, as after any failover.
+//! If the server is not promoted, or if it crashes between these steps, the links are discarded.
+//! The tables end up empty, as they would after any failover.
 
 use anyhow::Context;
 use std::collections::BTreeSet;
@@ -25,9 +26,11 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{remove_file, replace_file, sync_directory};
 use crate::postgres::wal::control_file::ControlFile;
 
-/// Exists from step 1 to step 3, and contains the checkpoint to which the saved files belong.
+/// This marker file exists from step 1 to step 3. It records the checkpoint at which the files were
+/// saved.
 const MARKER: &str = "pg_replica.unlogged";
-/// The prefix of the links. `pg_basebackup`, `pg_rewind` and `pg_checksums` skip such names.
+/// The file name prefix for the hard links. `pg_basebackup`, `pg_rewind` and `pg_checksums` skip
+/// files with this prefix.
 const SAVED: &str = "pgsql_tmp_unlogged_";
 /// The suffix of a hidden init fork.
 const HIDDEN: &str = "_hidden";
@@ -37,9 +40,11 @@ const HIDDEN: &str = "_hidden";
 pub enum UnloggedOutlook {
     /// No unlogged table contains data.
     Empty,
-    /// This many bytes are kept if the member becomes the first primary.
+    /// The tables are preserved if the member becomes the first primary. The value is their size in
+    /// bytes.
     Kept(u64),
-    /// This many bytes are lost, because PostgreSQL could not use them safely.
+    /// The tables will be emptied, because PostgreSQL could not use their contents safely. The
+    /// value is their size in bytes.
     Lost(u64),
 }
 
@@ -59,8 +64,9 @@ impl UnloggedOutlook {
     }
 }
 
-/// Recovery resets the counter from which unlogged `GiST` indexes take their page LSNs. A scan
-/// would then mistake old page splits for concurrent ones, and return rows twice.
+/// Unlogged `GiST` indexes take their page LSNs from a counter that recovery resets. If we kept
+/// such an index, a scan would mistake old page splits for concurrent ones and return duplicate
+/// rows.
 fn can_keep(control: &ControlFile) -> bool {
     control.clean && !control.in_recovery && !control.has_used_fake_lsns
 }
@@ -73,11 +79,12 @@ pub(crate) fn is_pending(data: &Path) -> bool {
 /// The steps described in the module comment. Each can be repeated after an interruption.
 #[derive(Debug)]
 pub(crate) enum UnloggedStep {
-    /// Step 1, before each start that precedes the first election.
+    /// Step 1. Until the first election, this runs every time the server is about to start.
     Save(ControlFile),
     /// Step 2, just before the promotion.
     PutBack,
-    /// Step 3. This also runs before any other kind of start, so that recovery resets the tables.
+    /// Step 3. This also runs before any server start that skips step 1, so that recovery resets
+    /// the tables as usual.
     Finish,
     /// The running standby is about to follow another member.
     Discard,
@@ -85,8 +92,8 @@ pub(crate) enum UnloggedStep {
 
 impl UnloggedStep {
     pub(crate) fn run(&self, data: &Path) -> io::Result<()> {
-        // Serialize the steps, because observations run concurrently, and because the thread of a
-        // cancelled operation keeps running.
+        // Steps could otherwise overlap, because observations run concurrently and cancelling an
+        // operation does not stop its thread.
         static LOCK: Mutex<()> = Mutex::new(());
         let _guard = LOCK.lock();
         match self {
@@ -188,7 +195,8 @@ mod tests {
     use super::UnloggedStep::{Discard, Finish, PutBack};
     use super::*;
 
-    /// The files that remain if these steps follow step 1 and the start of recovery.
+    /// Runs `steps` on a directory in which step 1 has completed and recovery has started. Returns
+    /// the remaining files.
     fn files_after(steps: &[UnloggedStep]) -> String {
         let data = tempfile::tempdir().unwrap();
         let database = data.path().join("base/5");

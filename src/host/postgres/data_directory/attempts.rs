@@ -16,14 +16,16 @@ use crate::postgres::files::blocking;
 use super::retained;
 use super::tablespaces::Shortage;
 
-/// Maximum number of failed rewinds while the source is reachable. The total backoff between these
-/// attempts is long enough to outlast a restart of the source.
+/// Maximum number of failed rewinds before we fall back to a base backup. Failures are counted only
+/// if the source is reachable. The total backoff between these attempts is long enough to outlast a
+/// restart of the source.
 const REWIND_FAILURES_MAX: u32 = 6;
-/// A base backup that ran out of disk space is retried when more space becomes available, or after
-/// this interval in case the database has shrunk.
+/// A base backup that ran out of disk space is retried when more space becomes available. It is
+/// also retried after this interval, in case the database has shrunk.
 const NO_SPACE_PAUSE: Duration = Duration::from_hours(1);
-/// A purge deletes the current data directory only if a base backup was short of disk space both
-/// before and after the purge request, each time within this interval.
+/// A purge may delete the current data directory only during an ongoing disk space shortage. A base
+/// backup must have reported the shortage shortly before the purge request, and again shortly after
+/// it. This is the maximum time between either report and the request.
 const PURGE_WINDOW: Duration = Duration::from_mins(1);
 
 /// The failures since the data directory was last rewound or replaced.
@@ -33,16 +35,16 @@ pub(crate) struct Attempts(Mutex<Failures>);
 #[derive(Debug, Default)]
 struct Failures {
     rewinds: u32,
-    /// Base backups that were started, including any that hung and were cancelled.
+    /// The number of base backups started, including any that hung and were cancelled.
     copies: usize,
     /// The range of WAL that has already been saved in preparation for a rewind.
     saved_wal: Option<(Lsn, Lsn)>,
-    /// The free space in bytes that proved insufficient for a base backup, and the time of that
-    /// attempt.
+    /// Set when a base backup fills the disk. Holds the number of bytes that were available, and
+    /// the time of the failure.
     no_space: Option<(u64, Instant)>,
     /// When the operator was last told that a purge would delete the data directory.
     purge_offered: Option<Instant>,
-    /// When the operator requested the offered purge.
+    /// When the operator responded by requesting a purge.
     purge_requested: Option<Instant>,
 }
 
@@ -60,8 +62,8 @@ impl Attempts {
         *self.0.lock() = Failures::default();
     }
 
-    /// Counts a failed rewind and returns its error, which becomes permanent after too many
-    /// failures.
+    /// Records a failed rewind and returns the error to report. After too many failures, the error
+    /// is reported as permanent.
     pub(super) fn count_failed_rewind(&self, why: PostgresError) -> PostgresError {
         let mut failures = self.0.lock();
         failures.rewinds += 1;
@@ -71,9 +73,9 @@ impl Attempts {
         PostgresError::Permanent(diagnostic!("{} ({} times in a row)", why, REWIND_FAILURES_MAX))
     }
 
-    /// Counts an attempt at a base backup, and returns the standbys that it may use. The source may
-    /// be to blame for a failure or a hang, so attempts rotate through the standbys and the
-    /// primary.
+    /// Records a base backup attempt, and returns the standbys to consider as its source. The
+    /// source may be to blame for a failure or a hang, so attempts rotate through the standbys and
+    /// the primary.
     pub(super) fn next_sources<'a>(&self, standbys: &'a [Upstream]) -> &'a [Upstream] {
         let mut failures = self.0.lock();
         let skipped = failures.copies % (standbys.len() + 1);
@@ -81,7 +83,8 @@ impl Attempts {
         &standbys[skipped..]
     }
 
-    /// Returns a shortage if the last base backup filled the disk and little has been freed since.
+    /// Returns a shortage if the last base backup filled the disk and not much space has been freed
+    /// since then.
     pub(super) fn known_shortage(&self, instance: &PostgresInstance) -> Option<Shortage> {
         let (too_few, at) = self.0.lock().no_space?;
         let free = instance.free_bytes();
@@ -90,7 +93,8 @@ impl Attempts {
         is_short.then(|| Shortage { directory: instance.data.clone(), needed, free })
     }
 
-    /// Records a purge request, provided that a purge was recently offered.
+    /// Records a purge request. It is ignored unless the operator was recently told that a purge
+    /// would delete the data directory.
     pub(crate) fn note_purge(&self) {
         let mut failures = self.0.lock();
         failures.purge_requested = take_recent(&mut failures.purge_offered).then(Instant::now);

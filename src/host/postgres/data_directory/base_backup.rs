@@ -32,18 +32,21 @@ use super::{
     unneeded_file, volumes,
 };
 
-/// How long the primary may take to admit a new member. It normally needs a fraction of a second.
+/// How long to wait for the primary to accept logins from a new member. This normally takes a
+/// fraction of a second.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval between login attempts during that wait. The primary logs every failed attempt.
+/// The interval between those login attempts. It should not be too short, because the primary logs
+/// every failed attempt.
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a standby may take to replay what the primary has written.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for checking a standby, including both checkpoints. If no standby passes the check, the
-/// base backup is taken from the primary.
+/// Timeout for checking whether a standby is a suitable source, which involves a checkpoint on both
+/// the primary and the standby. If no standby passes the check, the base backup is taken from the
+/// primary.
 const CHECK_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Takes a base backup from one of `sources`, the last of which is the primary. The current data
-/// directory stays in place until the backup is complete, and is then retained.
+/// directory stays in place until the backup is complete. It is then renamed and retained.
 pub(crate) async fn base_backup(
     instance: &PostgresInstance,
     sources: &[Upstream],
@@ -125,8 +128,8 @@ pub(crate) async fn base_backup(
 }
 
 /// A new member can learn that it has joined before the primary has reloaded `pg_ident.conf` with
-/// the member's certificate name. That authentication failure is part of a normal join, so it is
-/// reported only if it persists.
+/// the member's certificate name. Authentication failures are therefore normal just after joining,
+/// and are reported only if they persist.
 async fn connect_when_admitted(
     instance: &PostgresInstance,
     primary: &Upstream,
@@ -147,8 +150,8 @@ async fn connect_when_admitted(
 async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
     let copy = sibling(&instance.data, "copy");
     let owned_instance = instance.clone();
-    // An orphaned pg_rewind, whose working directory is the node's home, must be killed as well. It
-    // would keep writing to the data directory's path after the new copy has been moved there.
+    // Also kill any orphaned pg_rewind, which runs in the node's home directory. It opens files by
+    // path, so it would otherwise write into the new data directory.
     let directories = vec![copy.clone(), instance.home.clone()];
     let clear = move || {
         remove_with_wal(&owned_instance, &copy)?;
@@ -158,8 +161,8 @@ async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
 }
 
 /// A killed server leaves files in `/dev/shm`, and only a server started on the same data directory
-/// removes them. In check mode, PostgreSQL sets up shared memory and exits without touching the
-/// database.
+/// removes them. We trigger that cleanup by running PostgreSQL in check mode, which sets up shared
+/// memory and exits without touching the database.
 async fn free_shared_memory(instance: &PostgresInstance) {
     let mode: &[_] =
         if instance.installation.major() < 15 { &["--boot", "-x0"] } else { &["--check"] };
@@ -209,7 +212,8 @@ async fn can_be_copied(standby: &Session, primary: &Session) -> Result<bool, Ses
     if !standby.row(STREAMS, QUERY_TIMEOUT).await?.is_true(0) {
         return Ok(false);
     }
-    // The tablespace mapping was derived from the primary's locations, so they must match.
+    // The standby must use the same tablespace locations as the primary, because the tablespace
+    // mapping was derived from the primary.
     if tablespaces::locations(standby).await? != tablespaces::locations(primary).await? {
         return Ok(false);
     }
@@ -248,8 +252,8 @@ impl Drop for RunningBackup<'_> {
     }
 }
 
-/// L6: if the primary's host is restored from a snapshot, it briefly runs as a stale standby. A
-/// base backup of that server would replace this member's newer data.
+/// L6: if the primary's host is restored from a snapshot, its PostgreSQL server briefly runs as a
+/// stale standby. A base backup of that server would replace this member's newer data.
 async fn check_is_primary(source: &Upstream, client: &Session) -> Result<(), PostgresError> {
     let answer = client.row("show in_hot_standby", QUERY_TIMEOUT).await.map_err(not_started)?;
     if answer.text(0) == Some("off") {

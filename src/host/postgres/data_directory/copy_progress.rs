@@ -48,8 +48,8 @@ impl CopyProgress {
         run_with(command, note).await
     }
 
-    /// Runs a task that does not report progress, such as `initdb`, and uses the size of its output
-    /// directory as the measure of progress.
+    /// Tracks the progress of a task by measuring the size of its output directory. This is for
+    /// tools such as `initdb`, which do not report progress themselves.
     pub(super) async fn watch<T>(&self, directory: &Path, work: impl Future<Output = T>) -> T {
         let _running = Running(self);
         let mut work = pin!(work);

@@ -18,7 +18,7 @@ use super::roles::create_roles;
 use super::wal_directory::{check_no_old_wal, new_wal_option, remove_with_wal};
 use super::{kill_orphaned_tools, move_into_place};
 
-/// Creates a database cluster for `cluster`, whose first timeline belongs to `epoch`.
+/// Runs `initdb` for `cluster`, and records that the first timeline was created in `epoch`.
 pub(crate) async fn initdb(
     instance: &PostgresInstance,
     cluster: ClusterId,
@@ -42,14 +42,15 @@ pub(crate) async fn initdb(
     let is_new = instance.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal);
     is_new.map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
     let mut command = instance.command("initdb");
-    // If the node is killed, it finds the orphaned initdb by its working directory after a restart.
+    // If the node is killed, initdb keeps running. The restarted node uses this working directory
+    // to find the orphaned process.
     command.current_dir(&instance.home);
     command
         .arg("-D")
         .arg(&new)
         .args(["-U", &instance.superuser, "--encoding", "UTF8", "--locale", "C.UTF-8"])
         .args(["--data-checksums", "--auth-local", "peer", "--auth-host", "scram-sha-256"])
-        // The file system is synced below, once.
+        // We sync the whole file system at the end instead.
         .args(["--no-instructions", "--no-sync"])
         .args(instance.wal_parent.as_deref().map(new_wal_option))
         // The user's options come last, so that they override ours.

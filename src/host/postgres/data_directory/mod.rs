@@ -1,9 +1,10 @@
 //! Creating, replacing and rewinding the data directory.
 //!
-//! `initdb` and base backups write to a sibling directory, which replaces the data directory only
-//! once it is complete, so an interrupted attempt changes nothing. A rewind works in place, and if
-//! it is interrupted while copying files, only a base backup can repair the directory. Any data
-//! that existed only in a replaced or rewound directory is retained rather than deleted (I7).
+//! `initdb` and base backups write to a sibling directory. The data directory is not replaced until
+//! the new one is complete, so an interrupted attempt changes nothing. A rewind, in contrast, works
+//! in place. If it is interrupted while copying files, only a base backup can repair the directory.
+//! Any data that existed only in a replaced or rewound directory is retained rather than deleted
+//! (I7).
 
 pub(super) mod adopt;
 pub(super) mod adopted_unlogged;
@@ -41,7 +42,7 @@ use super::wal::timeline_epochs::TimelineEpochs;
 /// Timeout for cheap queries on the source of a base backup or rewind.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for queries that make the source stat every file.
+/// Timeout for size queries, which are slow because the source server calls `stat` on every file.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A marker file next to the data directory. It indicates that the cluster does not need the
@@ -51,7 +52,8 @@ fn unneeded_file(data: &Path) -> PathBuf {
 }
 
 /// Whether the next base backup may replace the database. The marker holds a copy of `pg_control`,
-/// so starting a server invalidates it. This protects a database that may have been used since.
+/// so it stops matching as soon as a server is started. This protects a database that may have been
+/// used after it was marked.
 pub(super) fn is_unneeded(data: &Path) -> io::Result<bool> {
     match fs::read(unneeded_file(data)) {
         Ok(control) => Ok(control == fs::read(data.join(CONTROL_FILE))?),
@@ -64,16 +66,17 @@ pub(super) const CONTROL_FILE: &str = "global/pg_control";
 
 /// PostgreSQL's `FirstNormalObjectId`. Relations created by `initdb` have lower file numbers.
 pub(super) const FIRST_USER_FILE: u64 = 16_384;
-/// The file of `pg_largeobject`.
+/// The relfilenode of `pg_largeobject`.
 pub(super) const LARGE_OBJECTS: &str = "2613";
 
-/// `16384` for `16384.1` or `16384_fsm`.
+/// Strips the fork and segment suffixes from a file name. For example, `16384.1` and `16384_fsm`
+/// both become `16384`.
 pub(super) fn relfilenode_of(name: &str) -> &str {
     name.split(['.', '_']).next().unwrap_or(name)
 }
 
-/// Marks a freshly initialized or standby data directory as replaceable, but leaves it in place
-/// until the member has taken a base backup. Fails if the database has been used.
+/// Marks the data directory as replaceable, but leaves it in place until the member has taken a
+/// base backup. Fails unless the directory is freshly initialized or belongs to a standby.
 pub async fn leave_until_copied(instance: &PostgresInstance) -> anyhow::Result<()> {
     if !instance.data.join("PG_VERSION").exists() {
         return Ok(());
@@ -119,8 +122,8 @@ fn has_tables(data: &Path) -> io::Result<bool> {
 }
 
 /// Fails if a server cannot be started on the data directory. The error is permanent only if a base
-/// backup would fix the problem. Missing binaries are therefore a transient error, since a base
-/// backup would have the same major version as the current directory.
+/// backup would fix the problem. Missing binaries are therefore a transient error, since a new base
+/// backup would need the same binaries.
 pub(super) fn check_startable(instance: &PostgresInstance) -> Result<(), PostgresError> {
     if unfinished_rewind::read(&instance.data).is_some() {
         let data = instance.data.display();
@@ -178,7 +181,7 @@ pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
 }
 
 /// Kills any `initdb`, `pg_basebackup` or `pg_rewind` that an earlier node process left running in
-/// these directories, and then calls `next`, which may block.
+/// these directories. Afterwards, calls `next` on a thread where blocking is allowed.
 async fn kill_orphaned_tools(
     directories: Vec<PathBuf>,
     next: impl FnOnce() -> io::Result<()> + Send + 'static,

@@ -40,8 +40,8 @@ const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery targ
 const OTHER_TIMELINE: [&str; 3] =
     ["FATAL:  requested timeline", "WAL ends before", "before consistent recovery point"];
 
-/// The recovery settings. At most one target may be set, and setting any target to an empty string
-/// clears the targets that precede it.
+/// The recovery settings. At most one target may be set. Their order matters, because setting a
+/// target to an empty string also clears any target that was set earlier.
 const SETTINGS: [&str; 8] = [
     "restore_command",
     "recovery_target_timeline",
@@ -70,8 +70,8 @@ const OVERRIDES: [(&str, &str); 12] = [
 ];
 
 const DISABLE_SUBSCRIPTIONS: &str = "update pg_subscription set subenabled = false;\n";
-/// `DROP DATABASE` marks the database as invalid and deletes its files before it commits, so a
-/// target just before that commit is already too late.
+/// `DROP DATABASE` marks the database as invalid and deletes its files before committing. Stopping
+/// recovery just before that commit is therefore too late to save the database.
 const WARN_OF_INVALID_DATABASES: &str = "do $$ declare dropped name; begin \
     for dropped in select datname from pg_database where datconnlimit = -2 loop \
         raise warning 'database % is unusable, because DROP DATABASE had already begun; \
@@ -170,8 +170,9 @@ fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) 
 }
 
 /// Disables archiving and subscriptions in the restored database, and returns PostgreSQL's
-/// warnings. The original cluster may still be running, so the copy must neither write to its
-/// archive nor consume changes from the replication slots that its subscriptions use.
+/// warnings. The original cluster may still be running, so the restored copy must not write to the
+/// same archive. Nor may the copy consume changes that are meant for the original cluster's
+/// subscriptions.
 async fn finish_new_database(
     instance: &PostgresInstance,
     arguments: &[String],
@@ -256,7 +257,7 @@ fn start(instance: &PostgresInstance, arguments: &[String]) -> io::Result<Child>
 }
 
 /// Waits for recovery to finish, and then shuts the server down. Returns `true` if the server
-/// exited before that, or if the shutdown failed.
+/// exited during recovery, or if the shutdown failed.
 async fn recover(
     instance: &PostgresInstance,
     mut server: Child,
@@ -268,9 +269,9 @@ async fn recover(
         if server.try_wait()?.is_some() {
             return Ok(true);
         }
-        // PostgreSQL removes recovery.signal shortly before recovery finishes. Until then, the
-        // control file may still show the state of the backed-up primary. Note that `crashed` is
-        // also true for a running primary.
+        // PostgreSQL removes recovery.signal shortly before recovery finishes. While that file
+        // exists, the control file may still show the state of the primary at the time of the
+        // backup. Note that `crashed` is also true for a running primary.
         let is_promoted = !instance.data.join("recovery.signal").exists()
             && ControlFile::read(instance).await?.crashed;
         if is_promoted {

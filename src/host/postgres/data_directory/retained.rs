@@ -19,8 +19,8 @@ use crate::postgres::files::{remove_directory, sync_directory};
 use super::tablespaces;
 use super::wal_directory::{own_directory_of, remove_with_wal};
 
-/// Retained directories are named after the data directory, followed by one of these labels and a
-/// timestamp.
+/// The name of a retained directory consists of the data directory's name, one of these labels, and
+/// a timestamp.
 const DATA: &str = "data-retained";
 const WAL: &str = "wal-retained";
 
@@ -49,8 +49,9 @@ pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<()
     Ok(())
 }
 
-/// Returns a temporary and a final path for a directory that will hold `bytes` of WAL. The WAL may
-/// use at most half of a disk's free space, to leave room for the Raft store and the rewind.
+/// Chooses where to save `bytes` bytes of WAL, and returns the directory's temporary and final
+/// paths. The WAL may use at most half of a disk's free space, to leave room for the Raft store and
+/// the rewind.
 pub(super) fn wal_paths(instance: &PostgresInstance, bytes: u64) -> io::Result<(PathBuf, PathBuf)> {
     let places = [&instance.retained_directory(), data_parent(instance)];
     let partial = |place: &Path| place.join(name_of(instance, "wal") + "partial");
@@ -112,7 +113,8 @@ pub(super) fn delete_data(instance: &PostgresInstance) -> io::Result<()> {
 
 fn delete_one(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
     for tablespace in tablespaces::used_by(directory).unwrap_or_default() {
-        // If an earlier deletion was interrupted, a newer copy may use the same directory.
+        // If an earlier deletion was interrupted, a later base backup may have reused this
+        // tablespace directory.
         if !tablespaces::is_in_use(instance, &tablespace) {
             tablespaces::delete(&tablespace)?;
         }

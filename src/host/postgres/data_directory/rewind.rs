@@ -1,4 +1,4 @@
-//! Rewinding a diverged data directory to the history of another member (`pg_rewind`).
+//! Runs `pg_rewind` on a data directory that has diverged from another member's history.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -29,7 +29,8 @@ use super::{
     QUERY_TIMEOUT, check_startable, kill_orphaned_tools, retained, unfinished_rewind, volumes,
 };
 
-/// A rewind copies at least the WAL files since the last common checkpoint.
+/// The minimum free space for a rewind, which has to copy all WAL written since the last common
+/// checkpoint.
 const FREE_BYTES_MIN: u64 = 48 << 20;
 
 /// Rewinds the data directory of a stopped server to the point where it diverged from `source`.
@@ -53,7 +54,8 @@ pub(crate) async fn rewind(
         let why = diagnostic!("could not rewind from {} because it is in recovery", source.node);
         return Err(PostgresError::Transient(why));
     };
-    // The source is reachable, so failures from here on count toward falling back to a base backup.
+    // The source is reachable, so any failure from here on is counted. After too many failures, we
+    // fall back to a base backup.
     let count = |why| attempts.count_failed_rewind(why);
     let control = ControlFile::read(instance).await.map_err(count)?;
     let (fork, end) =
@@ -66,7 +68,8 @@ pub(crate) async fn rewind(
         replace_file(&signal, b"").map_err(transient)?;
         return Ok(RewindReport { diverged_from: end, diverged_to: end });
     };
-    // Lack of space is not counted as a failure, because a base backup would need even more.
+    // A lack of disk space is not counted as a failed rewind, because falling back to a base backup
+    // would need even more space.
     check_free_space(&instance.data)?;
     let rewound = async {
         let client = connect_for_copy(instance, &source.address).await?;
@@ -117,8 +120,9 @@ fn check_free_space(data: &Path) -> Result<(), PostgresError> {
 /// Runs crash recovery if necessary, so that the newest timeline has a shutdown checkpoint.
 ///
 /// `pg_rewind` requires a clean shutdown. Before PostgreSQL 16, it also assumes that the last
-/// checkpoint is on the newest timeline, and looks for WAL in the wrong files if it is not. That
-/// happens on a standby whose primary failed within seconds of being promoted.
+/// checkpoint is on the newest timeline. If that assumption is wrong, `pg_rewind` looks for WAL in
+/// the wrong files. This happens on a standby whose primary failed within seconds of being
+/// promoted.
 async fn recover(instance: &PostgresInstance, control: &ControlFile) -> Result<(), PostgresError> {
     if control.clean && control.checkpoint_timeline == control.timeline {
         return Ok(());
@@ -150,9 +154,9 @@ async fn run_pg_rewind(
     let was_recovered = unfinished_rewind::read(&instance.data).is_some();
     unfinished_rewind::set_changing(&instance.data).map_err(transient)?;
     let mut command = instance.command("pg_rewind");
-    // If the node is killed, it finds the orphaned pg_rewind by its working directory after a
-    // restart. We cannot use the data directory for this, because pg_rewind runs `postgres -V`,
-    // which would be mistaken for a running server.
+    // If the node is killed, pg_rewind keeps running. The restarted node uses this working
+    // directory to find the orphaned process. We cannot use the data directory for this, because
+    // pg_rewind runs `postgres -V`, which would be mistaken for a running server.
     command.current_dir(&instance.home).env("PGOPTIONS", session_options(instance));
     let source_server = format!("{} dbname={database}", conninfo(instance, source));
     command.arg("-D").arg(&instance.data).args(["--source-server", &source_server]);
@@ -189,8 +193,8 @@ async fn free_connection_slots(client: &Session, source: &Upstream) -> Result<()
     Ok(())
 }
 
-/// Returns the LSN at which the local WAL diverges from `source`, if it does, and the end of the
-/// local WAL. Pass the end as `known_end` if it has already been observed.
+/// Returns the point of divergence from `source`, if any, and the end of the local WAL. If the
+/// caller already knows where the WAL ends, `known_end` avoids a scan.
 async fn find_fork(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -205,7 +209,8 @@ async fn find_fork(
             let start_lsn = history.start_lsn().unwrap_or_default();
             let wal = WalReader::new(instance, control.segment_bytes);
             let end = wal.end_of_wal(timeline, control.checkpoint, start_lsn).await;
-            // `pg_rewind` may still be able to recover the directory.
+            // Continue even if the end of WAL cannot be found, because `pg_rewind` may still be
+            // able to repair the directory.
             end.unwrap_or(Lsn(u64::MAX))
         }
     };

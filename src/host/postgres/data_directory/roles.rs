@@ -27,9 +27,9 @@ const FUNCTIONS: [&str; 4] = [
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
-/// A missing preload library would lock the role out, and only superusers can override this setting
-/// when they connect. `ALTER ROLE` cannot set an empty list, so we name a library that always
-/// exists.
+/// A per-role override for `session_preload_libraries`. If that setting named a missing library,
+/// the role could not log in, and only superusers can override it at connection time. `ALTER ROLE`
+/// cannot set an empty list, so we name a library that always exists.
 const NO_LIBRARIES: (&str, &str) = ("session_preload_libraries", "plpgsql");
 
 const RESERVED_NAME: &str = "pg_replica reserves this name; update clients that use this role";
@@ -69,8 +69,8 @@ impl Roles {
     pub(crate) async fn restore(&self, client: &Session) -> Result<(), SessionError> {
         let mut failed = None;
         for role in &self.all {
-            // Continue after an error, because an open transaction may hold a lock on just one
-            // role.
+            // Continue after an error. An open transaction may have locked this role, but the other
+            // roles can still be restored.
             failed = role.restore(client).await.err().or(failed);
         }
         failed.map_or(Ok(()), Err)
@@ -114,9 +114,9 @@ impl OwnRole {
     }
 
     /// An SQL condition that is true if a user with `CREATEROLE` could have created the role.
-    /// Granting our privileges to such a role would allow privilege escalation. An existing
-    /// replication role with the `REPLICATION` attribute is accepted, because a user who can grant
-    /// that attribute can already read all data.
+    /// Granting our privileges to such a role would allow privilege escalation. For the replication
+    /// role, it is enough that the existing role has the `REPLICATION` attribute. Any user who can
+    /// grant that attribute can already read all data.
     fn is_foreign(&self) -> String {
         let replication = if self.is_superuser { "" } else { "or rolreplication" };
         format!("not (rolsuper {replication} or {})", has_setting(NO_LIBRARIES))
@@ -143,8 +143,9 @@ fn has_setting((parameter, value): (&str, &str)) -> String {
     )
 }
 
-/// Grants the replication role any privileges that it is missing in the session's database, which
-/// must be on a primary. There may be thousands, so listing them may take up to `limit`.
+/// Restores the replication role's privileges in the current database. The session must be
+/// connected to a primary. Thousands of privileges may be missing, so the query that lists them has
+/// its own timeout, `limit`.
 pub(crate) async fn restore_grants(client: &Session, limit: Duration) -> Result<(), SessionError> {
     let may_execute = FUNCTIONS
         .map(|it| format!(" and has_function_privilege('{REPLICATION_ROLE}', '{it}', 'execute')"));
@@ -165,10 +166,11 @@ pub(crate) async fn restore_grants(client: &Session, limit: Duration) -> Result<
     client.execute(&grants, limit.max(QUERY_TIMEOUT)).await
 }
 
-/// A query for the `pg_catalog` privileges that `initdb` granted to `PUBLIC` but that the
-/// replication role no longer has. Our queries and those of `pg_rewind` need these privileges, even
-/// on the functions that implement operators. Functions that `initdb` itself restricted are listed
-/// in `pg_init_privs`, and are skipped.
+/// Builds a query that finds the default `pg_catalog` privileges that the replication role has
+/// lost. `initdb` grants these to `PUBLIC`, but an administrator may revoke them. Both `pg_rewind`
+/// and our own queries depend on them, because even using an operator requires permission to
+/// execute the underlying function. Functions that `initdb` itself restricted are listed in
+/// `pg_init_privs`, and are skipped.
 fn revoked_from_public() -> String {
     format!(
         "select 'execute on function ' || string_agg(oid::regprocedure::text, ', ') from pg_proc \

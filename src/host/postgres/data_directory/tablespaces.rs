@@ -2,7 +2,7 @@
 //!
 //! A tablespace lives outside the data directory, normally at the same path on every member.
 //! `pg_basebackup` requires that location to be empty. If the old data directory is still using it,
-//! the tablespace is mapped to a subdirectory, for example `/mnt/fast` to `/mnt/fast/copy-1`.
+//! the tablespace is mapped to a subdirectory. For example, `/mnt/fast` becomes `/mnt/fast/copy-1`.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -61,16 +61,16 @@ pub(super) async fn of_source(client: &Session) -> Result<Vec<SourceTablespace>,
     Ok(tablespaces.collect())
 }
 
-/// A server's tablespace locations as a single string. They differ between members if a tablespace
-/// has been mapped to a subdirectory.
+/// A server's tablespace locations as a single string. The locations differ between members if a
+/// tablespace has been mapped to a subdirectory.
 pub(super) async fn locations(client: &Session) -> Result<String, SessionError> {
     const ALL: &str =
         "select array_agg(pg_tablespace_location(oid) order by oid)::text from pg_tablespace";
     Ok(client.row(ALL, QUERY_TIMEOUT).await?.text(0).unwrap_or_default().to_owned())
 }
 
-/// Finds the first tablespace that does not fit. Filling up a disk would also break everything else
-/// that writes to it, including this node.
+/// Finds the first tablespace that would not fit on its disk. We check in advance because a full
+/// disk would affect every process that writes to it, including this node.
 pub(super) fn shortage(data: &Path, source: &[SourceTablespace]) -> Option<Shortage> {
     source.iter().find_map(|SourceTablespace { location, bytes }| {
         let directory = if location.is_empty() { data } else { Path::new(location) };
@@ -87,7 +87,8 @@ pub(super) fn plan(source: Vec<SourceTablespace>) -> io::Result<Vec<CopiedTables
 
 /// Deletes the tablespace files that an interrupted base backup left behind.
 pub(super) fn remove_leftovers(instance: &PostgresInstance) -> io::Result<()> {
-    // After a power failure, the list may reappear even though the base backup completed.
+    // Never delete a directory that is in use. After a power failure, the list of unfinished
+    // tablespaces may reappear even though the base backup completed.
     let in_use = used_by(&instance.data).unwrap_or_default();
     for directory in unfinished(instance).iter().filter(|directory| !in_use.contains(directory)) {
         delete(directory)?;
@@ -103,8 +104,8 @@ fn unfinished(instance: &PostgresInstance) -> Vec<PathBuf> {
 
 /// Whether the data directory or a copy in progress uses this directory.
 pub(super) fn is_in_use(instance: &PostgresInstance, directory: &Path) -> bool {
-    // Read the list first, because a base backup removes it only after the new data directory is in
-    // place.
+    // Read the list of unfinished tablespaces first. A base backup removes that list only after
+    // installing the new data directory, so this order cannot miss a tablespace.
     let mut in_use = unfinished(instance);
     in_use.extend(used_by(&instance.data).unwrap_or_default());
     in_use.iter().any(|used| used == directory)
@@ -116,7 +117,8 @@ pub(super) fn keep(instance: &PostgresInstance) -> io::Result<()> {
     sync_directory(&instance.home)
 }
 
-/// Creates the planned directories, after recording them for cleanup in case of an interruption.
+/// Creates the planned directories. They are recorded first, so that they can be cleaned up if the
+/// base backup is interrupted.
 pub(super) fn create(
     instance: &PostgresInstance,
     planned: &[CopiedTablespace],
@@ -136,8 +138,9 @@ pub(super) fn create(
     Ok(())
 }
 
-/// Returns the usual location if it is empty, and otherwise a subdirectory of it, because the
-/// server's account may not be allowed to create directories anywhere else.
+/// Returns the tablespace's usual location if that directory is empty. Otherwise, picks a
+/// subdirectory, because the PostgreSQL user may not have permission to create directories anywhere
+/// else.
 fn free_directory(location: &str) -> io::Result<PathBuf> {
     let usual = match location.rsplit_once('/') {
         Some((usual, last)) if last.starts_with(COPY) => usual,

@@ -1,14 +1,14 @@
 //! Finds unlogged relations by scanning the file system, which requires neither a session nor
 //! locks.
 //!
-//! An unlogged relation has an init fork, such as `16384_init`. Every recovery deletes the other
-//! forks when it begins, and copies the init fork to the main fork when it ends.
+//! An unlogged relation has an init fork, such as `16384_init`. PostgreSQL deletes the other forks
+//! at the start of recovery, and copies the init fork to the main fork at the end.
 
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The suffix of an init fork's file.
+/// The file name suffix for init forks.
 pub(super) const INIT: &str = "_init";
 
 /// The total size of all unlogged tables, excluding indexes but including dead rows.
@@ -18,7 +18,8 @@ pub(crate) fn unlogged_bytes(data: &Path) -> io::Result<u64> {
         let size = |name: &str| fs::metadata(directory.join(name)).ok().map(|file| file.len());
         for name in file_names(&directory)? {
             let Some(relation) = name.strip_suffix(INIT) else { continue };
-            // Only a table's init fork is empty. An index has pages even if it has no entries.
+            // An empty init fork identifies a table, because even an empty index has at least one
+            // page.
             if size(&name) == Some(0) {
                 let segments = (1..u32::MAX).map_while(|it| size(&format!("{relation}.{it}")));
                 bytes += size(relation).unwrap_or_default() + segments.sum::<u64>();
@@ -30,7 +31,7 @@ pub(crate) fn unlogged_bytes(data: &Path) -> io::Result<u64> {
 
 /// The directory of each database in each tablespace.
 pub(super) fn database_directories(data: &Path) -> io::Result<Vec<PathBuf>> {
-    // A tablespace may also hold the files of a server of another major version.
+    // A tablespace may also contain files that belong to a different major version.
     let own_version = format!("PG_{}_", fs::read_to_string(data.join("PG_VERSION"))?.trim());
     let mut tablespaces = vec![data.join("base")];
     for link in file_names(&data.join("pg_tblspc"))? {

@@ -1,12 +1,14 @@
 //! L6: detects when the data directory, WAL and tablespaces are from different points in time.
 //!
-//! The WAL position reveals that a whole member has been restored from a snapshot, but not that
-//! only one of its volumes has, and PostgreSQL runs on such a mixture without reporting an error.
-//! The node therefore increments a generation counter on each volume while the server is running.
+//! If a whole member is restored from a snapshot, its WAL position reveals the rollback. That does
+//! not work if only one volume is restored, and PostgreSQL runs on the mismatched volumes without
+//! reporting an error. The node therefore increments a generation counter on each volume while the
+//! server is running.
 //!
-//! The data directory's counter is written last. If it reads 100, every other volume must read 100,
-//! or 101 after a crash in the middle of an update. A WAL volume at 97 has been rolled back,
-//! whereas a WAL volume at 103 means that the data directory has been rolled back.
+//! The data directory's counter is written last. Every other counter must therefore be equal to it,
+//! or one higher after an interrupted update. If the WAL volume's counter is lower, for example,
+//! that volume has been rolled back. If it is more than one ahead, the data directory has been
+//! rolled back.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -20,7 +22,8 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::mounts::{Disks, is_mount_point};
 use crate::postgres::files::{remove_file, replace_file};
 
-/// The counter file. In the data directory, it also lists the other volumes that have a counter.
+/// The counter file. The copy in the data directory also lists the other volumes that have a
+/// counter.
 const FILE: &str = "pg_replica.age";
 
 /// Returns a permanent error if one volume is older than another.
@@ -35,7 +38,8 @@ pub(crate) fn advance(data: &Path, has_started: bool) -> Result<(), PostgresErro
     let count = match compare(data, has_started)? {
         Some(_) if volumes.is_empty() => return Ok(()),
         Some(count) => count.saturating_add(1),
-        // This server was not started by a node, so it may not be ours to modify.
+        // The server is running without a counter, so we did not start it. Leave its directories
+        // alone.
         None if has_started => return Ok(()),
         // Start above any value that an older snapshot could contain.
         None => clock_gettime(ClockId::Realtime).tv_sec.saturating_mul(1_000),
@@ -46,8 +50,8 @@ pub(crate) fn advance(data: &Path, has_started: bool) -> Result<(), PostgresErro
     write(data, &format!("{count}\n{}\n", volumes.join("\n")))
 }
 
-/// Removes the counter from a directory that was copied from elsewhere, since it is meaningless
-/// here.
+/// Removes the counter from a directory that was copied from elsewhere. A copied counter cannot be
+/// compared with the counters on this host.
 pub(crate) fn forget(directory: &Path) -> io::Result<()> {
     remove_file(&directory.join(FILE))
 }

@@ -1,7 +1,7 @@
 //! Support for a separate WAL disk, where `pg_wal` is a symbolic link.
 //!
-//! Each data directory has its own directory on the WAL disk, because an old data directory keeps
-//! its WAL during a base backup and for as long as it is retained afterwards (I7).
+//! Each data directory has its own directory on the WAL disk. This lets an old data directory keep
+//! its WAL while it is being replaced, and afterwards while it is retained (I7).
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -18,8 +18,9 @@ pub fn new_wal_option(parent: &Path) -> String {
     format!("--waldir={}", new_wal_directory(parent).display())
 }
 
-/// Picks a random name, because an old data directory may have a dangling link to a WAL disk that
-/// has since been replaced, and that link must not come to point at the new directory.
+/// Picks a random name for a new WAL directory. If the WAL disk has been replaced, an old data
+/// directory may still have a dangling `pg_wal` link. Reusing a name could make that link point to
+/// the new WAL.
 pub(crate) fn new_wal_directory(parent: &Path) -> PathBuf {
     parent.join(format!("wal-{:08x}", OsEntropy.next_u64() >> 32))
 }
@@ -40,8 +41,9 @@ pub fn check_no_old_wal(parent: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The WAL directory of `data` under `postgres.wal_dir`. Returns `None` if the current data
-/// directory links to the same place, which happens if one was copied from the other with `cp`.
+/// Finds the directory under `postgres.wal_dir` that holds the WAL for `data`. Returns `None` if
+/// the current data directory uses the same WAL directory. This happens when a data directory has
+/// been copied with `cp`.
 pub(super) fn own_directory_of(instance: &PostgresInstance, data: &Path) -> Option<PathBuf> {
     let target = |data: &Path| fs::read_link(data.join("pg_wal")).ok();
     let directory = target(data).filter(|it| it.parent() == instance.wal_parent.as_deref())?;

@@ -1,5 +1,5 @@
-//! The upgrade *bundle*, which lets a standby build the new data directory from its own table
-//! files.
+//! The upgrade *bundle*, which lets a standby build the new data directory from the table files
+//! that it already has.
 //!
 //! After `pg_upgrade --link`, table and index files are hard-linked between the old and new
 //! directories, so matching their inodes yields the old path for each new path. The bundle contains
@@ -65,7 +65,7 @@ pub(super) const CONTENT: [&str; 19] = [
 
 #[derive(Serialize, Deserialize)]
 struct BundleList {
-    /// The old database and its shutdown checkpoint.
+    /// Identifies the old database and its shutdown checkpoint.
     old: (SystemId, Timeline, Lsn),
     page_format: BTreeMap<String, String>,
     new: SystemId,
@@ -118,7 +118,7 @@ pub(super) fn pack(
         return Ok(Packed::RelationChanged(relation.clone()));
     }
     // PostgreSQL 19 also links `pg_largeobject_metadata`, in which `pg_dump` may have set hint
-    // bits. It is then copied like the other catalogs.
+    // bits. If the file has changed, we copy it like the other catalogs.
     linked.retain(|(path, _)| !changed.contains(&relation_of(path)));
 
     let old_paths: BTreeMap<_, _> = linked.into_iter().map(|it| (inode(&it.1), it.0)).collect();
@@ -171,8 +171,8 @@ fn is_tablespace(path: &Path) -> bool {
     path.parent() == Some(Path::new("pg_tblspc"))
 }
 
-/// Downloads the source's bundle into the empty `new` directory, provided that it matches the
-/// stopped standby.
+/// Downloads the source's bundle into the empty `new` directory. Fails unless this standby stopped
+/// at the bundle's shutdown checkpoint and uses the same page format.
 pub(super) async fn fetch(
     old: &PostgresInstance,
     source: &Upstream,
@@ -235,8 +235,8 @@ pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
             (Part::Directory, _) => make_directory(&to)?,
             (Part::Table { old: from }, _) => link_table(&inside(&old.data, &from)?, &to)?,
             (Part::File { stored, length }, _) => {
-                // Write the zeros out, because a sparse WAL file could run out of disk space during
-                // a commit.
+                // Write the trailing zeros explicitly. With a sparse WAL file, PostgreSQL could run
+                // out of disk space during a commit.
                 let zeros = io::repeat(0).take(length.saturating_sub(stored));
                 if io::copy(&mut (&mut bytes).take(stored).chain(zeros), &mut create(&to)?)?
                     != length
@@ -285,7 +285,8 @@ fn read_list(data: &Path) -> io::Result<BundleList> {
     Ok(serde_json::from_slice(&fs::read(data.join(LIST))?)?)
 }
 
-/// Joins `path` to `data`. The path comes from another host, so it must not be allowed to escape.
+/// Joins `path` to `data`. The path comes from another host, so it must not be allowed to point
+/// outside the data directory.
 fn inside(data: &Path, path: &Path) -> io::Result<PathBuf> {
     let is_inside = path.components().all(|it| matches!(it, Component::Normal(_)))
         && CONTENT.iter().any(|part| path.starts_with(part));
@@ -294,7 +295,8 @@ fn inside(data: &Path, path: &Path) -> io::Result<PathBuf> {
     })
 }
 
-/// Creates a new file. An existing file is never overwritten, because it may be a link to a table.
+/// Creates a new file. An existing file is never overwritten, because it may be a hard link to a
+/// table's data file.
 fn create(file: &Path) -> io::Result<File> {
     File::options().write(true).create_new(true).mode(0o600).open(file)
 }

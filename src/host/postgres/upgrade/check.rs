@@ -1,5 +1,6 @@
-//! The pre-upgrade check, which each member runs while its server remains online. The check leaves
-//! behind an empty database of the new version, which `pg_upgrade` later populates on the primary.
+//! The pre-upgrade check, which each member runs while its server remains online. The check also
+//! runs the new version's `initdb`. On the primary, `pg_upgrade` later populates the resulting
+//! empty database.
 
 use std::{fs, io};
 
@@ -40,7 +41,8 @@ const FACTS: &str = "select (select rolname from pg_authid where oid = 10) as su
 /// The `pg_control` fields that are determined by `initdb` or `pg_checksums`.
 const PAGE_FORMAT: &str = "select * from json_each_text(to_json(pg_control_init())) order by key";
 
-/// The oldest source version from which `pg_upgrade` migrates logical slots and subscriptions.
+/// `pg_upgrade` migrates logical slots and subscriptions only when upgrading from this version or
+/// later.
 const KEEPS_LOGICAL_REPLICATION: u32 = 17;
 /// Disk space for the new database's WAL and for `pg_upgrade`'s schema dumps.
 const SPARE_BYTES: u64 = 256 << 20;
@@ -92,8 +94,9 @@ impl Upgrader {
         if was_allowed { self.server.write_settings_again() } else { Ok(()) }
     }
 
-    /// Reports in advance what would keep this standby from relinking. If that affected all
-    /// standbys, clients would otherwise wait for an upgrade that cannot finish.
+    /// Checks that this standby has the same page format as the primary, which is required for
+    /// relinking. If every standby failed to relink, clients would be left waiting for an upgrade
+    /// that cannot finish.
     async fn check_page_format(&self) -> Result<(), PostgresError> {
         let Some(upstream) = self.server.connect_to_upstream().await? else { return Ok(()) };
         let remote = upstream.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
@@ -130,7 +133,8 @@ impl Upgrader {
             carry_over_files(&old.data, &own.data)?;
             let text = settings::text(&own, &ServerSettings::default(), cluster_parameters)?;
             replace_file(&own.data.join(settings::FILE), text.as_bytes())?;
-            // Remove the last good copies, because only the old version has validated them.
+            // Remove the last known good copies of the configuration files, because only the old
+            // version has validated them.
             UserFile::ALL.iter().try_for_each(|file| remove_file(&file.copy(&own)))
         })
         .await?;
@@ -153,8 +157,8 @@ async fn check_next_archive(
     let details = postgres.observation().await?.details;
     let archive = details.archive.unwrap_or_default();
     require(archive.failed_file.is_none(), "archiving is failing; see `pg_replica status`")?;
-    // After the shutdown, we rely on the configuration files to tell whether the server was
-    // archiving, so they must match the running server.
+    // After the shutdown, we read `archive_mode` from the configuration files to find out whether
+    // the server was archiving. The files must therefore match the running server.
     let is_changing = details.pending_restart.iter().any(|name| name == "archive_mode");
     require(!is_changing, "archive_mode has changed; run `pg_replica restart --pending` first")?;
     if postgres.instance().backup_config().exists() {
@@ -212,7 +216,8 @@ async fn create_database(
     run(command).await.map(drop)
 }
 
-/// An older pgBackRest would reject all WAL from the new version, which would then fill the disk.
+/// An older pgBackRest would reject all WAL from the new version, and the unarchived WAL would fill
+/// the disk.
 async fn check_pgbackrest(to: u32) -> Result<(), PostgresError> {
     let found = installed_version().await?;
     let minor = if to == 18 { 55 } else { 59 };

@@ -1,4 +1,5 @@
-//! Checks database dependencies on the new installation that `pg_upgrade --check` overlooks.
+//! Checks that the new installation provides everything that the databases depend on. This covers
+//! the dependencies that `pg_upgrade --check` overlooks.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,14 @@ use super::{require, untrusted_functions};
 
 const DATABASES: &str = "select datname from pg_database where datallowconn and datconnlimit > -2";
 
-/// The settings made with `ALTER ROLE` and `ALTER DATABASE`. Returns every distinct library list,
-/// and one sample value for each other parameter.
+/// The settings made with `ALTER ROLE` and `ALTER DATABASE`. For parameters that list libraries,
+/// the query returns every distinct value. For all other parameters, it returns one sample value.
 const SETTINGS: &str = "select name, min(substr(it, length(name) + 2)) \
      from pg_db_role_setting, unnest(setconfig) it, split_part(it, '=', 1) name \
      group by name, case when name ~ '_libraries$' then it end";
 
-/// The files in the installation's `share` that extensions and text search dictionaries may read.
+/// The files in the installation's `share` directory that extensions and text search dictionaries
+/// may read.
 const FILES: &str = "select 'extension/' || extname || '.control' from pg_extension union \
      select 'tsearch_data/' || word[1] || '.' || ending \
      from pg_ts_dict, regexp_matches(dictinitoption, '[a-z0-9_]+', 'g') word, \
@@ -81,7 +83,8 @@ pub(super) async fn check(
     untrusted_functions::require_none(&untrusted)
 }
 
-/// The databases that `pg_upgrade` will restore. None may be skipped, or it would go unchecked.
+/// The databases that `pg_upgrade` will restore. An unsupported name is an error, because skipping
+/// that database would leave it unchecked.
 pub(super) async fn names(session: &Session) -> Result<Vec<String>, PostgresError> {
     let rows = session.rows(DATABASES, REMOTE_TIMEOUT).await?;
     let is_supported = |name: &&str| !name.contains(['\n', '\r']);

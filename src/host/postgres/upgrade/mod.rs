@@ -1,8 +1,8 @@
-//! This host's part in a major upgrade. The protocol is in `control::upgrade`.
+//! The local steps of a major upgrade. The protocol is in `control::upgrade`.
 //!
 //! The new data directory is built in `DATA.upgrade`, called the *second* directory. Once it is
-//! complete, the two directories are swapped atomically, so comparing their `PG_VERSION` files
-//! shows how far the upgrade has progressed. Whichever directory is no longer needed is renamed to
+//! complete, the two directories are swapped atomically. Comparing their `PG_VERSION` files shows
+//! how far the upgrade has progressed. Whichever directory is no longer needed is renamed to
 //! `DATA.discarded` and deleted in the background.
 
 mod bundle;
@@ -53,8 +53,8 @@ use relation_files::RelationFiles;
 /// system identifier.
 const CONVERTING: &str = "pg_replica.converting";
 
-/// Prefixes of files that hold transient server state, and are not carried over to the new
-/// directory.
+/// Files with these name prefixes hold transient server state, so they are not carried over to the
+/// new directory.
 const TRANSIENT_PREFIXES: [&str; 8] = [
     "postmaster.",
     "standby.signal",
@@ -68,10 +68,11 @@ const TRANSIENT_PREFIXES: [&str; 8] = [
 
 #[derive(Default)]
 struct UpgradeMemory {
-    /// The most recent check, kept until the directory that it created is used or deleted.
+    /// The most recent pre-upgrade check. It is kept until the empty data directory from that check
+    /// is used or deleted.
     check: Mutex<Option<RunningCheck>>,
-    /// Held by the thread that is working on the second directory, because the thread keeps running
-    /// even if its operation is cancelled.
+    /// Serializes work on the second directory. The lock is needed because cancelling an operation
+    /// does not stop its thread.
     working: Mutex<()>,
     /// Held by the thread that is deleting the discarded directory.
     sweeping: Mutex<()>,
@@ -83,8 +84,8 @@ struct RunningCheck {
     result: Option<Result<(), Diagnostic>>,
 }
 
-/// The observation to report while `pg_upgrade` is running. Its servers do not accept clients, and
-/// must not be mistaken for a primary.
+/// The observation to report while `pg_upgrade` is running. The temporary servers that `pg_upgrade`
+/// starts do not accept clients, and they must not be mistaken for a primary.
 pub(super) fn while_converting(instance: &PostgresInstance) -> Option<Observation> {
     let text = fs::read_to_string(instance.data.join(CONVERTING)).ok()?;
     let seen = Observation::of_damaged_directory(SystemId(text.parse().ok()?), "".into());
@@ -117,7 +118,7 @@ impl Upgrader {
         self.server.instance()
     }
 
-    /// Deletes the files that earlier upgrades left behind. This blocks.
+    /// Deletes the files that earlier upgrades left behind. This function performs blocking I/O.
     pub(super) fn sweep(&self) -> io::Result<()> {
         self.memory.sweep(self.instance())
     }
@@ -210,15 +211,17 @@ impl Upgrader {
                  its files; disable the extension that writes to it",
                 relation.display()
             );
-            // If commits need a standby, fail now rather than make clients wait for a base backup.
+            // If commits require confirmation from a standby, fail now. Otherwise, clients would
+            // have to wait for a full base backup.
             require(!needs_standbys, why.clone())?;
             tracing::warn!("{why}");
         }
         self.activate_new_directory().await
     }
 
-    /// The old directory is deleted with its WAL. A clean shutdown does not prove that the WAL has
-    /// been archived, because the archiver exits after three failed attempts.
+    /// Checks that all WAL has been archived, because it will be deleted along with the old
+    /// directory. A clean shutdown does not prove that the WAL has been archived, because the
+    /// archiver exits after three failed attempts.
     async fn require_archived(&self, role: ServerRole) -> Result<(), PostgresError> {
         let Some(file) = self.on_files(|old| unarchived_file(&old.data)).await? else {
             return Ok(());
@@ -249,8 +252,8 @@ impl Upgrader {
     async fn activate_new_directory(&self) -> Result<(), PostgresError> {
         let finish = |old: &PostgresInstance| {
             let new = second(old);
-            // Check for the new binaries first, because the node cannot observe the directory
-            // without them.
+            // Check that the new binaries are installed before the swap, because the node needs
+            // them to inspect the new data directory.
             second_of_version(old, major_version_of(&new)?)?;
             carry_over_files(&old.data, &new)?;
             fs::write(new.join("standby.signal"), "")?;
@@ -264,7 +267,8 @@ impl Upgrader {
 
     async fn keep_old(&self) -> Result<(), PostgresError> {
         if self.second_directory().map_err(transient)? == Some(SecondDirectory::Old) {
-            // The new directory has advanced the generation counters of the shared tablespaces.
+            // The tablespaces' generation counters advanced while the new directory was in use, so
+            // the old directory's counter no longer matches them.
             self.on_files(|new| volumes::forget(&second(new)).and(sync_directory(&second(new))))
                 .await?;
             self.exchange()?;
@@ -310,8 +314,8 @@ impl Upgrader {
 }
 
 impl UpgradeMemory {
-    /// Makes the second directory permanently unusable. Deleting it is left for later, because an
-    /// election may be waiting.
+    /// Makes the second directory permanently unusable. Its files are deleted later, so that a slow
+    /// deletion cannot delay an election.
     fn discard(&self, instance: &PostgresInstance) -> io::Result<()> {
         let second = second(instance);
         let discarded = sibling(&instance.data, "discarded");
@@ -326,7 +330,7 @@ impl UpgradeMemory {
         remove_file(&discarded.join(CONTROL_FILE))
     }
 
-    /// Deletes the discarded directory, and the bundle if it has expired.
+    /// Deletes the discarded directory. Also deletes the upgrade bundle if it has expired.
     fn sweep(&self, instance: &PostgresInstance) -> io::Result<()> {
         let _turn = self.sweeping.lock();
         let discarded = sibling(&instance.data, "discarded");
@@ -357,7 +361,8 @@ fn would_be_lost(kind: &'static str, name: &str) -> Diagnostic {
     )
 }
 
-/// Finds a user's slot that is missing from the new directory, such as one created after the check.
+/// Finds a user-created replication slot that is missing from the new directory. This can happen if
+/// the slot was created after the pre-upgrade check.
 fn lost_slot(old: &PostgresInstance) -> io::Result<Option<String>> {
     let slots = entries(&old.data.join("pg_replslot"))?;
     let is_kept = |name: &str| second(old).join("pg_replslot").join(name).exists();
@@ -365,7 +370,8 @@ fn lost_slot(old: &PostgresInstance) -> io::Result<Option<String>> {
     Ok(names.find(|name| !name.starts_with("pg_replica_") && !is_kept(name)).map(Into::into))
 }
 
-/// Kills `pg_upgrade` and its server on the old directory, and restores the old `pg_control`.
+/// Kills `pg_upgrade` and any server that it started on the old directory. Then restores the old
+/// `pg_control`.
 fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
     let marker = old.data.join(CONVERTING);
     let control = old.data.join(CONTROL_FILE);
@@ -395,7 +401,7 @@ fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
 }
 
-/// A directory such as `PG_15_202209061`.
+/// Finds the tablespace's subdirectory for a major version, such as `PG_15_202209061`.
 fn directory_of_version(tablespace: &Path, major: u32) -> io::Result<Option<PathBuf>> {
     let is_of_version = |it: &PathBuf| name_of(it).starts_with(&format!("PG_{major}_"));
     Ok(tablespaces::contents(tablespace)?.into_iter().find(is_of_version))
@@ -411,8 +417,8 @@ fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Carries the configuration files and any other user files over to the new directory.
 fn carry_over_files(old: &Path, new: &Path) -> io::Result<()> {
-    // If a file is missing from the old directory, the default from `initdb` must not take its
-    // place.
+    // Remove the default configuration files that `initdb` created. A file that is absent from the
+    // old directory must also be absent from the new one.
     UserFile::ALL.iter().try_for_each(|file| remove_file(&new.join(file.name())))?;
     let is_user_file = |path: &PathBuf| {
         let name = name_of(path);

@@ -1,4 +1,4 @@
-//! Runs `pg_upgrade`. The servers that it starts use the user's configuration, but listen only on a
+//! Runs `pg_upgrade`. Its temporary servers run with the user's configuration, but listen only on a
 //! private socket.
 
 use std::fs;
@@ -26,8 +26,9 @@ const SUPERUSER: &str = "superuser";
 /// Errors are stored in the control state, so they must be short.
 const ERROR_CHARS_MAX: usize = 600;
 
-/// Settings for both servers. An empty `archive_command` keeps WAL for later archiving. Background
-/// workers are disabled, because no standby would receive their writes (see `relation_files`).
+/// Settings for both the old and the new temporary server. An empty `archive_command` keeps WAL for
+/// later archiving. Background workers are disabled, because no standby would receive their writes
+/// (see `relation_files`).
 const OVERRIDES: [&str; 9] = [
     "max_worker_processes=0",
     "logging_collector=off",
@@ -39,17 +40,19 @@ const OVERRIDES: [&str; 9] = [
     "shared_buffers=64MB",
     "pg_replica.commit_fence=off",
 ];
-/// Session settings, which override per-database and per-role settings. With `array_nulls` off,
-/// nulls in the array default of an added column would turn into strings in existing rows.
+/// Session settings, which override per-database and per-role settings. `array_nulls` matters for a
+/// column that was added with an array as its default. If the setting were off, existing rows would
+/// end up with strings in place of that array's null elements.
 const SESSION_OPTIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
      -c idle_in_transaction_session_timeout=0 -c role=none -c array_nulls=on";
-/// Session settings that were added in PostgreSQL 17. A login trigger could write to tables.
+/// Session settings that were added in PostgreSQL 17. Event triggers are disabled because a login
+/// trigger could write to tables.
 const SESSION_OPTIONS_SINCE_17: &str = " -c transaction_timeout=0 -c event_triggers=off";
 /// The port is only used in the socket name, because the server does not listen on TCP.
 const OLD_PORT: &str = "2";
 
-/// The working and socket directory of `pg_upgrade`. If the node is killed, it finds the orphaned
-/// processes by this directory after a restart.
+/// The working directory for `pg_upgrade`, which also holds the server sockets. A restarted node
+/// uses this directory to identify orphaned upgrade processes.
 pub(super) fn directory(instance: &PostgresInstance) -> PathBuf {
     instance.home.join("upgrade")
 }
@@ -91,7 +94,7 @@ pub(super) async fn convert(
     Ok(())
 }
 
-/// The old version's server, configured as `pg_upgrade` would start it.
+/// Builds a command that starts the old server in the same way as `pg_upgrade` does.
 pub(super) async fn old_server(old: &PostgresInstance) -> Result<Command, PostgresError> {
     let mut command = old.command("postgres");
     command.current_dir(directory(old)).arg("-D").arg(&old.data);
@@ -149,8 +152,8 @@ async fn settings(
     Ok(all)
 }
 
-/// Quotes settings for a server's command line, which passes through two shells and is enclosed in
-/// double quotes for the first.
+/// Quotes settings for a server's command line. They need two levels of quoting, because they pass
+/// through two shells. The first shell sees them inside double quotes.
 fn options(settings: &[String]) -> String {
     let line = settings.iter().map(|it| format!("-c '{}'", it.replace('\'', r"'\''"))).join(" ");
     ['\\', '"', '$', '`'].iter().fold(line, |line, it| line.replace(*it, &format!("\\{it}")))
@@ -166,7 +169,8 @@ async fn run(mut command: Command, new: &PostgresInstance) -> Result<(), Postgre
     }
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     let last_step = printed.rsplit(" ok\n").next().unwrap_or_default();
-    // Log the details now, because these files are about to be deleted with the directory.
+    // Log the details now, because pg_upgrade's output files are about to be deleted along with the
+    // new directory.
     let details = details_in(&new.data.join("pg_upgrade_output.d"));
     tracing::warn!("pg_upgrade failed: {last_step:?} {details:?}");
     let last_step =
@@ -180,8 +184,8 @@ async fn run(mut command: Command, new: &PostgresInstance) -> Result<(), Postgre
     )))
 }
 
-/// Collects the lists of incompatible objects and the logged errors from `pg_upgrade`'s output
-/// files.
+/// Reads `pg_upgrade`'s output files, and collects the errors and incompatible objects that they
+/// report.
 fn details_in(path: &Path) -> Vec<String> {
     if let Ok(inside) = entries(path) {
         return inside.iter().sorted().flat_map(|it| details_in(it)).collect();
@@ -192,7 +196,8 @@ fn details_in(path: &Path) -> Vec<String> {
     let text = if is_list || is_log { fs::read(path).unwrap_or_default() } else { Vec::new() };
     let text = String::from_utf8_lossy(&text);
     // When one of the parallel restores fails, pg_upgrade stops the server while the others are
-    // still running. Skip their errors, which would hide the real cause.
+    // still running. Skip the errors from those interrupted restores, because they would hide the
+    // real cause.
     if name_of(path).starts_with("pg_upgrade_dump") && text.contains("due to administrator command")
     {
         return Vec::new();

@@ -1,10 +1,10 @@
 //! Verifies that no table or index file was modified while `pg_upgrade` was running.
 //!
-//! A standby reuses its own copy of those files, so they must be the same on the primary after
-//! `pg_upgrade` as they were at its shutdown checkpoint. `pg_upgrade` itself only links them, but
-//! it starts both versions of the server, and those run the user's extensions. If one of them
-//! inserts a row, no standby ever receives it. Later WAL then updates an index that points to the
-//! missing row, and a promoted standby gives wrong answers.
+//! A standby reuses its own copy of those files, so the primary's copy must not change after the
+//! shutdown checkpoint. `pg_upgrade` itself only links the files. However, it also starts the old
+//! and new servers, which load the user's extensions. If an extension inserts a row, no standby
+//! ever receives that row. Later WAL can create index entries that point to the missing row, so a
+//! promoted standby would return wrong results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +19,7 @@ use crate::postgres::files::replace_file;
 
 use super::{bundle, name_of, pg_upgrade};
 
-/// The state of the old directory's relation files, by their paths within that directory.
+/// The state of each relation file in the old data directory, keyed by relative path.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RelationFiles(BTreeMap<PathBuf, FileVersion>);
 
@@ -38,7 +38,8 @@ impl FileVersion {
 }
 
 impl RelationFiles {
-    /// Records the state before `pg_upgrade`. It is also saved, for a rollback after a crash.
+    /// Records the state of the files before `pg_upgrade` runs. The state is also written to disk,
+    /// so that it is available for a rollback after a crash.
     pub(super) fn record(old: &PostgresInstance) -> io::Result<Self> {
         let files = bundle::walk(&old.data)?.into_iter().filter(is_relation_file);
         let state = Self(files.map(|(path, file)| (path, FileVersion::of(&file))).collect());
@@ -46,7 +47,8 @@ impl RelationFiles {
         Ok(state)
     }
 
-    /// The relations with a fork or segment among `files` that is new or has been written to.
+    /// Finds the entries in `files` that are new or modified, and returns the relations that they
+    /// belong to.
     pub(super) fn changed<'a>(
         &self,
         files: impl Iterator<Item = &'a (PathBuf, fs::Metadata)>,
@@ -59,11 +61,12 @@ impl RelationFiles {
     }
 }
 
-/// Finds a relation that the new version has modified through a hard link, which makes the old data
-/// directory unusable.
+/// Finds a relation that the new version has modified through a hard link. Any such write makes the
+/// old data directory unusable.
 ///
-/// Writes by the old version are harmless, because they are in the old WAL. They can be told apart
-/// because they all precede the last update of `control_file` at the old server's final shutdown.
+/// Writes by the old version are harmless, because they are in the old WAL. We recognize them by
+/// their modification times. The old server updates `control_file` when it shuts down, so any later
+/// write must have come from the new version.
 pub(super) fn written_by_new_version(
     old: &PostgresInstance,
     control_file: &Path,

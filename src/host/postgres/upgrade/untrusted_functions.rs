@@ -1,12 +1,12 @@
-//! Finds code controlled by non-superusers that `pg_upgrade` could run with superuser privileges.
+//! Prevents `pg_upgrade` from running an ordinary user's code with superuser privileges.
 //!
 //! `pg_upgrade` recreates the schema as a superuser, and PostgreSQL evaluates the constant parts of
 //! some expressions when they are defined. A table owner could therefore add a column that is
 //! `generated always as (f())`, have `f` make its owner a superuser, and wait for an upgrade.
 //!
 //! The search runs twice. The pre-upgrade check reports such functions before any client is
-//! interrupted. Since a function could be created after that check, the primary searches again once
-//! it has shut down and clients can no longer change the schema.
+//! interrupted. Since a function could be created after that check, the search is repeated after
+//! the primary has shut down, when clients can no longer change the schema.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -29,15 +29,16 @@ use crate::priority::make_program_usual;
 
 use super::{databases, pg_upgrade, require};
 
-/// `pg_depend` omits built-in functions, so this reads the stored expressions. It finds:
+/// `pg_depend` omits built-in functions, so this query reads the stored expressions. It finds:
 ///
-/// - functions of ordinary roles that those expressions call;
-/// - their overloads, casts and operators, which can take the place of a harmless function when
-///   the expression is parsed again;
-/// - a superuser's functions in SQL or a procedural language, if an ordinary role owns anything in
-///   the database. They resolve names at run time, so that role can substitute its own function;
-/// - functions with side effects in an ordinary role's domain, such as `query_to_xml`, because a
-///   domain's constraint is evaluated in full whenever an array of that domain is read as text.
+/// - functions that are called by those expressions and owned by an ordinary role;
+/// - overloads, casts and operators that an ordinary role controls, because they can replace a
+///   harmless function when the expression is parsed again;
+/// - superuser-owned functions written in SQL or a procedural language, if an ordinary role owns
+///   anything in the database. These functions resolve names at run time, which lets the ordinary
+///   role substitute its own function;
+/// - functions with side effects, such as `query_to_xml`, that are used in an ordinary role's
+///   domain. Parsing an array of that domain evaluates the whole domain constraint.
 const SEARCH: &str = "
     with ordinary_roles as (select oid from pg_authid where not rolsuper),
     expressions (tree, domain_owner) as (
@@ -69,10 +70,10 @@ const SEARCH: &str = "
 
 /// The search reads all constraints and indexes, of which there can be millions.
 const SEARCH_TIMEOUT: Duration = Duration::from_mins(1);
-/// The error is stored in the control state, so it names only a few functions. All of them are
-/// logged.
+/// The error is stored in the control state, so it names only a few functions. The full list is
+/// written to the log.
 const NAMED_MAX: usize = 5;
-/// Well below the lowest `max_connections` that a cluster can have.
+/// Each search needs a connection, so this is well below the lowest possible `max_connections`.
 const CONCURRENT_SEARCHES: usize = 4;
 
 /// Lists the untrusted functions in the session's database.
@@ -96,7 +97,8 @@ pub(super) fn require_none(functions: &[String]) -> Result<(), PostgresError> {
     require(functions.is_empty(), why)
 }
 
-/// Searches the stopped primary's databases, on a server that no client can reach.
+/// Repeats the search after the primary has shut down, using a temporary server that clients cannot
+/// reach.
 pub(super) async fn check_after_shutdown(old: &PostgresInstance) -> Result<(), PostgresError> {
     let mut command = pg_upgrade::old_server(old).await?;
     let log = File::create(log_file(old)).map_err(transient)?;

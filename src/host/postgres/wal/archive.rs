@@ -1,12 +1,13 @@
 //! Keeps the WAL archive free of gaps across failovers. Only the primary writes to the archive.
 //!
 //! PostgreSQL tracks archiving in `pg_wal/archive_status`, where `NAME.ready` is renamed to
-//! `NAME.done`. A standby marks every segment that it receives as done. If n1 fails after archiving
-//! segment 10 and n2 is promoted in segment 13, segments 11 and 12 would thus never be archived.
+//! `NAME.done`. A standby marks every segment that it receives as done. If the primary fails with
+//! an archive backlog, the promoted standby would therefore never archive the segments in that
+//! backlog.
 //!
-//! To prevent this, every member retains unarchived WAL with a replication slot, and a standby
-//! marks those segments as ready before it is promoted. As a result, a segment may be archived
-//! twice with identical contents.
+//! To prevent this, every member retains unarchived WAL with a replication slot. Just before
+//! promotion, a standby marks the unarchived segments as ready. As a result, a segment may be
+//! archived twice with identical contents.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -23,7 +24,7 @@ use super::timeline_history::{TimelineHistory, history_file, timelines_with_hist
 /// The replication slot that retains WAL until it has been archived.
 pub(crate) const SLOT: &str = "pg_replica_archive";
 
-/// How long archiving may keep failing for a file that no restore needs, before the file is
+/// If a file is not needed for restores and still cannot be archived after this long, it is
 /// skipped.
 const SKIP_AFTER: Duration = Duration::from_secs(60);
 
@@ -43,7 +44,8 @@ struct Segment {
     end: Lsn,
 }
 
-/// The segment with this file name; `None` for a history file, a backup label or a partial file.
+/// Parses a segment file name. Returns `None` for a history file, a backup label or a partial
+/// segment.
 fn segment(name: &str, bytes: u64) -> Option<Segment> {
     if name.len() != 24 {
         return None;
@@ -117,8 +119,8 @@ pub(crate) fn unarchived_file(data: &Path) -> io::Result<Option<String>> {
 ///
 /// - A promoted standby archives the last, incomplete segment of the old timeline as
 ///   `NAME.partial`. Two standbys promoted in the same segment produce different files with the
-///   same name. Restores never need them, because the first segment of the next timeline starts
-///   with a copy of the same WAL.
+///   same name. Restores never need these files, because the first segment of the next timeline
+///   starts with a copy of the same WAL.
 /// - A placeholder history file is not needed if a failed primary has already archived a real
 ///   history file for that timeline. If the archive is merely unavailable, the placeholder must be
 ///   archived later (see [`mark_placeholders`]).
@@ -141,9 +143,9 @@ fn is_skippable(data: &Path, name: &str) -> io::Result<bool> {
     Ok(name.ends_with(".partial") || is_placeholder)
 }
 
-/// Queues all placeholders for archiving again. This is called when an essential file fails to
-/// archive, which suggests that any skipped placeholders failed only because the archive was
-/// unavailable. Without them, a restore would stop short of the newest timeline.
+/// Queues all placeholder history files to be archived again. This is called when an essential file
+/// cannot be archived, which suggests that the whole archive is unavailable. Placeholders may have
+/// been skipped because of the same outage, and a restore needs them to find the newest timeline.
 fn mark_placeholders(data: &Path) -> io::Result<()> {
     for timeline in timelines_with_history(data)? {
         if TimelineHistory::read(data, timeline)?.is_placeholder() {
@@ -153,9 +155,9 @@ fn mark_placeholders(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Queues the history files that PostgreSQL would not archive: those that predate `archive_mode`,
-/// and those written by the node. Without them, a restore could miss the newest timeline or reuse a
-/// timeline ID.
+/// Queues the history files that PostgreSQL would not archive on its own. These files were either
+/// written by the node or created before `archive_mode` was enabled. Without them, a restore could
+/// miss the newest timeline or reuse a timeline ID.
 pub(crate) fn mark_histories(data: &Path) -> io::Result<()> {
     let status = status_directory(data);
     for timeline in timelines_with_history(data)? {
@@ -167,9 +169,9 @@ pub(crate) fn mark_histories(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks all complete segments after `archived_to` as ready, along with the history files of the
-/// timelines that start in that range. `history` and `flush_lsn` describe this standby. Returns the
-/// number of files marked.
+/// Marks all complete segments after `archived_to` as ready for archiving. If a timeline starts in
+/// that range, its history file is marked as well. `history` and `flush_lsn` describe this standby.
+/// Returns the number of files marked.
 pub(crate) fn mark_ready(
     data: &Path,
     history: &TimelineHistory,
@@ -264,8 +266,8 @@ mod tests {
         let seen = state(&data, Some(partial), at(13), SEGMENT);
         let skipped = [partial, "000000010000000000000003"].map(|it| try_skip(&data, it).unwrap());
         fs::remove_dir_all(&data).unwrap();
-        // Newly marked are segment 3 of timeline 1, segment 4 of timeline 2, and the history file
-        // of timeline 2. Segment 5 of timeline 2 was already marked.
+        // Three files are newly marked: one segment on each timeline, and the history file. Segment
+        // 5 was already marked.
         assert_eq!(marked.unwrap(), 3);
         let (state, archived_to) = seen.unwrap();
         assert_eq!((state.waiting_files, archived_to), (5, at(6)));

@@ -1,14 +1,15 @@
 //! Whether a data directory has all the WAL that it needs.
 //!
-//! - After a rewind, the server must stream the WAL that the source wrote during the rewind before
-//!   it becomes consistent. The same applies if the disk has lost WAL whose changes had already
+//! - After a rewind, the server is not consistent until it has streamed the WAL that the source
+//!   wrote in the meantime. The same applies if the disk has lost WAL whose changes had already
 //!   reached the data files.
 //! - After a restore from a backup, any commits that were not yet archived are missing. This member
-//!   may have confirmed them earlier, and other members may rely on that confirmation. It must
-//!   therefore catch up to the position that the primary had when they first connected.
+//!   may have confirmed them earlier, and other members may rely on that confirmation. The member
+//!   therefore records the primary's WAL position when it first connects, and must catch up to that
+//!   position.
 //!
-//! The state is kept in a marker file next to the data directory. The file cannot be inside it,
-//! because `pg_rewind` removes files that do not exist on the source.
+//! The state is kept in a marker file next to the data directory. The file cannot be stored inside
+//! the data directory, because `pg_rewind` removes files that do not exist on the source.
 
 use std::path::Path;
 use std::{fs, io};
@@ -41,7 +42,8 @@ pub(crate) fn missing(data: &Path) -> Missing {
         Ok(text) if text.is_empty() => Missing::WalOfRewind,
         Ok(_) => Missing::RecentCommits,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Missing::Nothing,
-        // The marker is unreadable, but either state requires WAL from a primary.
+        // The marker is unreadable. Whatever it contains, its presence means that the directory
+        // needs WAL from a primary.
         Err(_) => Missing::WalOfRewind,
     }
 }
@@ -62,7 +64,7 @@ pub(crate) fn set_complete(data: &Path) -> io::Result<()> {
 }
 
 /// Records that the server is consistent and has flushed WAL up to `flush_lsn`, and returns what is
-/// still missing. `end_at_primary` is the end of WAL on the primary that it is streaming from.
+/// still missing. `end_at_primary` is the end of WAL on the upstream primary.
 pub(crate) fn note_consistent(
     data: &Path,
     flush_lsn: Option<Lsn>,

@@ -23,18 +23,18 @@ const FILE_BYTES: u64 = 8_192;
 /// PostgreSQL's `FirstNormalUnloggedLSN`.
 const FIRST_FAKE_LSN: Lsn = Lsn(1_000);
 
-/// The fields that the node needs.
+/// The `pg_control` fields that the node needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ControlFile {
     pub(crate) system_id: SystemId,
     /// Whether the server was shut down cleanly.
     pub(crate) clean: bool,
-    /// Whether a primary has not been shut down, which means that it crashed unless it is still
-    /// running.
+    /// Whether the file shows a primary that has not shut down. Such a server either crashed or is
+    /// still running.
     pub(crate) crashed: bool,
     /// Whether the server was in recovery when the file was written.
     pub(crate) in_recovery: bool,
-    /// The later of the last checkpoint's timeline and the minimum recovery point's timeline.
+    /// The timeline of the last checkpoint or of the minimum recovery point, whichever is higher.
     pub(crate) timeline: Timeline,
     /// The timeline of the last checkpoint.
     pub(crate) checkpoint_timeline: Timeline,
@@ -48,9 +48,10 @@ pub(crate) struct ControlFile {
     pub(crate) has_used_fake_lsns: bool,
     /// The WAL segment size.
     pub(crate) segment_bytes: u64,
-    /// The primary's values of the parameters that must be at least as high on a standby.
+    /// Some parameters must be at least as high on a standby as on the primary. These are the
+    /// primary's values.
     pub(crate) standby_minimums: Vec<(&'static str, u64)>,
-    /// The fields of [`PAGE_FORMAT`] that this version has.
+    /// The values of the [`PAGE_FORMAT`] fields. Not every PostgreSQL version has all of them.
     pub(crate) page_format: BTreeMap<String, String>,
 }
 
@@ -82,7 +83,7 @@ const STANDBY_MINIMUMS: [(&str, &str); 5] = [
 impl ControlFile {
     /// Reads the control file of the instance's data directory.
     ///
-    /// The file is needed for every observation of a server that is starting or down. Running
+    /// While the server is starting or down, the node reads this file on every status poll. Running
     /// `pg_controldata` each time would slow down switchovers, so the result is cached until the
     /// file changes.
     pub(crate) async fn read(instance: &PostgresInstance) -> Result<Self, PostgresError> {
@@ -109,8 +110,8 @@ impl ControlFile {
     async fn read_uncached(instance: &PostgresInstance) -> Result<Self, PostgresError> {
         let mut command = instance.command("pg_controldata");
         command.arg("-D").arg(&instance.data);
-        // Observations need this output, and a primary that is not observed in time loses its
-        // lease.
+        // Run at the node's own priority. The node needs this output to check on the server, and a
+        // primary loses its lease if that check takes too long.
         let printed = run_at(command, ChildPriority::Inherited).await;
         let is_distrusted = printed.as_ref().is_ok_and(|printed| {
             [&printed.stdout, &printed.stderr].iter().any(|it| it.contains("untrustworthy"))

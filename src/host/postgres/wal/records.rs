@@ -1,8 +1,8 @@
 //! Finds the WAL records at which a restore can stop: commits, restore points and promotions.
 //!
-//! This reads a stream, so verifying an archived segment needs no temporary file and no
-//! `pg_waldump` of the matching version. The layout of the page and record headers is the same in
-//! all supported versions of PostgreSQL (`xlog_internal.h`, `xlogrecord.h`).
+//! The parser works on a stream, so an archived segment can be verified without a temporary file or
+//! a matching version of `pg_waldump`. The layout of the page and record headers is the same in all
+//! supported versions of PostgreSQL (`xlog_internal.h`, `xlogrecord.h`).
 
 use std::fmt;
 use std::str::FromStr;
@@ -41,7 +41,7 @@ impl Timestamp {
     pub(crate) const SECOND: i64 = 1_000_000;
     pub(crate) const MAX: Self = Self(i64::MAX);
 
-    /// The microseconds from `earlier` to this time; negative if `earlier` is in fact later.
+    /// Returns the number of microseconds since `earlier`. The result can be negative.
     pub(crate) fn since(self, earlier: Self) -> i64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -110,7 +110,7 @@ impl WalRecord {
 /// The state of a [`RecordReader`] within the current segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SegmentState {
-    /// All pages so far were full of records.
+    /// The reader has not yet reached the end of the segment's records.
     #[default]
     Reading,
     /// The segment was closed by a WAL switch, so the WAL continues in the next segment.
@@ -126,7 +126,7 @@ pub(crate) enum SegmentState {
 pub(crate) struct RecordReader {
     /// The records found so far, to be drained by the caller.
     pub(crate) records: Vec<WalRecord>,
-    /// The size of a segment, once a valid one has been read.
+    /// The WAL segment size, or `None` until a valid segment has been read.
     pub(crate) segment_bytes: Option<u64>,
     pub(crate) state: SegmentState,
     /// Whether reading began in the middle of a record. That record may have been a commit.
@@ -135,8 +135,8 @@ pub(crate) struct RecordReader {
     new_segment: Option<String>,
     next_page: u64,
     record_lsn: Lsn,
-    /// The bytes read so far of the current record. For irrelevant records, only the header is
-    /// needed.
+    /// The part of the current record that has been read so far. For record types that we ignore,
+    /// only the header is needed.
     record: Vec<u8>,
     missing_bytes: usize,
 }
@@ -171,7 +171,8 @@ impl RecordReader {
         }
     }
 
-    /// Returns the offset at which reading continues; `None` if the page is not the expected one.
+    /// Parses the page header, and returns the offset at which to continue reading. Returns `None`
+    /// if the page has an unexpected WAL address.
     fn read_page_header(&mut self, page: &[u8; PAGE_BYTES]) -> Option<usize> {
         let address = u64::from_ne_bytes(field(page, 8));
         let mut header = SHORT_PAGE_HEADER;
@@ -277,7 +278,8 @@ mod xact {
     pub(super) const PREPARED_AT_OFFSET: usize = 16;
 }
 
-/// Skips the optional headers of a record without block references.
+/// Returns a record's main data by skipping the optional headers. The record must not have block
+/// references.
 fn main_data(body: &[u8]) -> &[u8] {
     const TOPLEVEL_XID: u8 = 252;
     const ORIGIN: u8 = 253;
@@ -290,7 +292,7 @@ fn main_data(body: &[u8]) -> &[u8] {
     }
 }
 
-/// The bytes of a number at this offset; zeroes if `bytes` is too short.
+/// Reads `N` bytes at `offset`, or returns zeros if the slice is too short.
 fn field<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
     bytes.get(offset..).and_then(|rest| rest.first_chunk().copied()).unwrap_or([0; N])
 }
@@ -313,7 +315,7 @@ mod tests {
         [&header[..], &checksum.to_ne_bytes(), &body].concat()
     }
 
-    /// The first pages of a segment with these records.
+    /// Lays out the records as the first pages of a segment.
     fn pages(records: &[Vec<u8>]) -> Vec<u8> {
         let mut wal = Vec::new();
         for record in records {

@@ -6,9 +6,10 @@
 //! backups and rewinds copy it.
 //!
 //! When a standby receives a new timeline by streaming, the epoch is derived from the timeline ID,
-//! so the node does not need to have witnessed the promotion. A local promotion is recorded before
-//! it is requested, and the new timeline is added by whichever node process sees it first. A crash
-//! therefore never leaves a timeline without an epoch.
+//! so the node does not need to have witnessed the promotion. Before promoting its own server, the
+//! node records the epoch in this file. The new timeline is added as soon as it is observed, even
+//! if the node has restarted in between. A crash therefore never leaves a timeline without an
+//! epoch.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,10 +23,10 @@ use crate::postgres::files::{damaged, replace_file};
 
 use super::timeline_history::TimelineHistory;
 
-/// The file's name, in the data directory.
+/// The name of the file within the data directory.
 pub(crate) const FILE: &str = "pg_replica.timelines";
 
-/// The format version that this build writes, which is also the newest that it can read.
+/// The format version that this build writes. Files with a newer version are rejected.
 const FORMAT: u32 = 1;
 
 /// The contents of `pg_replica.timelines`.
@@ -37,10 +38,10 @@ pub(crate) struct TimelineEpochs {
     /// Whether `pg_replica adopt` has prepared the directory.
     #[serde(default)]
     pub(crate) is_adopted: bool,
-    /// A timeline that is missing here was created before the cluster managed the directory.
+    /// The epoch of each timeline. Timelines that predate the cluster have no entry.
     epochs: BTreeMap<Timeline, Epoch>,
-    /// The epoch and starting timeline of a requested promotion, until its new timeline has been
-    /// seen.
+    /// The epoch of a pending promotion, and the timeline that the server was on beforehand. This
+    /// is cleared once the new timeline has been observed.
     requested_promotion: Option<(Epoch, Timeline)>,
     /// Whether a server was ever started on the directory.
     pub(crate) started: bool,
@@ -90,7 +91,7 @@ impl TimelineEpochs {
     /// this call, because a promotion removes `standby.signal` before it writes the new history
     /// file.
     ///
-    /// `of_standby` means that the server reported this history while in recovery. The history then
+    /// `of_standby` means that the server reported this history while in recovery. Such a history
     /// predates the promotion, even if the server has been promoted since.
     pub(crate) fn observe(
         data: &Path,
@@ -147,8 +148,9 @@ impl TimelineEpochs {
 
     /// Derives the epochs of timelines that came from an upstream or from the WAL archive.
     ///
-    /// Timeline IDs and epochs differ by a constant. If timeline 9 was created in epoch 2, timeline
-    /// 12 was created in epoch 5. See [`pg_replica_protocol::postgres::timeline_of_promotion`].
+    /// Timeline IDs and epochs differ by a constant. For example, a timeline whose ID is three
+    /// higher was created three epochs later. See
+    /// [`pg_replica_protocol::postgres::timeline_of_promotion`].
     pub(crate) fn add_by_number(&mut self, history: &TimelineHistory) {
         let first = self.epochs.iter().find(|(_, epoch)| **epoch != Epoch::default());
         let Some((&first, &Epoch(epoch))) = first else { return };
@@ -159,8 +161,8 @@ impl TimelineEpochs {
         }
     }
 
-    /// Discards the entries after timeline `current` when the upstream changes, because the new
-    /// upstream's later timelines may differ from the expected ones.
+    /// Discards the entries for timelines after `current`. This is called when the upstream
+    /// changes, because the new upstream may have a different history from that point on.
     pub(crate) fn forget_after(&mut self, current: Timeline) {
         self.requested_promotion = None;
         self.epochs.retain(|timeline, _| *timeline <= current);
@@ -171,8 +173,9 @@ impl TimelineEpochs {
         self.epochs.insert(timeline, epoch);
     }
 
-    /// An adopted standby has no known epoch to derive the others from, so it learns them from its
-    /// first primary, which has `history` in `epoch`.
+    /// Initializes the epochs on an adopted standby, which does not know the epoch of any timeline
+    /// yet. They are derived from the `history` and current `epoch` of the first primary that the
+    /// standby follows.
     pub(crate) fn learn_from_primary(&mut self, history: &TimelineHistory, epoch: Epoch) {
         if !self.is_adopted || self.has_any() {
             return;
@@ -207,7 +210,7 @@ mod tests {
     use super::*;
 
     /// The server had WAL for timeline 2 from an interrupted promotion, but had not replayed that
-    /// far.
+    /// WAL yet.
     #[test]
     fn what_a_standby_said_just_before_its_promotion_is_not_taken_for_that_promotion() {
         let data = tempfile::tempdir().unwrap();

@@ -1,10 +1,9 @@
-//! Timeline history files (`pg_wal/00000002.history`), and the timelines that a directory has WAL
-//! for.
+//! Reads and writes timeline history files, such as `pg_wal/00000002.history`.
 //!
-//! On promotion, PostgreSQL picks the first ID after the current timeline that has no history file.
-//! The node forces a particular ID (`timeline_of_promotion`) by writing placeholders, which are
-//! history files that contain only a comment. To go from timeline 2 to timeline 5, for example, it
-//! writes placeholders for 3 and 4.
+//! On promotion, PostgreSQL counts up from the current timeline ID until it finds an ID without a
+//! history file. The node forces a particular ID (`timeline_of_promotion`) by writing placeholders,
+//! which are history files that contain only a comment. To go from timeline 2 to timeline 5, for
+//! example, it writes placeholders for 3 and 4.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -102,10 +101,10 @@ impl TimelineHistory {
         None
     }
 
-    /// Whether the WAL up to this point of a timeline belongs to this history.
+    /// Whether this history includes the WAL on `timeline` up to `lsn`.
     pub(crate) fn contains(&self, (timeline, lsn): (Timeline, Lsn)) -> bool {
         let is_part = timeline == self.timeline || self.end_of(timeline).is_some();
-        // A control file without a minimum recovery point has 0/0, and no timeline.
+        // If there is no minimum recovery point, the control file reports LSN 0/0 and no timeline.
         lsn == Lsn(0) || (is_part && self.end_of(timeline).is_none_or(|end| lsn <= end))
     }
 
@@ -142,7 +141,7 @@ pub(crate) fn timelines_with_history(data: &Path) -> io::Result<Vec<Timeline>> {
     Ok(found)
 }
 
-/// Writes the history files that are missing before timeline `end`. `current` is the timeline that
+/// Writes any missing history files for the timelines before `end`. `current` is the timeline that
 /// the directory is on.
 ///
 /// Standbys on an earlier timeline request every intermediate history file from their primary, but
@@ -173,8 +172,8 @@ pub(crate) fn write_missing_before(
     if newest.is_some() { sync_directory(&data.join("pg_wal")) } else { Ok(()) }
 }
 
-/// Removes the placeholders after timeline `current` that an unfinished promotion left behind. The
-/// next primary may have a real timeline with one of those IDs.
+/// Removes the placeholders for timelines after `current`, which are left over from an unfinished
+/// promotion. The next primary may have a real timeline with one of those IDs.
 pub(crate) fn remove_placeholders_after(data: &Path, current: Timeline) -> io::Result<()> {
     for timeline in timelines_with_history(data)?.into_iter().filter(|it| *it > current) {
         if TimelineHistory::read(data, timeline)?.is_placeholder() {
@@ -184,15 +183,15 @@ pub(crate) fn remove_placeholders_after(data: &Path, current: Timeline) -> io::R
     Ok(())
 }
 
-/// Extracts the history file of `ancestor` from that of a descendant. PostgreSQL builds each
-/// history file by copying the parent's file and appending a blank line and an entry for the
-/// parent.
+/// Reconstructs the history file for `ancestor` from the history file of a later timeline.
+/// PostgreSQL builds each history file by copying the parent's file and appending a blank line and
+/// an entry for the parent.
 fn history_of_ancestor(text: &str, ancestor: Timeline) -> Option<&str> {
     let (before, _) = text.split_once(&format!("\n{}\t", ancestor.0))?;
     Some(before)
 }
 
-/// The WAL files, each with its timeline.
+/// Lists the segments in `pg_wal`, together with their timelines.
 pub(crate) fn wal_files(data: &Path) -> io::Result<Vec<(Timeline, PathBuf)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(data.join("pg_wal"))? {
@@ -207,8 +206,8 @@ pub(crate) fn wal_files(data: &Path) -> io::Result<Vec<(Timeline, PathBuf)>> {
 }
 
 /// The timelines for which the directory contains WAL, in ascending order. Timelines without a real
-/// history file are ignored, because a promotion creates its first segment before anything else,
-/// and may have failed right after that.
+/// history file are ignored. A promotion creates the new timeline's first segment before the
+/// history file, and may have failed between those two steps.
 pub(crate) fn timelines_with_wal(data: &Path) -> io::Result<BTreeSet<Timeline>> {
     let mut found: BTreeSet<_> =
         wal_files(data)?.into_iter().map(|(timeline, _)| timeline).collect();
@@ -268,7 +267,7 @@ mod tests {
         let second = history(2, "1\t0/64\tno recovery target specified\n");
         assert!(second.is_part_of(&second));
         assert!(second.is_part_of(&history(3, "1\t0/64\tno\n\n2\t0/80\tno\n")));
-        // These histories have a different timeline with the same ID, 2.
+        // These histories also contain a timeline 2, but it starts at a different LSN.
         assert!(!second.is_part_of(&history(2, "1\t0/60\tno\n")));
         assert!(!second.is_part_of(&history(3, "1\t0/60\tno\n\n2\t0/80\tno\n")));
         // In this history, timeline 3 branched directly off timeline 1.

@@ -1,4 +1,4 @@
-//! Reading WAL files with `pg_waldump`: where records begin and end, and where the WAL ends.
+//! Uses `pg_waldump` to find record boundaries and the end of WAL.
 
 use std::path::PathBuf;
 
@@ -15,10 +15,10 @@ use super::parse_lsn;
 const PAGE: u64 = 8_192;
 /// The size of a page's header.
 const SHORT_HEADER: u64 = 24;
-/// The size of the header of the first page of a file.
+/// The header size for the first page in a segment.
 const LONG_HEADER: u64 = 40;
 
-/// What `pg_waldump` prints, followed by the LSN, when a record is incomplete or missing.
+/// `pg_waldump` prints this text and an LSN when a record is incomplete or missing.
 const INVALID_RECORD: &str = "error in WAL record at ";
 
 /// The WAL files of a data directory.
@@ -32,7 +32,7 @@ impl<'a> WalReader<'a> {
         Self { instance, segment_bytes }
     }
 
-    /// Whether a complete record begins at `at`. Also `true` if that cannot be determined.
+    /// Whether a complete record starts at the given LSN. Returns `true` if in doubt.
     pub(crate) async fn may_have_record(&self, timeline: Timeline, at: Lsn) -> bool {
         if at.0.is_multiple_of(PAGE) {
             // The record would begin after the page header.
@@ -44,7 +44,7 @@ impl<'a> WalReader<'a> {
         }
     }
 
-    /// Where the record that begins at `at` ends.
+    /// Returns the end of the record that starts at the given LSN.
     pub(crate) async fn end_of_record(&self, timeline: Timeline, at: Lsn) -> Option<Lsn> {
         let printed = self.first_record(timeline, at).await.ok()?;
         let end = end_of_record(at, record_length(&printed)?, self.segment_bytes);
@@ -53,8 +53,9 @@ impl<'a> WalReader<'a> {
         Some(if is_switch { Lsn(end.0.next_multiple_of(self.segment_bytes)) } else { end })
     }
 
-    /// Where the readable WAL of `timeline` ends. Reading begins at the last checkpoint, or at the
-    /// file in which the timeline begins (`start_lsn`) if that is later.
+    /// Finds the end of the readable WAL on `timeline`. The scan normally starts at the last
+    /// checkpoint. If the timeline's `start_lsn` is later, the scan starts at the timeline's first
+    /// segment instead.
     pub(crate) async fn end_of_wal(
         &self,
         timeline: Timeline,
@@ -90,7 +91,8 @@ impl<'a> WalReader<'a> {
         let from = if start_lsn > checkpoint { self.start_of_file(start_lsn) } else { checkpoint };
         let last = self.last_file(timeline, from);
         let last_record = match self.dump(timeline, from, last, &["--quiet"]).await {
-            // The last file is full. Its last record is the last one that pg_waldump prints.
+            // The WAL extends to the very end of the last segment, so use the final record that
+            // pg_waldump prints.
             Ok(_) => {
                 let last_file = self.start_of_file(last).max(from);
                 let printed = self.dump(timeline, last_file, last, &[]).await?;
@@ -121,7 +123,7 @@ impl<'a> WalReader<'a> {
         timeline: Timeline,
         start_lsn: Lsn,
     ) -> Result<bool, PostgresError> {
-        // pg_waldump's error if even the file's header is missing.
+        // pg_waldump's error contains this text if the segment does not even have a header.
         const NO_HEADER: &str = "WAL segment size";
         let file = self.start_of_file(start_lsn);
         if file == start_lsn || !self.path(timeline, file).exists() {
@@ -153,7 +155,8 @@ impl<'a> WalReader<'a> {
         self.dump(timeline, from, last, &["--limit", "1"]).await
     }
 
-    /// Returns an LSN in the last of the consecutive segments that start at `from`.
+    /// Scans forward through consecutive segment files, and returns an LSN in the last segment
+    /// before a gap.
     fn last_file(&self, timeline: Timeline, from: Lsn) -> Lsn {
         let mut last = from;
         while self.path(timeline, Lsn(last.0 + self.segment_bytes)).exists() {
@@ -162,12 +165,13 @@ impl<'a> WalReader<'a> {
         last
     }
 
-    /// Where the file that contains `at` begins.
+    /// Rounds an LSN down to the start of its segment.
     fn start_of_file(&self, at: Lsn) -> Lsn {
         Lsn(at.0 - at.0 % self.segment_bytes)
     }
 
-    /// Runs `pg_waldump` from `from` to the end of the file that contains `last`.
+    /// Runs `pg_waldump`, starting at `from` and stopping at the end of the segment that contains
+    /// `last`.
     async fn dump(
         &self,
         timeline: Timeline,
@@ -196,8 +200,8 @@ fn found_no_record(why: &PostgresError) -> bool {
     why.to_string().contains("valid record")
 }
 
-/// Computes the end of a record of `length` bytes at `start`, allowing for the page headers that it
-/// crosses and for 8-byte alignment.
+/// Computes where a record ends, given its start and length. The result accounts for 8-byte
+/// alignment and for any page headers inside the record.
 fn end_of_record(start: Lsn, length: u64, segment_bytes: u64) -> Lsn {
     let mut at = start.0;
     let mut left = length;

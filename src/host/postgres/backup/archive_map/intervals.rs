@@ -21,8 +21,8 @@ use crate::postgres::wal::records::Timestamp;
 
 use super::ArchiveMap;
 
-/// Maximum number of gaps in the recovery window, which is included in every report from the
-/// primary. If there are more gaps, the oldest part of the window is omitted.
+/// Maximum number of gaps in the recovery window. The window must stay small because the primary
+/// includes it in every report. If there are more gaps, the oldest part of the window is omitted.
 const GAPS_MAX: usize = 16;
 
 /// A position at which recovery can stop.
@@ -32,8 +32,8 @@ pub(in crate::postgres::backup) struct Point {
     pub(in crate::postgres::backup) time: Timestamp,
     /// The timeline that recovery must follow to reach this point.
     pub(in crate::postgres::backup) timeline: Timeline,
-    /// The timeline on which the record was originally written. This is an ancestor of `timeline`
-    /// if the record was found in the first segment of `timeline`, before the switch point.
+    /// The timeline on which the record was originally written. A timeline's first segment starts
+    /// with WAL copied from its parent, so this can be an ancestor of `timeline`.
     pub(in crate::postgres::backup) written_on: Timeline,
     /// If set, the point is the end of a backup, just before `lsn`. Otherwise it is the record at
     /// `lsn`.
@@ -56,7 +56,8 @@ pub(in crate::postgres::backup) enum Uncertainty {
 /// A period of time, and the WAL position at which it starts.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::postgres::backup) struct Interval {
-    /// The start of the interval. Its `timeline` covers the whole interval.
+    /// The start of the interval. Recovery can reach any time in the interval by following
+    /// `from.timeline`.
     pub(in crate::postgres::backup) from: Point,
     pub(in crate::postgres::backup) until: Timestamp,
     pub(in crate::postgres::backup) uncertainty: Option<Uncertainty>,
@@ -73,7 +74,7 @@ impl Interval {
     }
 }
 
-/// A sequence of commits with no gap or suspected clock jump between them.
+/// A sequence of commits that is not interrupted by a WAL gap or a suspected clock jump.
 #[derive(Clone, Copy)]
 struct Span {
     first: Point,
@@ -129,8 +130,8 @@ impl ArchiveMap<'_> {
             }
             let place = (backup.timeline, backup.stop_lsn);
             let index = spans.partition_point(|it| (it.first.written_on, it.first.lsn) < place);
-            // pgBackRest truncates the time to whole seconds, so clamp it between the adjacent
-            // commits.
+            // pgBackRest truncates the backup's end time to whole seconds. Clamp that time so that
+            // it falls between the previous commit and the next one.
             let mut time = Timestamp::from(backup.ended_at);
             if let Some(previous) = spans[..index].last() {
                 time = time.max(previous.last.time);
@@ -187,7 +188,8 @@ impl ArchiveMap<'_> {
         steps.filter(|(before, after)| before.since(*after) > CLOCK_TOLERANCE).collect()
     }
 
-    /// Moves the point to the later `timeline`, unless that timeline branched off before the point.
+    /// Returns the same point as reached by following `timeline`. If that timeline branched off
+    /// before the point, the point is returned unchanged.
     fn on_the_way_to(&self, point: Point, timeline: Timeline) -> Point {
         if self.leads_through(timeline, point) { Point { timeline, ..point } } else { point }
     }
@@ -197,7 +199,8 @@ impl ArchiveMap<'_> {
         self.history(timeline).is_some_and(|history| history.contains((point.written_on, end)))
     }
 
-    /// Why there may have been unknown commits between two adjacent points, if there is any reason.
+    /// Checks whether the archive could be missing commits between two adjacent points, and returns
+    /// the reason if so.
     fn uncertainty(&self, last: Point, next: Point) -> Option<Uncertainty> {
         let Some(history) = self.history(next.timeline) else {
             return Some(Uncertainty::MissingWal);
@@ -215,7 +218,8 @@ impl ArchiveMap<'_> {
         }
     }
 
-    /// The time up to which the primary has confirmed that nothing was committed after `last`.
+    /// An idle primary periodically confirms that nothing has been committed since `last`. Returns
+    /// the time covered by the latest such confirmation.
     fn complete_until(&self, last: Point) -> Option<Timestamp> {
         let claim = self.catalog.complete_until?;
         let history = self.history(claim.timeline)?;
@@ -227,8 +231,8 @@ impl ArchiveMap<'_> {
         applies.then_some(claim.time)
     }
 
-    /// The intervals in which the primary's clock showed this time. There are several only if the
-    /// clock was set back.
+    /// Finds the intervals that contain `time`. There can be more than one if the primary's clock
+    /// was set back.
     pub(in crate::postgres::backup) fn intervals_at(&self, time: Timestamp) -> Vec<Interval> {
         let mut found: Vec<_> =
             self.intervals.iter().rev().filter(|it| it.contains(time)).copied().collect();
@@ -251,7 +255,7 @@ impl ArchiveMap<'_> {
         along.map(|point| Point { timeline, ..point }).collect()
     }
 
-    /// The last commit before the first gap in the WAL that follows the oldest backup.
+    /// Finds the first WAL gap after the oldest backup, and returns the last commit before the gap.
     pub(in crate::postgres::backup) fn first_missing_wal(&self) -> Option<Point> {
         let needed = self.intervals.iter().skip_while(|it| !it.from.is_backup_end);
         needed.filter(|it| it.uncertainty == Some(Uncertainty::MissingWal)).map(|it| it.from).next()
@@ -262,7 +266,8 @@ impl ArchiveMap<'_> {
         Some((self.intervals.first()?.from.time, self.intervals.last()?.until))
     }
 
-    /// The periods that can be restored from a backup whose integrity is at least `needed`.
+    /// Lists the periods that can be restored. Backups with a worse verification status than
+    /// `needed` are ignored.
     pub(in crate::postgres::backup) fn restorable_periods(
         &self,
         needed: Integrity,
@@ -314,9 +319,9 @@ impl ArchiveMap<'_> {
     }
 }
 
-/// Marks the intervals during which the clock was wrong. Either the clock jumped ahead and the
-/// backward `step` at the end of this `era` corrected it, or the step was the error and a later
-/// forward jump corrected it.
+/// Marks the intervals during which the clock was wrong. `step` is the backward clock step at the
+/// end of `era`. That step may have corrected an earlier forward jump. Alternatively, the step
+/// itself may have been the error, and a later forward jump corrected it.
 fn mark_wrong_clock(intervals: &mut [Interval], era: usize, step: (Timestamp, Timestamp)) {
     let is_jump = |it: &Interval| {
         it.uncertainty == Some(Uncertainty::ClockJump) && undoes(step, (it.from.time, it.until))
@@ -334,9 +339,9 @@ fn mark_wrong_clock(intervals: &mut [Interval], era: usize, step: (Timestamp, Ti
     }
 }
 
-/// Whether a backward `step` of the clock and an apparent `pause` between two commits could be a
-/// clock error and its correction. The two must overlap, and the pause must be about as long as the
-/// step or longer.
+/// Whether a backward clock `step` could have cancelled out a forward jump. In the WAL, a forward
+/// jump looks like a `pause` between two commits. The step and the pause must overlap, and the
+/// pause must not be much shorter than the step.
 fn undoes(step: (Timestamp, Timestamp), pause: (Timestamp, Timestamp)) -> bool {
     let (before_step, after_step) = step;
     let (from, to) = pause;

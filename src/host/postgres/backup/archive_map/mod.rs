@@ -24,15 +24,14 @@ pub(super) use intervals::{Point, Uncertainty};
 struct ArchivedSegment<'a> {
     path: &'a str,
     is_tail: bool,
-    /// The first segment number of the gap-free sequence on this timeline that ends with this
-    /// segment.
+    /// The timeline has no gaps from this segment number up to the current segment.
     unbroken_since: u64,
 }
 
 pub(super) struct ArchiveMap<'a> {
     catalog: &'a Catalog,
     inventory: &'a Inventory,
-    /// The timelines whose promotion may have lost acknowledged commits.
+    /// The timelines created by failovers that may have lost acknowledged commits.
     lossy_timelines: &'a BTreeSet<Timeline>,
     now: Timestamp,
     histories: BTreeMap<Timeline, TimelineHistory>,
@@ -112,9 +111,9 @@ impl<'a> ArchiveMap<'a> {
         self.number_at(start_of(name, self.catalog.segment_bytes()).unwrap_or_default())
     }
 
-    /// The timeline from which recovery reads segment `number`, and that timeline's first segment.
-    /// A segment that contains a timeline switch is read from the new timeline, whose file starts
-    /// with a copy of the parent's WAL.
+    /// Determines which timeline recovery reads segment `number` from. Returns that timeline and
+    /// the number of its first segment. A segment that contains a timeline switch is read from the
+    /// new timeline, whose file starts with a copy of the parent's WAL.
     fn timeline_at(&self, history: &TimelineHistory, number: u64) -> (Timeline, u64) {
         let mut timeline = history.timeline;
         for switch in history.switches.iter().rev() {
@@ -144,7 +143,8 @@ impl<'a> ArchiveMap<'a> {
         }
     }
 
-    /// The paths of the consecutive files along `history`, beginning with the one that holds `lsn`.
+    /// Yields the paths of the segments that recovery would read when following `history` from
+    /// `lsn`. Stops at the first gap.
     pub(super) fn files_from(
         &self,
         history: &TimelineHistory,
@@ -166,8 +166,8 @@ impl<'a> ArchiveMap<'a> {
         segment_name(history.timeline, Lsn(number * segment_bytes), segment_bytes)
     }
 
-    /// The backups from which recovery along `history` can reach `lsn`, newest first, excluding
-    /// those known to be damaged.
+    /// Lists the backups that can be recovered to `lsn` by following `history`, newest first.
+    /// Backups that are known to be damaged are excluded.
     pub(super) fn backups_for(&self, history: &TimelineHistory, lsn: Lsn) -> Vec<&'a ListedBackup> {
         let reaches = |listed: &&ListedBackup| {
             let backup = &listed.backup;

@@ -1,4 +1,4 @@
-//! Each test describes an archive in which segment N holds the commits of one short period.
+//! Each test builds an archive in which every segment holds the commits from a short period.
 
 use pg_replica_protocol::ids::UnixTime;
 
@@ -86,7 +86,8 @@ impl Archive {
         edges.map(|edge| edge.0 / 1_000).collect()
     }
 
-    /// The timeline and segment where a restore to this time starts searching for its last commit.
+    /// Returns the timeline and segment in which a restore would start searching for this target
+    /// time.
     fn locate(&self, second: i64) -> Vec<(u32, u64)> {
         let intervals = self.with_map(|map| map.intervals_at(at(second)));
         intervals.iter().map(|it| (it.from.timeline.0, it.from.lsn.0 / SEGMENT)).collect()

@@ -15,7 +15,8 @@ use crate::postgres::files::{is_empty, sibling};
 use super::RestorePlan;
 
 impl RestorePlan {
-    /// The staging directory, which keeps an interrupted restore out of `instance.data`.
+    /// The directory in which the restore is staged, so that an interruption cannot leave partial
+    /// data in `instance.data`.
     pub(in crate::postgres::backup) fn work_directory(instance: &PostgresInstance) -> PathBuf {
         sibling(&instance.data, "restoring")
     }
@@ -47,8 +48,9 @@ impl RestorePlan {
                 ));
             }
         }
-        // Skip the space check if tablespaces may spread the backup over several disks, or if an
-        // interrupted restore has left files that will be deleted first.
+        // Skip the space check if there are tablespaces, because the data may be spread over
+        // several disks. Also skip it after an interrupted restore, because deleting the leftover
+        // files will free up space.
         let needed = self.backups[0].backup.database_bytes;
         let free = free_bytes(nearest_existing(parent));
         if needed > free
@@ -66,7 +68,8 @@ impl RestorePlan {
         blockers
     }
 
-    /// An older pgBackRest lists and verifies a block incremental backup, but cannot restore it.
+    /// Checks that the installed pgBackRest is new enough. An older version can list and verify a
+    /// block incremental backup, but cannot restore it.
     async fn check_pgbackrest(&self) -> Option<String> {
         let made_by = &self.backups[0].backup.pgbackrest_version;
         let installed = installed_version().await.ok()?;
@@ -80,8 +83,8 @@ impl RestorePlan {
         })
     }
 
-    /// The directories that hold another database, and must be moved out of the way before the
-    /// restore.
+    /// Lists the directories that already contain another database. They must be moved out of the
+    /// way before the restore.
     #[must_use]
     pub fn occupied_directories(&self, instance: &PostgresInstance) -> Vec<PathBuf> {
         let mut occupied = Vec::new();
@@ -97,8 +100,9 @@ impl RestorePlan {
     }
 }
 
-/// The tablespace directories left by an interrupted restore into `work`. Directories older than
-/// `work` are excluded, because they belong to an original database that has been moved back.
+/// Lists the tablespace directories that an interrupted restore left behind. A directory that is
+/// older than `work` cannot have come from that restore. It belongs to the original database, which
+/// the operator has moved back into place.
 pub(in crate::postgres::backup) fn tablespace_leftovers(work: &Path) -> Vec<PathBuf> {
     let created = |path: &Path| fs::metadata(path).and_then(|it| it.created()).ok();
     let Some(began) = created(work) else { return Vec::new() };

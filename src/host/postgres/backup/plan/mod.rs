@@ -37,13 +37,15 @@ pub struct RestoreRequest {
     pub access_from: Option<String>,
     /// The label of the backup to use. By default, a backup is chosen automatically.
     pub backup: Option<String>,
-    /// The timeline to follow. Defaults to the timeline that was current at the target.
+    /// The timeline to follow. Defaults to the timeline that was current at the time of the
+    /// recovery target.
     pub timeline: Option<Timeline>,
     /// The point to which the database is restored.
     pub target: RestoreTarget,
     /// What the restored directory is for.
     pub purpose: Purpose,
-    /// Whether to run `pgbackrest verify` first. A real restore checks each file while copying it.
+    /// Whether to run `pgbackrest verify` first. An actual restore does not need this, because it
+    /// checks each file while copying it.
     pub verifies: bool,
 }
 
@@ -53,11 +55,11 @@ pub struct RestorePlan {
     pub cluster: SavedCluster,
     /// Where the access rules in `cluster` were taken from.
     pub access: AccessSource,
-    /// The backup to restore, followed by the fallbacks.
+    /// The candidate backups, in the order in which they will be tried.
     pub backups: Vec<ListedBackup>,
     /// The timeline and LSN that the target resolved to.
     pub end: RecoveryEnd,
-    /// Problems to show to the operator that do not block the restore.
+    /// Non-fatal problems to report to the operator.
     pub warnings: Vec<String>,
     /// The PostgreSQL major version of the backups.
     pub major: u32,
@@ -88,8 +90,8 @@ impl RestorePlan {
             repository.cluster_to_restore(&others, access_from, instance).await?;
         let mut catalog = Catalog::load(&repository).await?;
         let mut inventory = catalog.refresh(&repository, &info).await?;
-        // For later timelines, there is no record of whether the failover lost commits, so assume
-        // that it did.
+        // The archive may contain timelines that are newer than the saved cluster state. We do not
+        // know whether those failovers lost commits, so assume that they did.
         let known = cluster.timeline.unwrap_or_default();
         cluster.lossy_timelines.extend(catalog.timelines().filter(|timeline| *timeline > known));
 
@@ -136,8 +138,8 @@ impl RestorePlan {
     }
 }
 
-/// Returns the stanza to restore and all the others. An ambiguous choice is an error, because a
-/// guess could restore the wrong database.
+/// Returns the stanza to restore, together with the other stanzas in the repository. Fails if the
+/// choice is ambiguous, because guessing could restore the wrong database.
 async fn choose_stanza(
     instance: &PostgresInstance,
     request: &RestoreRequest,

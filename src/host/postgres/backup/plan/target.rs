@@ -1,7 +1,7 @@
 //! Resolves a restore target to a timeline and an LSN.
 //!
-//! We always give PostgreSQL a target LSN, so that recovery fails if the WAL ends early, instead of
-//! mistaking the first missing segment for the end of the archive.
+//! We always give PostgreSQL a target LSN, so that recovery fails if the WAL ends early. Without a
+//! target, PostgreSQL would mistake the first missing segment for the end of the archive.
 
 use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
@@ -22,7 +22,7 @@ const HINTED_PERIODS_MAX: usize = 10;
 pub enum RestoreTarget {
     /// After the last commit in the archive.
     Latest,
-    /// After the last commit up to this time.
+    /// After the last commit made at or before this time.
     Time(Timestamp),
     /// After the record at this position.
     Lsn(Lsn),
@@ -47,8 +47,8 @@ pub struct RecoveryEnd {
     pub lsn: Lsn,
     /// PostgreSQL's `recovery_target_inclusive`.
     pub is_inclusive: bool,
-    /// The time of the last restored commit, or the end of the backup if no commit follows it.
-    /// `None` for a target LSN.
+    /// The time of the last restored commit. If no commits are replayed, this is the backup's end
+    /// time. It is `None` if the target is an LSN.
     pub time: Option<Timestamp>,
     /// The time of the first commit that is not restored, if the search found one.
     pub next_commit: Option<Timestamp>,
@@ -223,8 +223,8 @@ impl Locator<'_> {
         }
     }
 
-    /// Scans the WAL from `start` for the last commit up to `time`. The catalog is not enough,
-    /// because it does not store the individual commits of a run.
+    /// Scans the WAL from `start` for the last commit up to `time`. The catalog cannot answer this,
+    /// because it stores ranges of commits rather than individual commits.
     async fn last_commit_until(&self, start: Point, time: Timestamp) -> Result<RecoveryEnd> {
         let mut end = RecoveryEnd::from(start);
         let mut reader = RecordReader::default();

@@ -28,9 +28,9 @@ use crate::postgres::wal::timeline_history::{TimelineHistory, history_file};
 use super::Scheduler;
 use super::jobs::{Job, expire};
 
-/// Safety margin for commits that the primary cannot see in its WAL. A commit may have its
-/// timestamp but not be written yet, or a successor may have acknowledged it before this primary's
-/// lease expired.
+/// Safety margin for commits that the primary cannot see in its WAL. A session may have taken its
+/// commit timestamp without having written the record yet. A successor may also have acknowledged
+/// commits before this primary's lease expired.
 const UNSEEN_COMMITS: i64 = 3 * Timestamp::SECOND;
 
 pub(super) struct CheckResult {
@@ -65,12 +65,13 @@ impl Scheduler<'_> {
         let seen = self.board.snapshot();
         let control = &seen.control;
         let repository = Repository::of_cluster(self.tasks.instance(), control)?;
-        // The order matters: whatever the primary has archived by now must be in the listing.
+        // Read the primary's progress before listing the repository, so that the listing includes
+        // every file that the primary has reported as archived.
         let primary = self.read_primary_wal(&seen).await?;
         let info = self.find_stanza(&repository, &seen).await?;
         let current = self.tasks.current_cluster(self.board.snapshot().control.clone()).await?;
-        // Defer reporting a failure, because old backups must still be expired if the repository is
-        // full.
+        // If saving fails, report the error later. The repository may be full, in which case we
+        // still need to expire old backups.
         let saved = repository.save(&current).await;
         ensure!(
             !waits_for_restart(&seen),
@@ -115,7 +116,8 @@ impl Scheduler<'_> {
         Ok(primary)
     }
 
-    /// Looks up the stanza, and creates it on first use. A stanza that has disappeared is an error.
+    /// Looks up the stanza, and creates it on first use. Fails if the stanza was created earlier
+    /// but has disappeared.
     async fn find_stanza(&self, repository: &Repository, seen: &Snapshot) -> Result<StanzaInfo> {
         let mut info = repository.info().await?;
         if !seen.control.backup_stanza_exists {
@@ -206,8 +208,8 @@ fn waits_for_restart(seen: &Snapshot) -> bool {
 }
 
 /// Re-archives any history files that are missing or damaged in the repository, and returns whether
-/// it wrote any. A new backup would not help, because recovery cannot follow a timeline without its
-/// history file.
+/// it wrote any. Taking a new backup would not repair such damage, because recovery cannot follow a
+/// timeline without its history file.
 async fn repair_histories(
     repository: &Repository,
     catalog: &Catalog,
@@ -251,8 +253,8 @@ fn judge(
         .is_none_or(|it| is_damaged(it) || it.integrity == Integrity::Changed)
         || last_full.is_none_or(|it| repository.plan.is_full_due(it.backup.began_at, began));
     // Verifying an incremental backup reads the whole database. In a large stanza, we do that only
-    // if the recovery window depends on it, since a restore can otherwise fall back to the full
-    // backup.
+    // if the recovery window depends on this backup. In all other cases, a restore can fall back to
+    // the full backup.
     let needs_verification = |listed: &&ListedBackup| match listed.integrity {
         Integrity::Verified | Integrity::Damaged => false,
         Integrity::Changed => true,

@@ -1,4 +1,4 @@
-//! Jobs that are slow or modify the repository: taking, verifying and expiring backups.
+//! The scheduler's jobs: taking, verifying and expiring backups.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use crate::postgres::backup::tasks::holds_lease;
 
 use super::Scheduler;
 
-/// Substrings of pgBackRest warnings that merely describe how it selects the files to copy. These
-/// warnings are expected after every failover.
+/// Substrings that identify harmless pgBackRest warnings. These warnings only describe how files
+/// are selected for copying, and are expected after every failover.
 const HARMLESS_WARNINGS: [&str; 3] =
     ["enabling delta", "no prior backup exists", "cannot be resumed"];
 
@@ -31,8 +31,8 @@ impl Job {
         match self {
             Self::Backup { is_full: true } => back_up(&repository, "full").await,
             Self::Backup { is_full: false } => match back_up(&repository, "incr").await {
-                // An incremental backup's label starts with that of its full backup, so only a new
-                // full backup can get a later label.
+                // The label of an incremental backup is prefixed with the label of its full backup.
+                // The only way to get a label that sorts later is to take a new full backup.
                 Err(why) if is_pgbackrest_error(&why, PgBackRestError::is_label_too_early) => {
                     tracing::warn!(
                         "taking a full backup because the incremental backup failed: {why}"
@@ -64,12 +64,12 @@ async fn back_up(repository: &Repository, kind: &str) -> Result<JobResult> {
     Ok(JobResult::BackedUp { warnings })
 }
 
-/// Returns a time zone in which the current time is later than all existing labels, or `None` if
-/// UTC will do.
+/// Chooses a time zone that makes the new backup's label sort after all existing labels. Returns
+/// `None` if UTC already does.
 ///
-/// A label contains the backup's local start time, and pgBackRest requires it to be later than all
-/// others. If a clock that was two hours fast produced the label 14:00, every backup would fail
-/// until 14:00. Running pgBackRest in a time zone just over two hours east of UTC avoids that.
+/// A label contains the backup's local start time, and pgBackRest requires labels to increase. If a
+/// clock that was two hours fast produced the label 14:00, every backup would fail until 14:00.
+/// Running pgBackRest in a time zone just over two hours east of UTC avoids that.
 fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {
     let began_at = |label: &String| {
         // For example, 20261222-010000F_20261223-010000I.
@@ -82,9 +82,9 @@ fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {
     Some(format!("UTC-{}:{:02}", minutes / 60, minutes % 60))
 }
 
-/// Deletes the backups and WAL that are no longer needed for `backup.keep_days`, and returns
-/// whether any backups were deleted. Unlike pgBackRest's own retention, this counts only verified
-/// full backups without corrupt pages, so the last good backup is never deleted.
+/// Deletes the backups and WAL that have fallen outside the `backup.keep_days` retention period.
+/// Returns whether any backups were deleted. Unlike pgBackRest's own retention, this counts only
+/// verified full backups without corrupt pages, so the last good backup is never deleted.
 pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) -> Result<bool> {
     let keep_since = repository.plan.keep_since(now());
     let covers_retention = |listed: &ListedBackup| {
@@ -97,7 +97,8 @@ pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) ->
     };
     let (expired, kept) = backups.split_at(oldest_kept);
 
-    // pgBackRest also counts backups that are on disk but missing from its backup list.
+    // pgBackRest's retention count includes backups that are on disk but missing from its backup
+    // list, so our count must include them too.
     let mut labels = backup_directories(repository).await?;
     labels.extend(kept.iter().map(|listed| listed.backup.label.clone()));
     let is_counted = |label: &&String| label.ends_with('F') && **label >= kept[0].backup.label;
@@ -105,7 +106,8 @@ pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) ->
     let command =
         || repository.command(&["expire", "--repo1-retention-full-type=count", &retention]);
     if repository.run(command()).await.is_err() {
-        // pgBackRest rewrites its backup list before deleting anything, which fails on a full disk.
+        // `pgbackrest expire` fails on a full disk, because it rewrites the backup list before
+        // deleting anything. Free up space by deleting the backups directly.
         for listed in expired.iter().rev() {
             remove_backup(repository, &listed.backup.label).await?;
         }
@@ -117,7 +119,8 @@ pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) ->
 }
 
 impl Scheduler<'_> {
-    /// Deletes failed backups, which cannot be resumed and may be what filled up the repository.
+    /// Deletes the files left by failed backups. These backups cannot be resumed, and their files
+    /// may have filled up the repository.
     pub(super) async fn remove_unfinished_backups(&self, failure: &anyhow::Error) {
         if is_pgbackrest_error(failure, PgBackRestError::is_locked) {
             // An operator is running a manual backup.

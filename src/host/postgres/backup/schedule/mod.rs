@@ -1,8 +1,8 @@
 //! The primary's loop: check the repository, publish the result, and start the job that is due.
 //!
-//! The scheduler has no persistent state of its own. It derives what is due from the contents of
-//! the repository, so a new primary or a restarted node picks up where the last one left off.
-//! Checks continue while a job is running, because a backup can take hours.
+//! The scheduler has no persistent state of its own. It decides which job is due by inspecting the
+//! repository, so the schedule survives failovers and restarts. Checks continue while a job is
+//! running, because a backup can take hours.
 
 mod check;
 mod jobs;
@@ -27,9 +27,10 @@ use super::tasks::{
 use check::CheckResult;
 use jobs::{Job, JobResult};
 
-/// Maximum backoff between jobs, unless twice the duration of the last job is longer.
+/// Maximum backoff between jobs. After a long-running job, the maximum is raised to twice that
+/// job's duration.
 const RETRY_MAX: Duration = Duration::from_mins(30);
-/// Maximum number of warnings, which are included in every report from the primary.
+/// The primary includes the warnings in every report, so their number is limited.
 const WARNINGS_MAX: usize = 5;
 /// The minimum interval between checks. The interval grows with the number of files, because S3
 /// charges for listings. A stanza with 200,000 files is listed every 3 to 13 minutes.
@@ -37,7 +38,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(3);
 const PAUSE_PER_FILE: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR_WHEN_IDLE: u32 = 4;
 
-/// The repository is checked again once more WAL has been archived, within these bounds.
+/// The time window for the next repository check. The check runs at `latest`, or as early as
+/// `earliest` if new WAL has been archived.
 struct NextCheck {
     earliest: Instant,
     latest: Instant,
@@ -69,8 +71,9 @@ pub(super) struct Scheduler<'a> {
     /// The catalog as currently stored in the repository.
     stored_catalog: Catalog,
     job: Option<RunningJob>,
-    /// The number of jobs since a check last found nothing to do. Each job doubles the backoff, so
-    /// that a repository that corrupts every backup is not flooded with new ones.
+    /// The number of consecutive jobs, which is reset when a check finds nothing to do. Each job
+    /// doubles the backoff. Otherwise, a repository that corrupts every backup would be flooded
+    /// with new backups.
     jobs_in_a_row: u32,
     next_job_at: Instant,
     last_job: Option<LastJob>,
@@ -173,7 +176,8 @@ impl<'a> Scheduler<'a> {
         next
     }
 
-    /// If both jobs are due, they take turns, so that a failing one cannot starve the other.
+    /// If a backup and a verification are both due, they take turns, so that a job that keeps
+    /// failing cannot starve the other.
     fn due_job(&self, result: &mut CheckResult) -> Option<Job> {
         let backup = result.is_backup_due.then(|| result.backup_job(false));
         let verification = result.due_verification.take().map(Job::Verify);
@@ -203,8 +207,8 @@ impl<'a> Scheduler<'a> {
         NextCheck { earliest: retry, latest: retry }
     }
 
-    /// `pg_replica backup now` waits until its request has been accepted and no job is running, so
-    /// both fields must be updated atomically with the result.
+    /// `pg_replica backup now` waits until its request has been accepted and no job is running, and
+    /// then reads the result. All three must therefore be published atomically.
     fn publish(&self, change: impl FnOnce(&mut BackupState)) {
         let mut state = self.tasks.backup_state();
         let state = state.get_or_insert_default();
@@ -220,7 +224,7 @@ impl<'a> Scheduler<'a> {
         self.job = Some(RunningJob { task, began: Instant::now(), is_requested, is_verification });
     }
 
-    /// Waits for a reason to check the repository again.
+    /// Waits until the next repository check is due.
     async fn wait(&mut self, before: &Snapshot, next: NextCheck) {
         let is_idle = self.job.is_none();
         let accepted = *self.accepted_requests;
