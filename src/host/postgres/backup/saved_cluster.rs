@@ -370,8 +370,8 @@ fn with_newest_access(
             Ok(other) => {
                 if newest.may_grant_more_than(other) {
                     doubt = Some(format!(
-                        "a later cluster with the same name has different rules in stanza \
-                             \"{stanza}\""
+                        "a later cluster with the same name saved different access rules in stanza \
+                         \"{stanza}\""
                     ));
                 }
                 if !other.authorities.is_disjoint(trusted_by_host) {

@@ -265,8 +265,9 @@ impl BackupTasks {
             let Err(why) = mark.await else { return };
             if attempt == FAILURES_EXPECTED + 1 {
                 tracing::warn!(
-                    "could not mark the previous stanza as superseded: {why:#}. A restore from it \
-                     may install outdated access rules; `pg_replica restore --check` shows them"
+                    "could not mark the previous stanza as superseded: {why:#}. Restoring that \
+                     stanza may install outdated access rules, so review them first with \
+                     `pg_replica restore --check`"
                 );
             }
             sleep(retry_pause(attempt)).await;

@@ -193,8 +193,8 @@ pub(super) async fn check(instance: &PostgresInstance) -> anyhow::Result<(Contro
     if is_standby && !has_role(&instance.data).with_context(|| format!("could not read {data}"))? {
         bail!(
             "{data} belongs to a standby, so the roles that pg_replica needs cannot be created \
-             here; start the servers again, and first run the output of `pg_replica adopt \
-             --print-sql` on the primary"
+             here; start the servers again, run the output of `pg_replica adopt --print-sql` on \
+             the primary, and then retry the adoption"
         );
     }
     // An interrupted adoption may have left the database in a crashed state. That is acceptable,

@@ -128,8 +128,8 @@ pub(super) fn create(
     for CopiedTablespace { to, .. } in planned {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(to).map_err(|why| {
             PostgresError::Transient(diagnostic!(
-                "could not create tablespace directory {}: {}; create it manually, owned by the \
-                 operating system user that runs PostgreSQL",
+                "could not create tablespace directory {}: {}; create it manually and set its \
+                 owner to the operating system user that runs PostgreSQL",
                 to.display(),
                 why
             ))

@@ -186,7 +186,8 @@ async fn check_replication(
     let old = &postgres.instance().installation;
     let keeps_logical = old.major() >= KEEPS_LOGICAL_REPLICATION;
     let why = diagnostic!(
-        "subscriptions upgraded from {} would silently skip rows; drop them first",
+        "subscriptions would silently skip rows after an upgrade from {}; drop the subscriptions \
+         first",
         old
     );
     require(keeps_logical || !facts.is_true("has_subscriptions"), why)?;

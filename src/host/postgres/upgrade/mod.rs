@@ -208,7 +208,7 @@ impl Upgrader {
         if let Packed::RelationChanged(relation) = self.on_files(pack).await? {
             let why = diagnostic!(
                 "relation {} was modified while pg_upgrade was running, so no standby can reuse \
-                 its files; disable the extension that writes to it",
+                 its files; disable the extension that writes to this relation",
                 relation.display()
             );
             // If commits require confirmation from a standby, fail now. Otherwise, clients would
@@ -234,7 +234,7 @@ impl Upgrader {
         };
         let why = diagnostic!(
             "WAL file {} has not been archived, and the upgrade would delete it; see the \
-             PostgreSQL log for why archiving is failing",
+             PostgreSQL log to find out why archiving is failing",
             Diagnostic::public(file)
         );
         require(!archives, why)

@@ -88,9 +88,9 @@ pub(super) fn require_none(functions: &[String]) -> Result<(), PostgresError> {
         tracing::warn!("pg_upgrade could run this function as a superuser: {function}");
     }
     let why = diagnostic!(
-        "pg_upgrade could run code controlled by ordinary roles as a superuser, through functions \
-         such as {} ({} in total, listed in this member's log); drop the objects that use them, \
-         or add --trust-functions if you trust those roles",
+        "pg_upgrade could run untrusted functions as a superuser, including {} ({} in total, \
+         listed in this member's log). Ordinary roles can control what these functions do. Drop \
+         the objects that use the functions, or add --trust-functions if you trust those roles",
         functions[..functions.len().min(NAMED_MAX)].join(", "),
         functions.len()
     );

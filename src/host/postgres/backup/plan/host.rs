@@ -77,8 +77,8 @@ impl RestorePlan {
         let is_older = installed.iter().take(2).lt(version_numbers(made_by).iter().take(2));
         (has_blocks && is_older).then(|| {
             format!(
-                "the backup was taken with backup.block and pgBackRest {made_by}; install that \
-                 version on this host"
+                "the backup was taken by pgBackRest {made_by} with backup.block enabled, so older \
+                 versions cannot restore it; install pgBackRest {made_by} on this host"
             )
         })
     }

@@ -185,8 +185,8 @@ async fn choose_stanza(
 
 fn with_passphrase_hint(error: anyhow::Error) -> anyhow::Error {
     anyhow::anyhow!(
-        "{error:#}\nHINT: Use --from with a settings file that contains the backup.cipher_pass \
-         that this stanza was created with. If the stanza is not encrypted, omit that setting."
+        "{error:#}\nHINT: Use --from with a settings file that contains this stanza's \
+         backup.cipher_pass. If the stanza is not encrypted, omit that setting."
     )
 }
 
@@ -225,7 +225,7 @@ fn choose_backups(
     } else if backup.stop_lsn > end.lsn {
         format!("finished at {}, after the target", backup.ended_at)
     } else {
-        "is followed by missing or damaged WAL".into()
+        "needs WAL that is missing or damaged".into()
     };
     bail!("backup {label} {reason}\nHINT: Omit --backup, or choose another target.")
 }
@@ -255,7 +255,7 @@ fn warnings(
     }
     if request.target == RestoreTarget::Latest && cluster.is_superseded {
         warnings.push(
-            "the cluster stopped archiving to this stanza, so its later commits are missing".into(),
+            "the cluster stopped archiving to this stanza, so any later commits are missing".into(),
         );
     }
     if request.target == RestoreTarget::Latest

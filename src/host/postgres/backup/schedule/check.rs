@@ -314,8 +314,8 @@ fn warnings(map: &ArchiveMap<'_>, inventory: &Inventory) -> Vec<String> {
     let labels = damaged.map(|it| &it.backup.label).collect_vec();
     if let Some(first) = labels.first() {
         warnings.push(format!(
-            "backup {first} is damaged ({} damaged in total); check the repository's storage, and \
-             delete the backup with `pg_replica pgbackrest expire --set={first}`",
+            "backup {first} is damaged (total damaged backups: {}); check the repository's \
+             storage, and delete the backup with `pg_replica pgbackrest expire --set={first}`",
             labels.len()
         ));
     }
