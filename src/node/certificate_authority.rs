@@ -30,8 +30,8 @@ pub struct CertificatePlan {
     pub cluster: String,
     /// The members that need a certificate.
     pub nodes: Vec<NodeId>,
-    /// Host names and IP addresses for the HTTP API. Each applies to one member, or to all members
-    /// if paired with `None`.
+    /// Host names and IP addresses for the HTTP API. Each entry specifies the member that it
+    /// applies to, where `None` means all members.
     pub hosts: Vec<(Option<NodeId>, String)>,
     /// The output directory, which is created if necessary.
     pub directory: PathBuf,
@@ -158,8 +158,8 @@ fn user_name(user: &str, cluster: &str) -> Result<String, AuthorityError> {
     if is_valid { Ok(name) } else { Err(AuthorityError::User(user.to_owned())) }
 }
 
-/// A secret shared by all members, from which each derives the same CA. Anyone who has the secret
-/// can issue any certificate.
+/// A secret shared by all members. Each member derives the same CA from it. Anyone who has the
+/// secret can issue any certificate.
 ///
 /// During rotation, the value consists of two secrets separated by whitespace. The first is used
 /// for signing, and both are trusted.
@@ -167,8 +167,8 @@ fn user_name(user: &str, cluster: &str) -> Result<String, AuthorityError> {
 pub struct SharedSecret(Vec<String>);
 
 impl SharedSecret {
-    /// Parses a secret and rejects weak ones, because anyone who sees a certificate can test
-    /// guesses offline.
+    /// Parses a secret. Weak secrets are rejected, because anyone who obtains a certificate could
+    /// use it for an offline brute-force attack.
     pub fn new(text: &str) -> anyhow::Result<Self> {
         let is_strong = |word: &str| {
             let word = word.as_bytes();
@@ -215,7 +215,8 @@ fn derive(secret: &str, cluster: &str, purpose: &str) -> [u8; 32] {
 
 /// The CA's key, which is the same on every member that knows the secret.
 fn derived_key(secret: &str, cluster: &str) -> Result<KeyPair, AuthorityError> {
-    // Almost every value is a valid P-256 key. In the rare case that one is not, try the next.
+    // Almost every value is a valid P-256 key. If the derived value happens to be invalid, derive
+    // another.
     let valid = (0..u32::MAX).find_map(|attempt| {
         let value = derive(secret, cluster, &format!("authority {attempt}"));
         p256::SecretKey::from_slice(&value).ok()
@@ -250,7 +251,8 @@ fn provide_authority(
     let key_file = pair.file.with_extension("key");
     let key = fs::read_to_string(&key_file).map_err(file_error(&key_file))?;
     let issuer = Issuer::new(params, KeyPair::from_pem(&key)?);
-    // A test certificate shows whether the key, the name and the existing CA certificate match.
+    // Issue a test certificate to verify that the key and the cluster name match the existing CA
+    // certificate.
     let probe = [issue(&issuer, "probe", Vec::new())?.0.der().clone()];
     let roots = Pem::read(&pair.file)?.certificates()?;
     verify_chain(&probe, &roots, webpki::KeyUsage::client_auth()).map_err(|error| {
@@ -282,7 +284,7 @@ fn issue(
     Ok((params.signed_by(&key, issuer)?, key))
 }
 
-/// Finds or creates a certificate and its key, as two files.
+/// Creates a certificate file and a key file, unless they already exist.
 fn key_pair_files(
     directory: &Path,
     name: &str,
@@ -320,14 +322,14 @@ fn dns(name: &str) -> Result<SanType, AuthorityError> {
     Ok(SanType::DnsName(name.try_into()?))
 }
 
-/// Whether this CA can write the host name or address into a certificate.
+/// Whether the host name or address can be included in a certificate issued by this CA.
 #[must_use]
 pub fn is_certifiable(host: &str) -> bool {
     host_name(host).is_ok()
 }
 
-/// Converts a host name or address to a subject alternative name. Names in the members' domain are
-/// rejected, because they would let one member impersonate another.
+/// Converts a host name or address to a subject alternative name. Names in the domain reserved for
+/// members are rejected, because they would let one member impersonate another.
 fn host_name(host: &str) -> Result<SanType, AuthorityError> {
     let refused = || AuthorityError::Host(host.to_owned());
     let plain = host.trim_end_matches('.').to_ascii_lowercase();

@@ -2,8 +2,8 @@
 //!
 //! A new connection is *unidentified* until it authenticates as a member or sends an authorised
 //! request. When all slots are taken, a new connection evicts the oldest unidentified one, so
-//! unauthenticated clients can never lock out a member or a load balancer. Only each member's most
-//! recent connections are protected from eviction.
+//! unauthenticated clients can never lock out a member or a load balancer. Members cannot exhaust
+//! the slots either, because only their most recent connections are protected from eviction.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,10 +18,11 @@ use tokio::sync::oneshot;
 use crate::net::PeerWarnings;
 use crate::sockets::{IpAddr, Sockets};
 
-/// The number of protected connections per member, which is twice what a member normally opens to
-/// one peer.
+/// Maximum number of connections per member that are protected from eviction. A member normally
+/// opens half this many to each peer.
 const IDENTIFIED_PER_MEMBER: usize = 8;
-/// The pause after a failed `accept`, usually because the process has no free file descriptors.
+/// How long to wait after `accept` fails. The usual cause is that the process has run out of file
+/// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the future is dropped, and serves up to `max` of them concurrently in
@@ -103,8 +104,8 @@ impl ConnectionSlots {
         Self(Arc::new(SlotTable { max, open: Mutex::default() }))
     }
 
-    /// Acquires a slot for a new connection, or returns `None` if identified clients hold them all.
-    /// The returned receiver fires if this connection is evicted.
+    /// Acquires a slot for a new connection, or returns `None` if all slots are held by identified
+    /// clients. The returned receiver fires if this connection is evicted.
     fn acquire(&self) -> Option<(ConnectionSlot, oneshot::Receiver<()>)> {
         let mut open = self.open();
         if open.by_number.len() >= self.0.max {

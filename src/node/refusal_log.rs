@@ -32,7 +32,7 @@ impl RefusalLog {
         }
         let is_new = recent.lines.len() < LINES_MAX && recent.lines.insert(line.clone());
         recent.suppressed += u64::from(!is_new);
-        // Writing to the log may block.
+        // Release the lock first, because writing to the log may block.
         drop(recent);
         if suppressed > 0 {
             tracing::warn!("suppressed {suppressed} earlier log messages about refused requests");

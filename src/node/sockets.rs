@@ -21,7 +21,7 @@ use crate::net::host_names;
 
 /// Opens and accepts connections.
 pub trait Sockets: Clone + fmt::Debug + Send + Sync + 'static {
-    /// The runtime for the tasks and timers of the connections.
+    /// The async runtime that runs connection tasks and timers.
     type Rt: AsyncRuntime + Send + Sync;
     /// An open connection.
     type Stream: Socket;
@@ -39,10 +39,10 @@ pub trait Sockets: Clone + fmt::Debug + Send + Sync + 'static {
 
 /// An open connection that sends written data immediately, without coalescing small writes.
 pub trait Socket: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin + 'static {
-    /// The address of this end.
+    /// Returns the local IP address.
     fn local_address(&self) -> io::Result<IpAddr>;
 
-    /// The address of the other end.
+    /// Returns the remote IP address.
     fn peer_address(&self) -> io::Result<IpAddr>;
 
     /// Reads data without removing it from the stream. Returns 0 at the end of the stream.
@@ -66,7 +66,8 @@ impl Sockets for Tcp {
 
     async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, IpAddr)> {
         let (stream, from) = listener.accept().await?;
-        // This fails only if the connection is already closed, which its handler will detect.
+        // This fails only if the connection is already closed. The connection handler will detect
+        // that.
         let _ = set_tcp_options(&stream);
         Ok((stream, from.ip()))
     }

@@ -11,7 +11,7 @@ use ring::digest::{SHA256, digest};
 
 use super::response::{ApiError, ErrorCode};
 
-/// The name that a client claims to have is truncated to this many characters.
+/// Maximum length of a client-supplied user name, in characters. Longer names are truncated.
 const CLAIM_LENGTH_MAX: usize = 100;
 /// Domain suffixes that cannot be registered in public DNS.
 const PRIVATE_DOMAINS: [&str; 5] = [".localhost", ".local", ".internal", ".svc", ".pg-replica"];
@@ -35,15 +35,15 @@ pub struct Caller {
 pub enum Access {
     /// Clients authenticate with a certificate or a token.
     ForNetwork {
-        /// The hash of the token in this host's configuration.
+        /// The hash of the API token configured on this host.
         token_hash: Option<String>,
         /// Whether other hosts may send tokens without TLS.
         allows_cleartext: bool,
         /// The DNS names of this host.
         hosts: Vec<String>,
     },
-    /// Only the local PostgreSQL server can connect, and it has already checked the caller's
-    /// function privileges.
+    /// Only the local PostgreSQL server can connect, and PostgreSQL has already checked that the
+    /// caller may execute the SQL function.
     ForDatabase,
 }
 
@@ -96,7 +96,7 @@ impl Access {
     /// Rejects an unrecognized `Host` header, to prevent DNS rebinding.
     ///
     /// An attacker who serves a page from `evil.example` can repoint that name at this host's
-    /// address, after which the browser lets the page read our responses. TLS connections need no
+    /// address. After that, the browser lets the page read our responses. TLS connections need no
     /// check, because the browser would reject our certificate for that name.
     pub(super) fn check_host(
         &self,

@@ -25,8 +25,8 @@ use super::{ApiState, Shared};
 /// nor settings.
 const HOST_CHECK_EXEMPT: [&str; 4] = ["/patroni", "/cluster", "/history", "/metrics"];
 
-/// Endpoints that are served before the node has received the control state, and with it the access
-/// grants. At that point they reveal only local information.
+/// Endpoints that are available even before the node has received the control state, which contains
+/// the access grants. Until that state arrives, these endpoints reveal only local information.
 const WITHOUT_STATE: [&str; 3] = ["/status", "/patroni", "/metrics"];
 
 /// Middleware that authorizes the request and passes its [`Author`] and [`Audience`] to the
@@ -55,8 +55,8 @@ pub(super) async fn check(
         let why = "this member has not received the cluster state yet; try another member";
         allowed = allowed.and(Err(ApiError::new(ErrorCode::Unavailable, why)));
     }
-    // Do not protect a viewer's connection slot, because viewers may be anonymous and could hold
-    // connections open deliberately.
+    // Do not protect a viewer's connection from eviction. Viewers may be anonymous, and could
+    // deliberately hold connections open to use up all the slots.
     if allowed.is_ok()
         && needed > AccessRole::Viewer
         && let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>()
@@ -69,16 +69,17 @@ pub(super) async fn check(
     request.extensions_mut().insert(author.clone());
     let response = match allowed {
         Ok(()) if is_state_missing => {
-            // Authorize again afterwards. If the control state arrives while the handler is
-            // running, the page may contain data that this caller is not allowed to see.
+            // Repeat the access check after the handler returns. If the control state arrives while
+            // the handler is running, the page may contain data that this caller is not allowed to
+            // see.
             let page = next.run(request).await;
             require(&api, needed, &author).map(|()| page).into_response()
         }
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),
     };
-    // Inspect the response rather than `allowed`, because a handler also denies access if the
-    // request body requires a higher role than the endpoint does.
+    // Inspect the response rather than `allowed`, because the handler can also deny access. This
+    // happens when the requested change needs more than the endpoint's minimum role.
     if let Some(ApiError {
         code: ErrorCode::Unauthorized | ErrorCode::Forbidden, message, ..
     }) = response.extensions().get()
@@ -91,8 +92,8 @@ pub(super) async fn check(
 /// Decides whether the response may contain private text.
 fn audience(control: &ControlState, credential: &Credential, headers: &HeaderMap) -> Audience {
     // Calls from SQL get admin access because PostgreSQL has already checked the caller's privilege
-    // on the function. But the caller could be any database role, such as a monitoring role, so it
-    // must not see private text.
+    // on the function. However, the caller could be any database role, such as a monitoring role,
+    // so private text must still be hidden.
     let is_sql = matches!(credential, Credential::DatabaseRole(_));
     let is_admin = control.role_of(credential) == AccessRole::Admin && !is_sql;
     if is_admin && !headers.contains_key(REDACT_HEADER) {

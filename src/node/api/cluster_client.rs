@@ -31,24 +31,25 @@ use crate::runtime::wire::{MemberReport, Request, Response};
 use super::HbaRule;
 use super::board::StatusBoard;
 
-/// Timeout for a single call to another member. A Raft commit normally takes far less, and there is
-/// no point in waiting for a leader that cannot commit.
+/// Timeout for a single call to another member. A Raft commit normally takes far less time, and
+/// there is no point in waiting for a leader that cannot commit.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(2);
 /// Timeout for fetching reports from the leader. It is short because a user is waiting for the
 /// page.
 const REPORTS_DEADLINE: Duration = Duration::from_millis(400);
 /// How often this member's control state is checked for the outcome of a request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long to poll the local control state for an accepted request's outcome before resending the
-/// request. Polling is free, whereas each resend adds a Raft log entry.
+/// Once a request is accepted, the local control state is polled for its outcome. If no outcome
+/// appears within this time, the request is resent. Polling is free, whereas each resend adds a
+/// Raft log entry.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(400);
 /// Replaces [`APPLY_TIMEOUT`] once the request is known to be in progress.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the outcome of a request that may have been accepted. This allows for a
 /// forced failover plus a Raft leader election.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(45);
-/// Time allowed for a member to contact all the others before forcing a quorum, even over slow
-/// links.
+/// Timeout for a `force-quorum` request. The receiving member must first contact all the other
+/// members, possibly over slow links.
 const FORCE_QUORUM_DEADLINE: Duration = Duration::from_secs(30);
 /// How long to look for a Raft leader that accepts the request.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -79,7 +80,7 @@ pub enum RequestEnd {
     InProgress,
 }
 
-/// How long a client waits after submitting a request.
+/// The stage that a request must reach before the client stops waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitUntil {
     /// The cluster has accepted the request.
@@ -116,21 +117,21 @@ pub trait Backend: Send + Sync + 'static {
     ) -> BoxFuture<'_, RequestEnd>;
     /// Fetches the members' latest reports from the Raft leader.
     fn reports(&self) -> BoxFuture<'_, anyhow::Result<LeaderReports>>;
-    /// Asks a member to restart, reload or reinitialize its PostgreSQL.
+    /// Asks a member to restart, reload or reinitialize its PostgreSQL server.
     fn member_request(&self, node: NodeId, request: MemberRequest)
     -> BoxFuture<'_, RequestOutcome>;
     /// Forces a quorum among the surviving members after a majority has been lost.
     fn force_quorum(&self, request: ForceQuorumRequest) -> BoxFuture<'_, RequestOutcome>;
     /// Validates a settings change on this host.
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>>;
-    /// Reads the last `limit` events, and the tables derived from them, from the event log in the
-    /// local PostgreSQL server.
+    /// Queries the event log in the local PostgreSQL server. Returns the last `limit` events along
+    /// with the derived tables.
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, Diagnostic>>;
     /// Lists the `pg_hba.conf` rules in effect on this member.
     fn hba_rules(&self) -> BoxFuture<'_, anyhow::Result<Vec<HbaRule>>>;
     /// Lists the cluster's backups, oldest first.
     fn backups(&self) -> BoxFuture<'_, Result<Value, Diagnostic>>;
-    /// Asks the node at `address`, which is about to become a member, for its store ID.
+    /// Fetches the store ID of the prospective member at `address`.
     fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, anyhow::Result<StoreId>>;
 }
 
@@ -161,11 +162,11 @@ pub trait DatabaseHost: Send + Sync {
     fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, Diagnostic>>;
 }
 
-/// The furthest stage that any attempt to send a request has reached.
+/// How far a request has progressed, across all attempts to send it.
 ///
-/// Progress never moves backwards. If the first attempt times out and the second cannot even
-/// connect, the first may still have been executed, so the outcome must be reported as unknown
-/// rather than refused.
+/// Progress never moves backwards. Suppose the first attempt times out and the second cannot even
+/// connect. The first attempt may still have been executed, so the outcome must be reported as
+/// unknown rather than refused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RequestProgress {
     NotSent,
@@ -226,7 +227,8 @@ where
         self.clock.sleep_until(self.clock.now() + span).await;
     }
 
-    /// Retries the request until the `until` condition is met or the timeout expires.
+    /// Keeps retrying the request. Stops when the request reaches the stage given by `until`, or
+    /// when the timeout expires.
     async fn send_until_settled(
         &self,
         id: CommandId,
@@ -237,8 +239,8 @@ where
         let mut since = self.clock.now();
         let mut last_error = String::from("there is no Raft leader");
         while self.clock.now().since(since) < progress.timeout() {
-            // Check locally first, because the leader stops responding to us if the request removed
-            // this member.
+            // Check the local state first. If the request removed this member, the leader will no
+            // longer respond to us.
             if progress == RequestProgress::Accepted
                 && let Some(end) = self.end_of(id)
             {
@@ -389,8 +391,8 @@ where
                     self.board.snapshot().node
                 ))
             } else if let Err(why) = control.check_before_proposal(&command, Rules::ALL_KEPT) {
-                // Check before sending, because a leader on an older release would not notice
-                // fields that were added later.
+                // Check before sending, because a leader on an older release would silently ignore
+                // any fields introduced by a newer release.
                 RequestEnd::Refused(why)
             } else {
                 self.send_until_settled(id, &command, until).await
@@ -434,16 +436,16 @@ where
             let Some(peer) = decider.and_then(|node| self.member(node)) else {
                 return RequestOutcome::refused("no data member would remain");
             };
-            // Accept any store ID. The member has a new one if it has just forced the quorum for
-            // another caller.
+            // Accept any store ID. If the member has just forced a quorum for another caller, its
+            // store ID will have changed.
             let peer = Peer { store_id: StoreId::default(), ..peer };
             self.ask_member(&peer, Request::ForceQuorum(request), FORCE_QUORUM_DEADLINE).await
         })
     }
 
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>> {
-        // If the change is invalid regardless of the host, leave it to the Raft leader to refuse
-        // it.
+        // Only host-specific checks are done here. If the change is invalid for any other reason,
+        // the Raft leader will refuse it.
         match (&self.host, self.board.snapshot().control.settings.after(&change)) {
             (Some(host), Ok(next)) => host.check_settings(change, next),
             (None, _) | (_, Err(_)) => Box::pin(async { Ok(()) }),

@@ -80,7 +80,7 @@ pub fn elect(
     apply(control, &elect);
 }
 
-/// Three data members in quorum-sync mode, with n1 as the primary of epoch 1.
+/// Three data members in quorum-sync mode, with n1 as the primary for epoch 1.
 pub fn cluster() -> ControlState {
     let members = (1..=3).map(|n| {
         let member = Member {
@@ -232,7 +232,8 @@ impl TestNode {
         node
     }
 
-    /// n1 as the primary. Its lease expires at 3000 ms, and is treated as expired 200 ms earlier.
+    /// Creates n1 as the primary. Its lease runs until 3000 ms, but is treated as expired 200 ms
+    /// early.
     pub fn primary() -> Self {
         let mut node = Self::new(1);
         node.renews_lease(1_000);
@@ -240,7 +241,7 @@ impl TestNode {
         node
     }
 
-    /// n2 as a streaming standby.
+    /// Creates n2 as a streaming standby.
     pub fn standby() -> Self {
         let mut node = Self::new(2);
         node.observes(1_000, standby(900));
@@ -532,7 +533,7 @@ pub fn certificates_of(name: &str, authority: &str) -> Certificates {
 }
 
 /// Compares the generated part of a page in `docs/reference` with `expected`. As with snapshots,
-/// set `INSTA_UPDATE=always` to regenerate it.
+/// set `INSTA_UPDATE=always` to regenerate the page.
 pub fn assert_reference(page: &str, expected: &str) {
     let begin = "<!-- generated -->\n";
     let end = "<!-- /generated -->\n";

@@ -1,4 +1,4 @@
-//! Collects the samples of one Prometheus scrape, for both the node and the router.
+//! Collects the samples for one Prometheus scrape. Both the node and the router use this module.
 //!
 //! Only the data model and the text encoder of the `prometheus` crate are used. Its registry is
 //! designed for long-lived instruments, whereas most of our values are computed at scrape time.
@@ -14,7 +14,7 @@ use super::response::response;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Pairs of a label name and its value.
+/// A list of (name, value) pairs.
 type Labels<'a> = &'a [(&'a str, &'a str)];
 
 /// A number or flag that can be exported as a sample.
@@ -73,7 +73,7 @@ impl MetricSet {
         self.counter_series(name, help, &[], value);
     }
 
-    /// Adds one series of a gauge that has its own labels.
+    /// Adds a labelled series to a gauge.
     pub fn gauge_series(
         &mut self,
         name: &str,
@@ -88,7 +88,7 @@ impl MetricSet {
         self.push(name, help, MetricType::GAUGE, series);
     }
 
-    /// Adds one series of a counter that has its own labels.
+    /// Adds a labelled series to a counter.
     pub fn counter_series(
         &mut self,
         name: &str,

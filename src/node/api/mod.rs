@@ -1,7 +1,7 @@
 //! The node's HTTP API, which serves load balancer probes, status pages and operator requests.
 //!
 //! The API follows Patroni's conventions so that existing Patroni tools keep working.
-//! `docs/reference/http.md` lists the endpoints and the differences.
+//! `docs/reference/http.md` lists the endpoints and explains how they differ from Patroni's.
 //!
 //! * The [`StatusBoard`] watches the node's main loop and keeps its latest state.
 //! * The `pages` are pure functions of that state and the current time.

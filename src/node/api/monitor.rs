@@ -1,5 +1,5 @@
-//! Monitors cluster health in the background, so that the log and the web page's chart also cover
-//! periods in which no client requested the status.
+//! Monitors cluster health in the background. This keeps the log and the web page's chart up to
+//! date even when no client is requesting the status.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -14,7 +14,7 @@ use super::pages::reports::ReportCache;
 use super::{Backend, StatusBoard};
 use crate::env::Clock;
 
-/// Each round costs one request to the Raft leader.
+/// The interval between health check rounds. Each round sends one request to the Raft leader.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Enough samples for five minutes.
 const SAMPLES_MAX: usize = 150;
@@ -41,7 +41,8 @@ pub async fn monitor_health(
         for check in log.newly_failing(&health) {
             log_failure(node, check, health.verdict);
         }
-        // Many checks are skipped while there is no primary, and must not be logged as passing.
+        // Many checks are skipped while there is no primary. A skipped check must not be logged as
+        // passing.
         if view.running_primary().is_some() {
             for code in log.newly_passing() {
                 tracing::info!(

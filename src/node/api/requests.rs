@@ -1,4 +1,4 @@
-//! The client side of the API: types for change requests, and the interpretation of responses.
+//! The client side of the API. This module defines the request types and interprets the responses.
 //!
 //! The CLI, the demo, the simulator and `chaos` serialize these types, and the `changes` module
 //! decodes them. Members are given as strings, such as `db2` or `n2`, which the receiving node
@@ -17,7 +17,8 @@ use super::response::ErrorCode;
 /// Request header that lets an admin ask for a redacted response, which is safe to log.
 pub const REDACT_HEADER: &str = "pg-replica-redact";
 
-/// An HTTP request that is ready to send. Every request type in this module converts into it.
+/// An HTTP request that is ready to send. Every request type in this module can be converted to
+/// this type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiRequest {
     /// The endpoint's HTTP method.
@@ -25,8 +26,8 @@ pub struct ApiRequest {
     /// The URL path, including any member or grant name.
     pub path: String,
     /// Whether the request is safe to retry when its outcome is unknown. Most requests are, because
-    /// the cluster executes each ID only once, but a [`DirectRequest`] is executed every time it is
-    /// received.
+    /// the cluster executes each ID only once. The exception is a [`DirectRequest`], which is
+    /// executed every time it is received.
     pub may_repeat: bool,
     fields: Map<String, Value>,
 }
@@ -40,7 +41,8 @@ pub struct Switchover {
     /// The new primary. Defaults to the standby with the most WAL.
     #[serde(alias = "to")]
     pub candidate: Option<String>,
-    /// When to switch over, as a timestamp with time zone. Defaults to immediately.
+    /// When to switch over, as a timestamp with time zone. If omitted, the switchover starts
+    /// immediately.
     pub scheduled_at: Option<String>,
     /// Switch over even if doing so interrupts a base backup.
     pub interrupt_backups: bool,
@@ -68,9 +70,10 @@ pub struct MajorUpgrade {
     pub keep: Option<String>,
     /// Upgrade even if replication slots would be lost.
     pub lose_slots: bool,
-    /// The user's own `archive_command` for the new version.
+    /// A custom `archive_command` to use with the new version.
     pub archive_command: Option<String>,
-    /// Whether `pg_upgrade` may run functions owned by ordinary roles with superuser privileges.
+    /// Whether `pg_upgrade` may run functions as a superuser even though they are owned by ordinary
+    /// roles.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_functions: bool,
 }
@@ -100,7 +103,7 @@ pub struct Failover {
 pub struct ForceQuorum {
     /// The members that are permanently lost.
     pub lost: Vec<String>,
-    /// Report what would be kept, without changing anything.
+    /// Report which data would survive, without changing anything.
     pub dry_run: bool,
 }
 
@@ -108,7 +111,7 @@ pub struct ForceQuorum {
 #[derive(Clone, Copy, Debug)]
 pub struct Pause(pub bool);
 
-/// Changes the settings in this JSON object, which uses the same keys as `GET /config`.
+/// Applies this JSON object as a patch to the settings. It uses the same keys as `GET /config`.
 #[derive(Clone, Debug)]
 pub struct Configure(pub Value);
 

@@ -63,14 +63,14 @@ impl ErrorCode {
 pub(super) struct ApiError {
     pub(super) code: ErrorCode,
     pub(super) message: String,
-    /// Set if the request was forwarded to the cluster, so that the caller can retry with the same
-    /// ID.
+    /// The request ID, if the request was forwarded to the cluster. The caller needs it to retry
+    /// safely.
     pub(super) id: Option<u64>,
 }
 
 impl ApiError {
     pub(super) fn new(code: ErrorCode, message: impl Display) -> Self {
-        // The alternate form includes the causes of an `anyhow` error.
+        // The alternate format (`{:#}`) includes the causes of an `anyhow` error.
         Self { code, message: format!("{message:#}"), id: None }
     }
 
@@ -97,9 +97,9 @@ impl IntoResponse for ApiError {
 
 /// Renders an [`ApiError`] with member names in its message. Other responses pass through.
 ///
-/// This is a layer because errors are raised by handlers, extractors and the authorization check,
-/// and [`IntoResponse`] has no access to the control state. Validation errors are exempt because
-/// they echo the client's input, as in "unknown field `n2`".
+/// Errors can come from handlers, extractors or the authorization check, and [`IntoResponse`] has
+/// no access to the control state. The names are therefore substituted in a middleware layer.
+/// Validation errors are exempt because they echo the client's input, as in "unknown field `n2`".
 pub(super) async fn name_members_in_error(
     State(api): State<Shared>,
     mut response: axum::response::Response,

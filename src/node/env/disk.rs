@@ -27,17 +27,18 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Opens the file `name`, creating it if it does not exist. The directory entry is durable when
     /// this returns.
     ///
-    /// Two calls return two handles to the same file. The caller opens each file once per process.
+    /// Calling this twice with the same name returns two handles to the same file. Each process
+    /// should open a file only once.
     fn open(&self, name: &str) -> Result<Self::File, DiskError>;
 
-    /// Returns an opaque token that changes when the host reboots or the file `name` is replaced,
-    /// or `None` if this cannot be determined.
+    /// Returns an opaque token that changes when the host reboots or the file `name` is replaced.
+    /// Returns `None` if no such token is available.
     fn boot_mark(&self, name: &str) -> Option<String>;
 
     /// Runs `work`, which reads, writes and syncs files and may block.
     ///
-    /// The syncs in `work` have finished when this returns. If cancelled, `work` may have run
-    /// completely, in part, or not at all.
+    /// When this method returns, all syncs issued by `work` have finished. If the call is
+    /// cancelled, `work` may have run completely, in part, or not at all.
     fn run<T, F>(&self, work: F) -> impl Future<Output = T> + Send
     where
         F: FnOnce() -> T + Send + 'static,

@@ -17,9 +17,11 @@ pub enum GuardError {
 
 /// This host's guard process, which keeps running after the node exits.
 pub trait Guard: Clone + Send + Sync + 'static {
-    /// Sets the deadline at which the guard kills PostgreSQL, unless it is re-armed first.
+    /// Arms the guard with a deadline. Unless the guard is re-armed in time, it will kill
+    /// PostgreSQL at that deadline.
     ///
-    /// - **When it returns**, the guard has the deadline and enforces it even if this node dies.
+    /// - **When it returns**, the guard has received the deadline and will enforce it even if this
+    ///   node dies.
     /// - **If cancelled**, the guard has either the old or the new deadline.
     /// - **Idempotent.** Delayed calls are also harmless, because within an epoch the deadline only
     ///   moves forward.

@@ -1,8 +1,8 @@
 //! Traits for everything that a node needs from the outside world.
 //!
 //! There are two implementations: `src/host` for real hosts, and the simulator. All access to time,
-//! randomness, disks and the network goes through these traits, so the same node code runs in both,
-//! and simulations are exactly reproducible.
+//! randomness, disks and the network goes through these traits, so the same node code runs in both
+//! environments. This also makes simulations exactly reproducible.
 //!
 //! Each method's documentation is its contract. It states what the method does, what is durable on
 //! return, what a cancelled call may leave behind, and whether the method is idempotent.
@@ -31,7 +31,7 @@ pub trait Env: Clone + Send + Sync + 'static {
     type Clock: Clock;
     /// The transport for messages between members.
     type Network: Network;
-    /// The node's own files. PostgreSQL's files are not accessed through this.
+    /// Storage for the node's own files, which do not include PostgreSQL's files.
     type Disk: Disk;
     /// The PostgreSQL server on this host.
     type Postgres: Postgres;

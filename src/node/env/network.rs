@@ -49,7 +49,8 @@ impl NetworkError {
     }
 }
 
-/// Sends the response to one request. If it is dropped unused, the caller's request times out.
+/// A handle for responding to one request. If the handle is dropped without sending a response, the
+/// request times out.
 pub struct ReplyTo<R>(Box<dyn FnOnce(R) + Send>);
 
 impl<R> ReplyTo<R> {
@@ -83,7 +84,8 @@ pub struct Incoming<Q, R> {
     pub reply: ReplyTo<R>,
 }
 
-/// A predicate that returns whether a sender is allowed more than the basic discovery requests.
+/// A predicate that tests whether a sender is known. Unknown senders are limited to basic discovery
+/// requests.
 pub type IsKnown = Box<dyn Fn(NodeId) -> bool + Send>;
 
 /// The network, as one member sees it. It may lose, delay, reorder and duplicate requests, and the
@@ -96,7 +98,7 @@ pub trait Network: Clone + Send + Sync + 'static {
 
     /// Sends `request` to `peer` and returns the response. Gives up after `deadline`.
     ///
-    /// - **After an error** the request may have been carried out, if the error is `TimedOut`.
+    /// - **After a `TimedOut` error**, the request may still have been executed.
     /// - **If cancelled**, the request may still be carried out.
     /// - **A second call** sends the request a second time.
     fn call(
@@ -106,20 +108,21 @@ pub trait Network: Clone + Send + Sync + 'static {
         deadline: Duration,
     ) -> impl Future<Output = Result<Self::Response, NetworkError>> + Send;
 
-    /// Returns when a peer has closed an established connection, as its kernel does when its
-    /// process dies. This is only a hint that saves waiting for the next heartbeat.
+    /// Completes when a peer closes an established connection, for example because the peer's
+    /// process has died. This is only a hint, which lets the node react without waiting for the
+    /// next heartbeat.
     fn connection_lost(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// Sets the predicate for known senders. Only they may send large messages or hold connections
-    /// that are protected from eviction.
+    /// Sets the predicate that identifies known senders. Only known senders may send large messages
+    /// or hold connections that are protected from eviction.
     fn set_known(&self, _: IsKnown) {}
 
     /// Returns the next incoming request, or `None` once the network has been shut down.
     ///
     /// `store_id` is this member's own store ID. Requests addressed to a different store ID are
-    /// rejected, and never returned.
+    /// rejected before they reach the caller.
     fn accept(
         &self,
         store_id: StoreId,

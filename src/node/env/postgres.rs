@@ -23,27 +23,28 @@ use crate::event_log::RecentHistory;
 ///
 /// The node runs one operation at a time, with two exceptions. First, `observe`, `ended`, `check`,
 /// `maintain` and `record_history` may be called at any time. Second, `stop` may be called while
-/// another operation is running, in which case that operation fails.
+/// another operation is running, in which case the interrupted operation fails.
 pub trait Postgres: Clone + Send + Sync + 'static {
     /// Returns the server's state without changing anything. A server that does not respond within
     /// `OBSERVE_TIMEOUT` is reported as `Process::Hung`.
     ///
     /// The fields must be read in the order `sync`, `receiver`, `flush_lsn`, because the protocol
     /// relies on two inferences. If `sync` is in effect, `flush_lsn` covers every commit
-    /// acknowledged before it took effect. If there is no WAL receiver, `flush_lsn` covers
-    /// everything that this standby has ever confirmed.
+    /// acknowledged before that setting took effect. If there is no WAL receiver, `flush_lsn`
+    /// covers everything that this standby has ever confirmed.
     fn observe(&self) -> impl Future<Output = Result<Observation, PostgresError>> + Send;
 
-    /// Completes when the server last seen by `observe` exits, for any reason. This only avoids
-    /// waiting for the next observation, so correctness must not depend on it.
+    /// Completes when the server last seen by `observe` exits, for any reason. This is only an
+    /// optimization that detects the exit before the next observation, so correctness must not
+    /// depend on it.
     fn ended(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// Probes a capability that clients or a failover depend on. Checks leave nothing behind and
-    /// write no WAL, so an idle cluster stays idle.
+    /// Tests something that must work for clients to be served or for a failover to succeed. Checks
+    /// leave nothing behind and write no WAL, so an idle cluster stays idle.
     ///
-    /// A check may hang, so the caller must apply a timeout. A hung fsync cannot be cancelled, and
+    /// A check may hang, so the caller must apply a timeout. A hung fsync cannot be cancelled, so
     /// the next disk check continues waiting for the same fsync.
     fn check(&self, check: &Check) -> impl Future<Output = Result<(), CheckFailure>> + Send;
 
@@ -54,8 +55,9 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         std::future::ready(None)
     }
 
-    /// Runs `initdb` in an empty data directory, and assigns the first timeline to `epoch`. The
-    /// directory and all copies of it record `cluster` as their creator.
+    /// Runs `initdb` in an empty data directory, and assigns the first timeline to `epoch`. The ID
+    /// `cluster` is recorded in the directory, so that every copy of the directory shows which
+    /// cluster created it.
     ///
     /// - **When it returns**, the database is durable.
     /// - **If cancelled or interrupted**, the directory is still empty.
@@ -66,7 +68,8 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         epoch: Epoch,
     ) -> impl Future<Output = Result<SystemId, PostgresError>> + Send;
 
-    /// Replaces the data directory with a base backup, configured as a standby but not started.
+    /// Replaces the data directory with a base backup. The server is configured as a standby, but
+    /// is not started.
     ///
     /// The last entry in `sources` is the primary, and the others are standbys. To reduce load on
     /// the primary, the backup is taken from a standby if one is streaming from the primary.
@@ -82,15 +85,16 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         sources: &[Upstream],
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Runs `pg_rewind` to take a stopped server back to the point where its history diverged from
-    /// that of `source`, and configures the server as a standby.
+    /// Runs `pg_rewind` on a stopped server, and configures the server as a standby. The data is
+    /// rewound to the point where it diverged from `source`.
     ///
-    /// It first performs crash recovery if necessary, and requests a checkpoint on the source. WAL
-    /// that exists only in this directory is retained (I7). If the source accepts writes during the
-    /// rewind, the directory is not [`complete`](Observation::complete) afterwards.
+    /// This method first performs crash recovery if necessary, and requests a checkpoint on the
+    /// source. WAL that exists only in this directory is retained (I7). If the source accepts
+    /// writes during the rewind, the directory is not [`complete`](Observation::complete)
+    /// afterwards.
     ///
-    /// Do not call it if the two histories contain a timeline with the same number and different
-    /// epochs. `pg_rewind` compares timelines by number only: it would find nothing to do, or
+    /// Do not call this method if the two servers have used the same timeline number in different
+    /// epochs. `pg_rewind` compares timelines by number only, so it would find nothing to do, or
     /// rewind to the wrong point.
     ///
     /// - **When it returns**, the rewound directory is durable.
@@ -106,54 +110,59 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// recovery, while a standby has reached consistency but may still be replaying WAL.
     ///
     /// Before the server is launched, the configured upstream is durably replaced or removed. A
-    /// standby also discards the history files of timelines for which it has no WAL.
+    /// standby also discards a timeline's history file if it has no WAL on that timeline.
     ///
-    /// If the server fails to start with new parameters, it is started with the previous ones, and
-    /// the next `set_parameters` call with the new values fails.
+    /// If the server fails to start with new parameters, it is started with the previous values
+    /// instead. The next attempt to apply the new values with `set_parameters` will fail.
     ///
     /// - **If cancelled**, the server may or may not be running; call `observe` to find out.
     /// - **A second call fails** while the server is running.
-    /// - **With an upstream**, it may fail and continue in the background, as `follow` does.
+    /// - **If an upstream is given**, the call may time out while its queries to the upstream
+    ///   continue in the background (see `follow`).
     fn start(&self, how: &StartMode) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Promotes a standby. The server replays all the WAL it has received, then starts a new
-    /// timeline that belongs to `epoch` and is numbered by `timeline_of_promotion`. Queries that
+    /// timeline for `epoch`. The timeline number is chosen by `timeline_of_promotion`. Queries that
     /// block replay are cancelled.
     ///
     /// The synchronous standbys configured by `set_sync_standbys` apply from the first write. If
-    /// there are any, clients cannot connect until `accept_clients` is called. Call `detach` first,
-    /// because promotion fails while a WAL receiver is running or an upstream is configured.
+    /// synchronous standbys are configured, clients cannot connect until `accept_clients` is
+    /// called. Call `detach` first, because promotion fails while a WAL receiver is running or an
+    /// upstream is configured.
     ///
     /// The new timeline must branch at the end of this standby's WAL, but a history file for
     /// another timeline could make PostgreSQL branch elsewhere. In that case the server is
-    /// restarted without the file and this call fails; call `set_sync_standbys` again before
-    /// retrying.
+    /// restarted without the file and this call fails. The caller must repeat `set_sync_standbys`
+    /// again before retrying.
     ///
     /// - **Durability:** the epoch is saved before promotion starts, so a crash cannot leave a
     ///   timeline without an epoch. The timeline itself is durable on return.
     /// - **If cancelled**, the promotion may still complete later (see [`Observation::promoting`]).
-    /// - **A second call** with the same epoch returns the same timeline. If a crash interrupted
-    ///   the promotion after the timeline was created, the call fails with
-    ///   [`PostgresError::Permanent`], and this standby can be promoted only in a new epoch.
+    /// - **A second call** with the same epoch returns the same timeline. The exception is a
+    ///   promotion that was interrupted by a crash after the timeline was created. In that case the
+    ///   call fails with [`PostgresError::Permanent`], and this standby can be promoted only in a
+    ///   new epoch.
     fn promote(
         &self,
         epoch: Epoch,
     ) -> impl Future<Output = Result<TimelineOrigin, PostgresError>> + Send;
 
-    /// Makes a running standby stream from `upstream`, under a name that contains the epoch.
+    /// Makes a running standby stream from `upstream`. The name that the standby connects with
+    /// includes the epoch.
     ///
     /// The call returns once the configuration is in effect. Streaming starts after the local WAL
-    /// has been replayed, at which point `observe` shows a WAL receiver. If the standby has a
-    /// history file for a timeline that the upstream does not have, the server is restarted without
-    /// that file, and has to go through recovery again.
+    /// has been replayed, at which point `observe` shows a WAL receiver. The standby may have a
+    /// history file for a timeline that is unknown to the upstream. In that case the standby is
+    /// restarted without the file, and has to go through recovery again.
     ///
-    /// The upstream must be queried first. Because this call blocks all other operations, it waits
-    /// for those queries no longer than `observe` would. On timeout the call fails, but the queries
-    /// continue in the background, and the next call for the same upstream picks up their results.
+    /// This method has to query the upstream first. It blocks all other operations while it waits,
+    /// so it uses the same timeout as `observe`. On timeout the call fails, but the queries
+    /// continue in the background. The next call for the same upstream picks up their results.
     ///
     /// - **Not durable across a restart:** `start` sets the upstream again.
-    /// - **If cancelled**, the standby may stream from `upstream`, or from no server.
-    /// - **A second call** is harmless, but reconnects.
+    /// - **If cancelled**, the standby may be streaming from `upstream`, or may not be streaming at
+    ///   all.
+    /// - **A second call** is harmless, but makes the standby reconnect.
     fn follow(&self, upstream: &Upstream)
     -> impl Future<Output = Result<(), PostgresError>> + Send;
 
@@ -166,10 +175,10 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// - **Idempotent.**
     fn detach(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Unblocks WAL replay on a standby (see [`Observation::replay_hold`]) by terminating
-    /// conflicting queries, resuming paused replay, or disabling the replay delay until the next
-    /// start. A server that paused because its parameter settings are too low shuts down instead,
-    /// and the next `start` raises them.
+    /// Unblocks WAL replay on a standby (see [`Observation::replay_hold`]). Depending on the cause,
+    /// this terminates conflicting queries, resumes paused replay, or disables the replay delay
+    /// until the next start. If replay paused because some parameters are set too low, the server
+    /// shuts down instead. The next `start` raises those parameters.
     ///
     /// - **If cancelled**, replay may or may not resume.
     /// - **Idempotent.**
@@ -178,8 +187,8 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// Sets the synchronous standbys and waits until the change has taken effect.
     ///
     /// Reading the setting back is not sufficient, because backends and WAL senders each update
-    /// their own copy of `synchronous_standby_names` asynchronously. On a primary, the wait can
-    /// last as long as the disk is busy; on a standby it is short.
+    /// their own copy of `synchronous_standby_names` asynchronously. On a primary, the wait can be
+    /// long if the disk is busy. On a standby, the wait is short.
     ///
     /// - **When it returns**, every commit waits for these standbys. Only then does `observe`
     ///   report them.
@@ -191,14 +200,14 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         sync: &SyncStandbys,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Sets the cluster's PostgreSQL parameters. Parameters from an earlier call that are not in
-    /// `parameters` are removed.
+    /// Sets the cluster's PostgreSQL parameters. Any previously set parameter that is missing from
+    /// `parameters` is removed.
     ///
     /// If PostgreSQL rejects a value, the call fails, and that parameter keeps its previous value.
     /// The other parameters are still set.
     ///
-    /// - **When it returns**, the parameters are durable. A running server uses them, except those
-    ///   in `pending_restart` of [`Observation::details`].
+    /// - **When it returns**, the parameters are durable. A running server has applied them, unless
+    ///   they are listed under `pending_restart` in [`Observation::details`].
     /// - **If cancelled**, either the old or the new parameters are set.
     /// - **Idempotent.**
     fn set_parameters(
@@ -208,10 +217,10 @@ pub trait Postgres: Clone + Send + Sync + 'static {
 
     /// Performs periodic maintenance, which may run concurrently with other operations.
     ///
-    /// - It retains, up to a limit, the WAL that `members` would need to stream from this server or
-    ///   rewind against it if it became the primary, and releases WAL retained for any other
-    ///   member. A standby mirrors its upstream's current retention. `cascaded` gives the WAL
-    ///   positions of members that stream from a standby.
+    /// - It retains WAL for `members`, up to a limit. If this server became the primary, they would
+    ///   need that WAL for streaming or rewinding. WAL retained for any other member is released. A
+    ///   standby retains the same WAL as its upstream. `cascaded` gives the WAL positions of
+    ///   members that stream from a standby.
     /// - It reverts any user changes to settings that the node manages.
     ///
     /// **If it fails or is cancelled**, the work may be incomplete. **Idempotent.**
@@ -221,21 +230,23 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Starts a checkpoint without waiting for it. This shortens a subsequent shutdown, while
-    /// clients can still write. [`Observation::checkpointing`] shows when it has finished.
+    /// Starts a checkpoint without waiting for it. Clients can keep writing during the checkpoint,
+    /// and a subsequent shutdown will be faster. [`Observation::checkpointing`] shows whether the
+    /// checkpoint is still running.
     ///
     /// - **If cancelled**, the checkpoint may continue.
     /// - **Idempotent.**
     fn checkpoint(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Starts deleting, in the background, the data directories and WAL retained by base backups
-    /// and rewinds. **Idempotent.**
+    /// Deletes the old data directories and WAL that were retained during base backups and rewinds.
+    /// The deletion runs in the background. **Idempotent.**
     fn purge(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Performs one step of the major upgrade that ends `epoch`.
+    /// Performs one step of a major upgrade. `epoch` is the last epoch on the old version.
     ///
-    /// **If it fails or is cancelled**, one complete directory is in use, and
-    /// [`Observation::second_directory`] says which. `UpgradeWork::KeepOld` restores the old one.
+    /// **If it fails or is cancelled**, either the old or the new data directory is in use, and
+    /// that directory is complete. [`Observation::second_directory`] shows which one it is.
+    /// `UpgradeWork::KeepOld` restores the old directory.
     fn upgrade(
         &self,
         work: &UpgradeWork,
@@ -249,9 +260,9 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// - **Idempotent.**
     fn accept_clients(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Sets the time until which the commit fence lets PostgreSQL acknowledge commits. The lease is
-    /// honoured only if this server is the primary of `epoch`. Does nothing if there is no commit
-    /// fence.
+    /// Extends the commit fence's lease. PostgreSQL may acknowledge commits until the lease
+    /// expires. The lease is honoured only if this server is the primary for `epoch`. Does nothing
+    /// if there is no commit fence.
     ///
     /// - **If cancelled**, either the old or the new lease is in effect.
     /// - **Idempotent.** Delayed calls are also harmless, because an earlier expiry time is

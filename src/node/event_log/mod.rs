@@ -1,8 +1,9 @@
-//! The cluster's history as events in PostgreSQL, and the tables that are derived from them.
+//! Stores the cluster's history as events in PostgreSQL, and defines the tables derived from those
+//! events.
 //!
-//! The node on the primary appends every [`HistoryEntry`] to a dedicated database, which keeps the
-//! log out of users' publications, dumps and search paths. This module performs no I/O; the events
-//! are written by `src/host/postgres` or by the simulator.
+//! The node on the primary appends every [`HistoryEntry`] to a dedicated database. Using a separate
+//! database keeps the log out of users' publications, dumps and search paths. This module performs
+//! no I/O; the events are written by `src/host/postgres` or by the simulator.
 
 mod projection;
 
@@ -25,7 +26,7 @@ pub const SCRIPTS: [&str; 1] = [include_str!("schema.sql")];
 /// The actor recorded for events that were not requested by an operator.
 const ACTOR: &str = "pg_replica";
 
-/// The event format version that this build writes, which is also the newest it can read.
+/// The event format version that this build writes. It cannot read newer versions.
 const VERSION: u32 = 1;
 
 /// The history entries still held in the control state, ready to be copied to the event log.
@@ -50,7 +51,8 @@ impl RecentHistory {
         self.entries.last().map_or(0, |last| last.number)
     }
 
-    /// Returns the events to append, given the number of this cluster's newest event in the log.
+    /// Returns the events that still need to be appended. `last` is the number of the newest event
+    /// already logged for this cluster.
     ///
     /// If the control state discarded entries before they could be written, an `events_missing`
     /// event marks the gap.
@@ -100,7 +102,7 @@ impl RecentHistory {
         Uuid::from_u64_pair(self.id, number)
     }
 
-    /// The query for the ID of this cluster's newest event.
+    /// Returns a query that finds the ID of this cluster's newest event.
     #[must_use]
     pub fn newest_event_query(&self) -> String {
         let first = literal(&self.event_id(0).to_string());
@@ -217,7 +219,7 @@ mod tests {
         };
         assert_eq!(kinds(Some(2)), ["primary_elected"; 2]);
         assert_eq!(kinds(Some(1)), ["events_missing", "primary_elected", "primary_elected"]);
-        // An empty log starts with the available entries, without a gap marker.
+        // If the log is empty, the available entries are written without a gap marker.
         assert_eq!(kinds(None), ["primary_elected"; 2]);
     }
 
@@ -227,7 +229,7 @@ mod tests {
             (1, elected(1)),
             (1, promoted(1)),
             (1, ended(1, 600)),
-            // n2 was elected and never promoted.
+            // n2 was elected but never promoted.
             (2, elected(2)),
             (2, ended(2, 0)),
             (3, elected(3)),

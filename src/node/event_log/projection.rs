@@ -17,8 +17,9 @@ pub const PRIMARIES: Table = Table { name: "replica.primaries", key: "id" };
 pub const OUTAGES: Table = Table { name: "replica.outages", key: "id" };
 /// One row per operator request, with its outcome.
 pub const REQUESTS: Table = Table { name: "replica.requests", key: "id" };
-/// Points to each cluster's newest primary and outage rows. Forcing a quorum can lose the event
-/// that would have closed such a row, in which case the next election or outage closes it.
+/// Tracks each cluster's latest row in the primaries table and in the outages table. The event that
+/// closes such a row can be lost when a quorum is forced. If that happens, the row is closed by the
+/// next election or outage instead.
 const NEWEST: Table = Table { name: "replica.newest", key: "id" };
 
 /// The projection that maintains [`PRIMARIES`], [`OUTAGES`] and [`REQUESTS`].
@@ -150,8 +151,8 @@ impl Projection for ClusterHistory {
     }
 }
 
-/// Looks up a cluster's [`NEWEST`] row. Any of its IDs will do, since they share the same upper
-/// half.
+/// Looks up a cluster's [`NEWEST`] row. `id` can be any UUID from that cluster, because they all
+/// have the same upper 64 bits.
 fn newest(rows: &mut Rows, id: Uuid) -> Result<NewestRow, Stop> {
     let id = Uuid::from_u64_pair(id.as_u64_pair().0, 0);
     Ok(rows.get(&NEWEST, id)?.unwrap_or(NewestRow { id, ..NewestRow::default() }))
@@ -179,8 +180,8 @@ fn mark_unplanned(rows: &mut Rows, id: Uuid, reason: String) -> Result<(), Stop>
     rows.put(&OUTAGES, OutageRow { planned: false, reason, ..outage })
 }
 
-/// Moves the start of an outage forward. The new start is clamped to the outage, because the
-/// timestamps may come from different hosts' clocks.
+/// Moves the start of an outage to a later time. The new value is clamped between the original
+/// start and end, because the timestamps may come from different hosts' clocks.
 fn shorten_outage(rows: &mut Rows, id: Uuid, began_at: OffsetDateTime) -> Result<(), Stop> {
     let Some(mut outage) = rows.get::<OutageRow>(&OUTAGES, id)? else { return Ok(()) };
     outage.began_at = began_at.min(outage.ended_at.unwrap_or(began_at)).max(outage.began_at);

@@ -40,7 +40,7 @@ pub struct HttpResponse {
     pub status: u16,
     /// The complete response body.
     pub body: Vec<u8>,
-    /// The names in the server's certificate; none without TLS.
+    /// The names in the server's certificate; empty without TLS.
     pub names: Vec<String>,
     /// The server's certificate; `None` without TLS.
     pub certificate: Option<CertificateDer<'static>>,
@@ -112,7 +112,8 @@ impl<'a> HttpRequest<'a> {
     }
 }
 
-/// A connection to a node's API. The node keeps it open only after a request for `/route`.
+/// A connection to a node's API. The node keeps it open only for `/route` requests, and closes it
+/// after any other request.
 #[derive(Debug)]
 pub struct HttpConnection<S = Tcp> {
     address: String,
@@ -154,7 +155,7 @@ impl<S: Sockets> HttpConnection<S> {
         let (sender, connection) =
             handshake.map_err(|error| HttpError::NotSent(format!("{address}: {error}")))?;
         drop(S::Rt::spawn(async move {
-            // `send_request` returns the same error.
+            // The error can be ignored here, because `send_request` also reports it.
             let _ = connection.await;
         }));
         Ok(Self { address: address.to_owned(), sender, chain, sockets: PhantomData })

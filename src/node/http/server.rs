@@ -26,9 +26,10 @@ use super::super::connection_slots::{ConnectionSlot, accept_all};
 use super::super::sockets::{Socket, Sockets, with_timeout};
 use super::timer::HyperTimer;
 
-/// The limit on open connections: enough for several load balancers, dashboards and people.
+/// Maximum number of open connections. This is enough for several load balancers, dashboards and
+/// interactive users.
 pub const CONNECTIONS_MAX: usize = 256;
-/// How long a client may take to send the header of its request.
+/// How long a client may take to send its request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for handling a request. It must exceed the time that the API waits for a change to
 /// complete.
@@ -42,8 +43,8 @@ const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 /// Accepts and serves connections until the future is dropped.
 ///
-/// If `tls` is given, clients may use TLS or clear text on the same port, so that the health checks
-/// of a load balancer need no certificate.
+/// If `tls` is given, clients may use TLS or clear text on the same port, so that load balancer
+/// health checks do not need a certificate.
 pub async fn serve<S: Sockets>(listener: S::Listener, router: Router, tls: Option<Certificates>) {
     accept_all::<S, _>(listener, "HTTP API", CONNECTIONS_MAX, |stream, from, slot| {
         let router = router.clone();
@@ -94,8 +95,8 @@ async fn serve_http<Rt: AsyncRuntime>(
 ) -> io::Result<()> {
     let service = TowerToHyperService::new(router);
     let service_with_caller = service_fn(move |mut request: axum::http::Request<Incoming>| {
-        // Pass the slot along, so that the access check can protect an authorised request from
-        // eviction.
+        // Pass the slot along, so that the access check can protect the connection from eviction
+        // once the request is authorised.
         request.extensions_mut().insert(slot.clone());
         request.extensions_mut().insert(caller.clone());
         let only_reads = request.method().is_safe();
@@ -124,7 +125,7 @@ async fn serve_http<Rt: AsyncRuntime>(
 }
 
 /// Runs mutating requests in a separate task that outlives the connection. Otherwise a client could
-/// disconnect after a change was made but before it was recorded in the history.
+/// disconnect after a change was made but before the change was recorded in the history.
 async fn run<Rt: AsyncRuntime>(
     handler: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     only_reads: bool,

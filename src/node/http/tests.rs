@@ -135,7 +135,7 @@ async fn http_1_0_without_a_host_header_is_answered_and_garbage_is_not() {
     assert!(answer.starts_with("HTTP/1.0 200") && answer.ends_with("\r\n\r\n"), "{answer}");
 }
 
-/// A client that trusts this CA, and has a certificate with the name `own`.
+/// Creates a client that trusts the given CA and presents a certificate for the name `own`.
 fn connector(authority: &str, own: Option<&str>) -> TlsConnector {
     let [authority, certificate, key] = certificates_of(own.unwrap_or("x"), authority).pem();
     let config = client_config_for_any_member(&authority, own.map(|_| (&certificate, &key)));

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 /// Implements hyper's timer interface on top of the runtime `Rt`.
 pub(super) struct HyperTimer<Rt>(pub(super) PhantomData<fn() -> Rt>);
 
-/// A running timer. Hyper requires it to be `Sync`; the mutex makes it so.
+/// A running timer. Hyper requires it to be `Sync`, hence the mutex.
 struct RunningSleep(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
 
 impl<Rt: AsyncRuntime> hyper::rt::Timer for HyperTimer<Rt> {

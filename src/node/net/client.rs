@@ -22,13 +22,13 @@ use super::{
     Envelope, HANDSHAKE_TIMEOUT, HandshakeReply, Identity, PeerWarnings, Request, Response,
 };
 
-/// Capacity of the send queue. Additional requests fail immediately, because a peer with this much
-/// backlog is effectively down.
+/// Capacity of the send queue. When the queue is full, requests fail immediately, because a peer
+/// with this much backlog is effectively down.
 const QUEUED_CALLS_MAX: usize = 64;
 /// How long to wait for a new connection, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection is closed if responses are outstanding and nothing arrives for this long, since the
-/// peer may have lost power or connectivity.
+/// If nothing is received for this long while responses are outstanding, the connection is closed.
+/// The peer may have lost power or connectivity.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +43,8 @@ struct Call {
     answer: oneshot::Sender<CallResult>,
 }
 
-/// A connection to one peer for one kind of traffic, established lazily by the first request.
+/// A connection to one peer for one kind of traffic. It is not opened until the first request is
+/// sent.
 pub(super) struct PeerConnection {
     calls: mpsc::Sender<Call>,
     numbers: AtomicU64,
@@ -173,8 +174,8 @@ impl<S: Sockets> ConnectionTask<S> {
     }
 
     /// Exchanges requests and responses until the connection fails or reaches its idle timeout. If
-    /// the certificates have changed, the connection is closed between requests, and the next
-    /// request is returned so that the caller can send it on a new connection.
+    /// the certificates have changed, the connection is closed between requests. In that case, this
+    /// function returns the next unsent request so that the caller can send it on a new connection.
     async fn run_connection(
         &mut self,
         mut stream: FramedTls<S::Stream>,

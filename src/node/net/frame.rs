@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 use tokio_rustls::TlsStream;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-/// Maximum message size. The largest real message, the control state, is much smaller.
+/// Maximum message size. In practice, the largest messages carry the control state and are far
+/// below this limit.
 pub(super) const FRAME_MAX: usize = 8 << 20;
 /// Maximum message size for a sender that is not known to be a member.
 pub(super) const UNTRUSTED_FRAME_MAX: usize = 16 << 10;
@@ -22,7 +23,6 @@ pub(super) fn frames() -> LengthDelimitedCodec {
     builder.length_field_type::<u32>().max_frame_length(FRAME_MAX).new_codec()
 }
 
-/// Encodes a message as JSON.
 pub(super) fn encode<T: Serialize>(message: &T) -> io::Result<Bytes> {
     let body = serde_json::to_vec(message).map_err(io::Error::other)?;
     if body.len() > FRAME_MAX {

@@ -21,7 +21,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 
 static DNS_CACHE: HostNames = HostNames::new(|address| Ok(address.to_socket_addrs()?.collect()));
 
-/// Connects to `address`, a `host:port`.
+/// Connects to `address`, which has the form `host:port`.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
     DNS_CACHE.connect(address).await
 }
@@ -69,8 +69,8 @@ impl HostNames {
         Ok(stream)
     }
 
-    /// Starts a lookup unless one is already in flight, and returns it along with how long to wait
-    /// for it.
+    /// Starts a lookup unless one is already in flight. Returns a channel that signals completion,
+    /// and the maximum time to wait.
     fn begin_lookup(&'static self, address: &str) -> io::Result<(watch::Receiver<()>, Duration)> {
         let mut names = self.names.lock();
         let name = names.entry(address.to_owned()).or_default();
@@ -80,7 +80,8 @@ impl HostNames {
         }
         let (running, lookup) = watch::channel(());
         let address = address.to_owned();
-        // Use a plain thread, because runtime shutdown would wait for a blocking task.
+        // Use a plain thread rather than a blocking task, so that a hung lookup cannot delay
+        // runtime shutdown.
         thread::Builder::new().name("dns".into()).spawn(move || {
             self.note_answer(&address, (self.look_up)(&address));
             drop(running);
@@ -107,7 +108,7 @@ impl HostNames {
             name.found.clone_from(found);
         }
         let last = name.worked.or(name.found.first().copied());
-        // Writing to the log may block.
+        // Release the lock first, because writing to the log may block.
         drop(names);
         match (answer, was_failing, last) {
             (Ok(_), true, _) => tracing::info!("DNS lookups for {address} are succeeding again"),
@@ -150,7 +151,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_last_answer_counts_while_dns_fails_or_hangs() {
-        /// The local port that the fake resolver returns for every name, or `FAILS` or `HANGS`.
+        /// Controls the fake resolver. The value is `FAILS`, `HANGS`, or the local port to return
+        /// for every name.
         static DNS: AtomicU16 = AtomicU16::new(FAILS);
         static NAMES: HostNames = HostNames::new(|_| {
             loop {

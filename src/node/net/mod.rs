@@ -3,9 +3,10 @@
 //! A connection starts with a handshake. Both sides send their release, cluster, member number and
 //! store ID. If something does not match, the server sends the reason and closes the connection.
 //!
-//! After that the client sends numbered requests. The responses carry the same numbers and may come
-//! in any order. There is one connection per peer and `ConnectionKind`, so that a large snapshot
-//! cannot delay the renewal of a lease. If a connection fails, the next request opens a new one.
+//! After the handshake, the client sends numbered requests. The responses carry the same numbers
+//! and may come in any order. There is one connection per peer and `ConnectionKind`, so that a
+//! large snapshot cannot delay a lease renewal. If a connection fails, the next request opens a new
+//! one.
 
 mod client;
 mod frame;
@@ -40,16 +41,16 @@ pub use frame::messages_in;
 pub use tls::{Certificates, Pem, TlsError, client_config, client_config_for_any_member};
 pub(crate) use tls::{names_in, verify_chain};
 
-/// Capacity of the incoming request queue. Additional requests are dropped, and their callers time
-/// out.
+/// Capacity of the incoming request queue. When the queue is full, new requests are dropped, and
+/// their callers time out.
 const INBOX_MAX: usize = 1_024;
-/// How long a new connection may take for its handshake.
+/// Timeout for the handshake on a new connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A warning about a peer is repeated after this time if the problem persists.
 const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(60);
-/// Maximum number of distinct warnings per [`REPEAT_WARNING_AFTER`], so that an untrusted client
-/// cannot flood the log.
+/// Maximum number of distinct warnings per [`REPEAT_WARNING_AFTER`] interval. This prevents an
+/// untrusted client from flooding the log.
 const WARNINGS_MAX: usize = 64;
 
 /// The identity that this member presents in handshakes.
@@ -64,8 +65,8 @@ pub struct Identity {
 /// The first message in each direction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Handshake {
-    /// The sender's release. All releases can connect to each other, and a future one may use this
-    /// field to adapt to older peers.
+    /// The sender's release. All releases can connect to each other, and a future release may use
+    /// this field to adapt to older peers.
     release: Release,
     cluster: String,
     /// The sender's member ID.
@@ -162,7 +163,7 @@ impl ConnectionKind {
     }
 }
 
-/// The open connections, by member, address, expected store ID and kind.
+/// The open connections, keyed by member, address, expected store ID and kind.
 type PeerConnections = BTreeMap<(String, ConnectionKind), Arc<PeerConnection>>;
 type IncomingRequest = Incoming<Request, Response>;
 
@@ -220,7 +221,7 @@ impl<S: Sockets> OsNetwork<S> {
     }
 
     /// Waits until this member accepts connections from other members. The handshake includes the
-    /// store ID, so they are refused until the node has opened its Raft store.
+    /// store ID, so connections are refused until the node has opened its Raft store.
     pub async fn wait_until_accepting(&self) {
         self.0.store_id.wait().await;
     }
@@ -263,7 +264,7 @@ impl<S: Sockets> Network for OsNetwork<S> {
     }
 
     async fn accept(&self, store_id: StoreId) -> Option<IncomingRequest> {
-        // Setting it again has no effect: the store ID stays the same while the process runs.
+        // Only the first call sets the store ID, which never changes while the process is running.
         let _ = self.0.store_id.set(store_id);
         self.0.arrivals.lock().await.recv().await
     }

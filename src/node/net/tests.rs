@@ -154,7 +154,7 @@ fn handshake() -> Handshake {
     identity(1).handshake(StoreId::default())
 }
 
-/// Starts n2, sends it `first` as a handshake, and returns its reply.
+/// Starts n2 and sends `first` as the handshake message. Returns n2's reply.
 async fn reply_to(first: &impl Serialize) -> HandshakeReply {
     let (two, to_two) = member(2).await;
     serve(two, 2);

@@ -1,8 +1,8 @@
 //! Loads and verifies TLS certificates.
 //!
 //! A certificate authenticates a name, such as `n2.main.pg-replica`, but grants no access on its
-//! own, because the CA may be shared across an entire company. The control state determines what
-//! each name is allowed to do.
+//! own. This matters because the CA may be shared across an entire company. The control state
+//! determines what each name is allowed to do.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -232,7 +232,8 @@ impl Loaded {
         Ok((TlsStream::Server(stream), chain))
     }
 
-    /// Performs the client's side of the TLS handshake. The server must be `node` of `cluster`.
+    /// Performs the client's side of the TLS handshake. The server's certificate must identify it
+    /// as member `node` in `cluster`.
     pub(super) async fn connect<S>(
         &self,
         stream: S,
@@ -367,8 +368,8 @@ fn verify_at(
     leaf.verify_for_usage(algorithms, &anchors?, intermediates, time, usage, None, None).map(drop)
 }
 
-/// Returns a certificate's expiry time. webpki exposes it only in the `CertExpired` error, so this
-/// provokes that error by verifying at a time in the far future.
+/// Returns a certificate's expiry time. webpki exposes this time only in its `CertExpired` error,
+/// so we trigger that error by verifying the certificate against a date in the far future.
 fn expiry_of(certificate: &CertificateDer<'_>) -> Option<ids::UnixTime> {
     let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
     let chain = std::slice::from_ref(certificate);

@@ -33,8 +33,8 @@ pub struct NodeConfig {
     pub cluster: String,
     /// This host's failure domain, such as a data centre.
     pub zone: Option<String>,
-    /// The initial members of a new cluster, including this one, without their store IDs and zones.
-    /// Empty if this node is joining an existing cluster.
+    /// The initial members of a new cluster, including this member. Their store IDs and zones are
+    /// not filled in. The map is empty if this node is joining an existing cluster.
     pub initial_members: BTreeMap<NodeId, Member>,
     /// The addresses in the configuration file, used as a fallback when a member does not respond
     /// at its recorded address.
@@ -44,14 +44,17 @@ pub struct NodeConfig {
     pub settings: Settings,
     /// The existing database that a new cluster adopts, or `None` to create a database.
     pub adopts: Option<SystemId>,
-    /// Whether clients of an adopted database must wait for its first standby in quorum-sync mode.
+    /// Whether clients must wait for the first standby after a database is adopted. This applies
+    /// only in quorum-sync mode.
     pub waits_for_first_standby: bool,
     /// The initial access grants for a restored cluster, or `None` to use the defaults.
     pub grants: Option<BTreeMap<String, Grant>>,
-    /// The members that had been removed from a restored cluster. Their IDs cannot be reused.
+    /// For a restored cluster, the members that had already been removed from the original cluster.
+    /// Their IDs cannot be reused.
     pub removed_members: BTreeSet<NodeId>,
-    /// Whether this member was restored from a backup. If so, it initialises Raft regardless of its
-    /// ID, because the members with lower IDs may be witnesses.
+    /// Whether this member was restored from a backup. Normally the voter with the lowest ID
+    /// initialises Raft, but that voter may be a witness. A restored member therefore initialises
+    /// Raft regardless of its ID.
     pub is_restored: bool,
     /// The interval between Raft heartbeats, in milliseconds.
     pub raft_heartbeat_ms: u64,
@@ -61,7 +64,7 @@ pub struct NodeConfig {
     pub raft_snapshot_every: u64,
     /// The release of this binary. Only the simulator overrides it.
     pub release: Release,
-    /// The safety rules in effect. Only the simulator ever disables one.
+    /// The safety rules in effect. Only the simulator ever disables a rule.
     pub rules: Rules,
 }
 

@@ -32,7 +32,7 @@ pub(crate) enum NodeInput {
     Heartbeat { report: Box<Report>, ask: Ask, reply: ReplyTo<Response> },
     /// A request for the latest reports of all members.
     Reports { reply: ReplyTo<Response> },
-    /// An operator's request for this member's PostgreSQL.
+    /// An operator request that targets this member's PostgreSQL server.
     MemberRequest { member_request: MemberRequest, reply: ReplyTo<Response> },
     /// A request for this member's WAL position, made before forcing a quorum.
     DatabaseCopy { reply: oneshot::Sender<DatabaseCopy> },
@@ -50,7 +50,8 @@ pub(crate) struct NodeContext<E: NodeEnv> {
     pub(super) written_history: WrittenHistory,
     pub(super) refusals: RefusalLog,
     pub(super) senders: Mutex<Senders>,
-    /// `None` if this member has not had to wait for a voter.
+    /// The voters that this member has been waiting for since boot, or `None` if no wait was
+    /// needed.
     pub(super) awaited: Mutex<Option<AwaitedVoters>>,
     /// The peers that this node trusts until it has joined the cluster.
     pub(super) introduced: Mutex<BTreeSet<NodeId>>,
@@ -72,15 +73,15 @@ impl<E: NodeEnv> NodeContext<E> {
         self.send(NodeInput::Event(Box::new(event))).await;
     }
 
-    /// Like `send_event`, but for use inside the event loop, which would deadlock if it waited for
-    /// space in its own inbox.
+    /// Like `send_event`, but for use inside the event loop. The loop would deadlock if it waited
+    /// for space in its own inbox.
     pub(super) fn post_event(self: &Arc<Self>, event: Event) {
         let context = self.clone();
         self.spawn(async move { context.send_event(event).await });
     }
 
-    /// Sends a request on behalf of this member, stamped so that the receiver can verify the
-    /// sender.
+    /// Sends a request on behalf of this member. The request is stamped so that the receiver can
+    /// verify the sender.
     pub(super) async fn call(
         &self,
         peer: &Peer,

@@ -23,8 +23,8 @@ use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
 
 /// How long to wait for the leader to apply a forwarded command before retrying. Retries are safe
-/// because every command identifies either the state it expects or the request it belongs to, so
-/// duplicates are rejected.
+/// because duplicates are rejected. Every command carries either a request ID or the state that it
+/// expects to find.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(600);
 
 impl<E: NodeEnv> NodeLoop<E> {
@@ -136,7 +136,7 @@ impl<E: NodeEnv> NodeLoop<E> {
     }
 }
 
-/// Collects the health findings of the background tasks, which the core cannot see.
+/// Collects the health problems reported by background tasks. These are not visible to the core.
 fn runtime_findings<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Vec<Finding> {
     let own = [
         (HealthCode::StoreRestored, standing::notice(context, now)),
@@ -175,8 +175,8 @@ async fn exchange_heartbeat<E: NodeEnv>(
     request: Request,
 ) {
     let asks_for_promise = matches!(request, Request::Heartbeat { promise: true, .. });
-    // Waiting longer is pointless, because the primary will have sent another heartbeat. The limit
-    // scales with the election timeout, which is set higher on slow networks.
+    // Keep the timeout short, because the primary will soon send another heartbeat anyway. The
+    // limit scales with the election timeout, which is set higher on slow networks.
     let limit = Duration::from_millis(context.config.raft_election_ms.1 * 3 / 4);
     let answer = match context.peer(to) {
         None => None,
@@ -185,8 +185,8 @@ async fn exchange_heartbeat<E: NodeEnv>(
             Ok(_) | Err(_) => None,
         },
     };
-    // Do not report a failed promise request, because it says nothing about the Raft leader's
-    // health.
+    // Do not tell the core when a request for a lease promise fails. Such a failure says nothing
+    // about the Raft leader's health.
     if !asks_for_promise || answer.as_ref().is_some_and(|answer| answer.promise.is_some()) {
         context.send_event(Event::HeartbeatAnswered { to, sent, answer }).await;
     }
@@ -215,8 +215,8 @@ async fn propose<E: NodeEnv>(
     context.send_event(Event::Proposed { id, applied }).await;
 }
 
-/// Proposes a command, forwarding it to the Raft leader if necessary and if `through_leader` is
-/// set. Returns `None` if the outcome is unknown.
+/// Proposes a command. If this member is not the Raft leader and `through_leader` is set, the
+/// command is forwarded to the leader. Returns `None` if the outcome is unknown.
 pub(super) async fn submit_command<E: NodeEnv>(
     context: &NodeContext<E>,
     through_leader: bool,
@@ -238,7 +238,7 @@ pub(super) async fn submit_command<E: NodeEnv>(
     }
 }
 
-/// Handles a primary's request for a lease promise from this member.
+/// Handles a primary's request that this member promise it a lease.
 pub(super) fn promise_lease<E: NodeEnv>(
     context: &NodeContext<E>,
     report: &Report,

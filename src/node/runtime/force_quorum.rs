@@ -2,8 +2,9 @@
 //! has been lost permanently.
 //!
 //! One member surveys all the survivors, computes the initial control state of a new Raft group,
-//! and saves it. That single write is the commit point. Nothing changes before it, and afterwards
-//! the other members pick up the new state automatically (see `questions::forced_quorums`).
+//! and saves that state. That single write is the commit point. Nothing changes until the write
+//! succeeds. Afterwards, the other members pick up the new state automatically (see
+//! `questions::forced_quorums`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,8 +35,9 @@ pub struct ForceQuorumRequest {
 }
 
 impl ForceQuorumRequest {
-    /// Returns the member that must execute this request. The choice does not depend on which
-    /// member the operator contacts, so only one of two concurrent requests can take effect.
+    /// Returns the member that must execute this request. The same member is chosen no matter where
+    /// the operator sends the request. This ensures that two concurrent requests cannot both take
+    /// effect.
     #[must_use]
     pub fn decider(&self, control: &ControlState) -> Option<NodeId> {
         control.data_members().find(|node| !self.lost.contains(node))
@@ -63,8 +65,8 @@ pub(crate) struct DatabaseCopy {
 pub(super) async fn survey<E: NodeEnv>(context: &NodeContext<E>, lost: BTreeSet<NodeId>) -> Survey {
     let answers = |node: NodeId| async move {
         let answer = call(context, (node, context.peer(node)?.address), Request::Hello, 2).await;
-        // A node that has lost its Raft store reports no members, and no longer counts as the
-        // original member.
+        // A node that has lost its Raft store reports no members. Such a node is no longer treated
+        // as the original member.
         let is_member =
             matches!(&answer, Ok(Response::Hello { members, .. }) if !members.is_empty());
         (is_member || matches!(answer, Err(NetworkError::Untrusted(_)))).then_some(node)
@@ -91,8 +93,8 @@ pub(super) async fn force_quorum<E: NodeEnv>(
         is_saved.context("a quorum is already being forced; see `pg_replica status`")?;
     let mut surveys = BTreeMap::new();
     let mut newest = context.raft.control();
-    // Repeat the survey until it is complete, because a newer control state may list additional
-    // members.
+    // A survivor may return a newer control state that lists additional members, so repeat until
+    // every member has been surveyed.
     while let Some(more) = survey_others(context, &newest, &request.lost, &surveys).await? {
         surveys.extend(more);
         let states = surveys.values().map(|survey: &Survey| &survey.control);
@@ -138,9 +140,9 @@ async fn survey_others<E: NodeEnv>(
 
 /// Whether an earlier request has already had the same effect.
 ///
-/// Returns `false` if the survivors have applied the same number of forced quorums but disagree on
-/// the latest one. Such members wait for each other indefinitely, and only forcing the quorum again
-/// resolves that.
+/// Survivors can disagree about the latest forced quorum even though they have each applied the
+/// same number of them. This function returns `false` in that case. Such members wait for each
+/// other indefinitely, and only forcing the quorum again breaks the deadlock.
 fn is_done_already(
     newest: &ControlState,
     lost: &BTreeSet<NodeId>,
@@ -182,8 +184,8 @@ fn check(
         let left = survey.voters.iter().filter(|voter| surveys.contains_key(voter)).count();
         survey.control.version == newest.version && left * 2 > survey.voters.len()
     };
-    // If an earlier forced quorum is still waiting for a member, the survivors may have a majority
-    // yet be unable to proceed, so allow another attempt.
+    // Allow another attempt if an earlier forced quorum is still waiting for a member. In that
+    // situation, the survivors can be stuck even though they form a majority.
     if surveys.values().any(has_majority) && !newest.is_forcing_quorum() {
         bail!(
             "the remaining members are a majority, so there is no need to force a quorum; see \

@@ -34,7 +34,7 @@ pub use serve::PeerKind;
 use serve::senders::OwnProcess;
 pub use serve::senders::{Doubt, Stamp};
 
-/// An environment whose network carries the messages of [`wire`]. Every such [`Env`] is a
+/// An environment whose network carries the messages defined in [`wire`]. Every such [`Env`] is a
 /// `NodeEnv`.
 pub trait NodeEnv:
     Env<Network: Network<Request = wire::Request, Response = wire::Response>>

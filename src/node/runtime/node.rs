@@ -30,12 +30,13 @@ use super::raft::{OpenError, RaftHandle};
 use super::wire::{MemberReport, Response};
 use super::{NodeConfig, NodeEnv, Observer, serve};
 
-/// Capacity of the event queue. A full queue means that the host is overloaded, and makes senders
+/// Capacity of the event queue. If the host is overloaded and the queue fills up, senders have to
 /// wait.
 const INBOX_MAX: usize = 1_024;
 
-/// Capacity of the guard's command queue. This exceeds the number of heartbeats per lease, so a
-/// full queue means that the guard is stuck. Leases that cannot be queued are not used.
+/// Capacity of the guard's command queue. This exceeds the number of heartbeats per lease period,
+/// so a full queue means that the guard is stuck. If a lease renewal cannot be queued, the node
+/// does not use that lease.
 const GUARD_COMMANDS_MAX: usize = 32;
 
 /// How long to wait for Raft to shut down, allowing for one slow fsync.
@@ -84,8 +85,8 @@ pub(super) struct NodeLoop<E: NodeEnv> {
 
 /// Runs a node until it fails. All its tasks have stopped by the time this returns.
 ///
-/// Dropping the future also stops the tasks, but not immediately, and Raft's internal tasks stop
-/// last. To simulate a crash, kill the process instead.
+/// Dropping the future also stops the tasks, but not immediately. Raft's internal tasks stop last.
+/// To simulate a crash, kill the process instead.
 pub async fn run<E: NodeEnv>(
     env: E,
     config: NodeConfig,
@@ -191,7 +192,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         match input {
             NodeInput::Event(event) => {
                 if let Event::Control(control) = &*event {
-                    // Several tasks send the control state, so an older one can arrive later.
+                    // Several tasks send the control state, so versions can arrive out of order.
                     if control.version <= self.core.control().version {
                         return Ok(());
                     }
@@ -235,7 +236,7 @@ impl<E: NodeEnv> NodeLoop<E> {
     fn assert_consistent(&self) {
         let core = &self.core;
         let raft = &self.context.raft;
-        // I8: the core acts only on what a restart cannot undo.
+        // I8: the core must act only on state that will survive a restart.
         assert!(core.control().version <= raft.control().version, "the core is ahead of the store");
         assert!(core.raft().term <= raft.term(), "the core's term is ahead of Raft's term");
     }
@@ -302,8 +303,8 @@ async fn watch_raft<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     }
 }
 
-/// Waits until a new Raft leader has applied everything committed in earlier terms. Until then, its
-/// decisions could be based on stale state.
+/// Waits until a new Raft leader has applied everything committed in earlier terms. Until then, the
+/// leader's decisions could be based on stale state.
 async fn await_readiness<E: NodeEnv>(context: Arc<NodeContext<E>>, term: Term) {
     loop {
         // Keep retrying the bootstrap command, because a new cluster cannot make progress without

@@ -23,8 +23,7 @@ pub trait Observer: Debug + Send + Sync + 'static {
     /// Called once the Raft store has been opened and validated. May be called more than once.
     fn store_accepted(&self) {}
 
-    /// Called with the reason why bootstrap is blocked, or with `None` once it is no longer
-    /// blocked.
+    /// Reports why bootstrap is blocked. Called with `None` once bootstrap can proceed.
     fn awaits_bootstrap(&self, _why: Option<String>) {}
 }
 

@@ -25,7 +25,8 @@ pub enum Request {
     Recall,
     /// An RPC for the receiver's Raft instance.
     Raft(RaftRequest),
-    /// A member's periodic status report. A follower relays it to the Raft leader, at most once.
+    /// A member's periodic status report. A follower relays it to the Raft leader, unless it has
+    /// already been relayed.
     Heartbeat {
         /// The reporting member's current state.
         report: Box<Report>,
@@ -33,16 +34,17 @@ pub enum Request {
         ask: Ask,
         /// Whether this heartbeat has already been relayed by another member.
         relayed: bool,
-        /// Whether the receiver should promise the lease itself instead of relaying the heartbeat.
+        /// Whether the sender is asking the receiver for a lease promise. Such a heartbeat is not
+        /// relayed.
         promise: bool,
     },
-    /// Propose this command to Raft.
+    /// Proposes this command to Raft.
     Propose(Box<Command>),
     /// Fetches the receiver's cluster name and membership, for example during bootstrap.
     Hello,
-    /// Fetches the receiver's own addresses from its configuration file.
+    /// Asks the receiver which addresses it has configured for itself.
     Addresses,
-    /// Fetches the latest reports from all members, which only the Raft leader has.
+    /// Fetches the latest reports from all members. Only the Raft leader has these reports.
     Reports,
     /// An operator request that targets the receiver's PostgreSQL server.
     MemberRequest(MemberRequest),
@@ -133,10 +135,10 @@ pub enum Response {
     Survey(Box<Survey>),
     /// The response to `LastForcedQuorum`.
     LastForcedQuorum {
-        /// The initial control state of the responder's latest forced quorum, if it differs from
-        /// the requester's.
+        /// The control state created by the responder's latest forced quorum. It is omitted if the
+        /// requester has already applied the same forced quorum.
         first: Option<Box<ControlState>>,
-        /// The cluster that the responder considers itself a member of.
+        /// The cluster that the responder belongs to, according to its own control state.
         member_of: Option<ClusterId>,
     },
     /// Accepts a `MemberRequest` or `ForceQuorum`, with a description of what will happen.

@@ -23,7 +23,7 @@ pub struct Counters {
     pub fences: u64,
     /// Primary elections, not counting Raft leader elections.
     pub elections: u64,
-    /// Epochs that ended, by reason.
+    /// Number of finished epochs, grouped by the reason they ended.
     pub epochs_ended: BTreeMap<&'static str, u64>,
     /// Promotions that were recorded in the control state.
     pub promotions: u64,

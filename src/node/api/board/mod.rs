@@ -28,8 +28,9 @@ pub use counters::Counters;
 pub use role_change::RoleChange;
 use role_change::reason;
 
-/// Number of role changes buffered for a slow listener; a failover produces only a few. A listener
-/// that falls further behind misses the oldest changes and is told how many it missed.
+/// Number of role changes buffered for each listener. This is ample, since a failover produces only
+/// a few. A listener that falls further behind misses the oldest changes and is told how many it
+/// missed.
 const ROLE_CHANGES_MAX: usize = 64;
 
 /// Logged in place of the individual Raft entries when a member catches up from a snapshot.
@@ -50,8 +51,7 @@ pub struct Snapshot {
     pub role_since: Moment,
     /// The locally applied control state, which may lag behind the Raft leader's.
     pub control: Arc<ControlState>,
-    /// The current lease, which appears here only after the guard has been armed with its expiry
-    /// time.
+    /// The current lease. It is published here only after the guard has been armed to enforce it.
     pub lease: Option<Lease>,
     /// This member's view of the Raft group.
     pub raft: Arc<RaftView>,
@@ -63,18 +63,19 @@ pub struct Snapshot {
     pub findings: Vec<Finding>,
     /// See [`Core::has_sign_of_primary`].
     pub has_sign_of_primary: bool,
-    /// Whether the node is stopping its PostgreSQL.
+    /// Whether the node is stopping the local PostgreSQL server.
     pub stopping: bool,
     /// This member's latest report and the time it was sent.
     pub own_report: Option<(Arc<Report>, Moment)>,
-    /// The last reports of all members, and when they were sent. `None` unless this member is the
-    /// Raft leader.
+    /// Each member's latest report and the time it was sent. `None` unless this member is the Raft
+    /// leader.
     pub reports: Option<Arc<BTreeMap<NodeId, (Report, Moment)>>>,
     /// Why the Raft leader cannot elect a primary, or why the primary is not committing.
     pub write_blocker: Option<String>,
     /// Information collected by background tasks outside the main loop.
     pub host: Arc<HostFacts>,
-    /// Number of backups requested from this node, as a pair of all backups and full backups.
+    /// Backup requests received by this node. The first number is the total, and the second counts
+    /// only full backups.
     pub requested_backups: (u64, u64),
     /// The rules applied by the health checks. Only the simulator ever disables a rule.
     pub rules: Rules,
@@ -85,14 +86,13 @@ pub struct Snapshot {
 pub struct HostFacts {
     /// When this member's certificate expires; `None` if that is not known.
     pub certificate_expiry: Option<UnixTime>,
-    /// A warning, set when the certificate is due for renewal.
+    /// A warning that is present while the certificate is due for renewal.
     pub certificate_expiring: Option<String>,
-    /// An error message, set when the certificate files are unusable.
+    /// The error message if the certificate files are unusable.
     pub certificate_invalid: Option<String>,
-    /// An explanation, set when the node is running with an older version of its configuration
-    /// file.
+    /// If the node is using an older version of its configuration file, this explains why.
     pub config_notice: Option<String>,
-    /// A notice, set when the binary has been replaced on disk since the node started.
+    /// A notice that is present if the binary has been replaced on disk since the node started.
     pub binary_replaced: Option<String>,
     /// Describes the members that cluster bootstrap is still waiting for.
     pub bootstrap_wait: Option<String>,
@@ -184,7 +184,7 @@ impl StatusBoard {
         Self { started_at, ..self }
     }
 
-    /// Waits until the node has opened and accepted its Raft store.
+    /// Waits until the node has opened and validated its Raft store.
     pub async fn wait_until_store_accepted(&self) {
         self.store_accepted.wait().await;
     }
@@ -241,8 +241,8 @@ impl StatusBoard {
         self.state.lock().counters.request_ended(outcome);
     }
 
-    /// Logs a dedicated warning, because most failovers finish before the health monitor logs
-    /// anything.
+    /// Logs a warning when the primary fails. Most failovers finish too quickly for the health
+    /// monitor to log them.
     fn warn_of_failover(&self, command: &Command) {
         let (Command::EndEpoch { epoch, why, .. } | Command::StepDown { epoch, why, .. }) = command
         else {
@@ -259,8 +259,8 @@ impl StatusBoard {
         }
     }
 
-    /// Logs the actions of one step. The core announces role changes without a reason, so the
-    /// reason is added here.
+    /// Logs the actions of one step. The core does not say why a role changed, so this function
+    /// adds the reason.
     fn log(&self, node: NodeId, actions: &[Action], change: Option<&RoleChange>) {
         for action in actions {
             match action {

@@ -1,8 +1,8 @@
 //! Handlers for the endpoints that change the cluster.
 //!
-//! A handler first runs the checks that need more than the control state, such as member reports or
-//! the local PostgreSQL installation. Most handlers then submit a [`ClusterRequest`] to the Raft
-//! leader.
+//! Some checks need information from outside the control state, such as member reports or the local
+//! PostgreSQL installation. Each handler runs those checks first. Most handlers then submit a
+//! [`ClusterRequest`] to the Raft leader.
 
 mod received;
 mod schedule;
@@ -105,7 +105,8 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
 pub(super) async fn cancel_switchover(received: Received) -> ApiResult {
     let NoFields {} = received.decode()?;
     // I10: let the Raft leader decide whether there is anything to cancel. The local control state
-    // may be stale, or may already reflect the first attempt of a retried request.
+    // may be stale, and if this is a retry, the first attempt may already have cancelled the
+    // switchover.
     received.execute(ClusterRequest::CancelSwitchover { scheduled: None }).await
 }
 
@@ -144,7 +145,8 @@ async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError>
     Err(ApiError::new(ErrorCode::Refused, why))
 }
 
-/// If every switchover candidate is missing a slot, returns one candidate and its missing slot.
+/// Checks whether every switchover candidate is missing a replication slot. If so, returns the
+/// first candidate and the name of a slot that it is missing.
 fn slot_lost_by_switchover<'a>(
     control: &'a ControlState,
     reports: impl Iterator<Item = &'a Report> + Clone,
@@ -167,7 +169,8 @@ fn unfit_successor<'a>(
     })
 }
 
-/// Returns the first switchover candidate's blocker, or `None` if any candidate has no blocker.
+/// Checks whether all switchover candidates are blocked. If so, returns the first candidate's
+/// blocker.
 fn blocker_if_all_blocked<'a, T>(
     control: &ControlState,
     reports: impl Iterator<Item = &'a Report>,
@@ -268,7 +271,7 @@ async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError
 }
 
 /// Extracts Patroni's restart conditions, `role` and `restart_pending`. Patroni's `timeout` is
-/// ignored, because `timing.restart_ms` determines when a primary that fails to restart is
+/// ignored. Instead, `timing.restart_ms` limits how long a primary may take to restart before it is
 /// replaced.
 fn restart_conditions(received: &mut Received) -> Result<(Option<String>, bool), ApiError> {
     let fields = &mut received.fields;
@@ -334,8 +337,9 @@ fn member_response(api: &ApiState, outcome: RequestOutcome, audience: Audience) 
     }
 }
 
-/// Records a member request in the history. If there is no Raft leader, the request is only logged,
-/// because operators must still be able to repair a cluster that has lost its quorum.
+/// Records a member request in the history. If there is no Raft leader, the request is just written
+/// to the log. It is not refused, because operators must still be able to repair a cluster that has
+/// lost its quorum.
 async fn record_member_request(
     api: &ApiState,
     by: Author,
@@ -365,10 +369,10 @@ pub(super) async fn configure(mut received: Received) -> ApiResult {
     let api = &received.api;
     let control = received.api.control();
     let mut current = control.settings.clone();
-    // I10: a retry must produce the same request as the first attempt, or it is refused. A `timing`
-    // patch is merged with the current settings, which the first attempt may have changed. For
-    // example, if the first attempt expected version 4, a naive retry would expect version 5. We
-    // therefore reuse the version and timing of the recorded request.
+    // I10: a retry must produce the same request as the first attempt, or the cluster will refuse
+    // the retry. A `timing` patch is merged with the current settings, which the first attempt may
+    // have changed. For example, if the first attempt expected version 4, a naive retry would
+    // expect version 5. We therefore reuse the version and timing of the recorded request.
     let first = control.requests.iter().find(|known| Some(known.id) == received.id);
     if let Some(ClusterRequest::Configure(first)) = first.map(|known| &known.request) {
         current.version = first.expected_version.unwrap_or(current.version);
@@ -392,8 +396,8 @@ async fn check_on_host(received: &Received, change: &SettingsChange) -> Result<(
     checked.map_err(|why| ApiError::bad_request(why.text(received.audience)))
 }
 
-/// Prevents an outdated or incomplete settings file from silently disabling backups or backup
-/// encryption, or from mixing WAL from two major versions in one archive.
+/// Guards against an outdated or incomplete settings file. Such a file could silently disable
+/// backups or backup encryption, or cause WAL from two major versions to be mixed in one archive.
 fn check_protection(
     control: &ControlState,
     next: &Settings,
@@ -412,7 +416,7 @@ fn check_protection(
     }
 }
 
-/// `PUT /config`. The response lists the differences.
+/// `PUT /config`. The response lists the settings that differ from the current ones.
 pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     let is_dry_run: bool = take(&mut received.fields, "dry_run")?.unwrap_or_default();
     let is_confirmed: bool = take(&mut received.fields, "confirm")?.unwrap_or_default();
@@ -426,7 +430,8 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     let api = received.api.clone();
     let reports = api.reports().await;
     if let Some(why) = reports.why_outdated(&api.board.snapshot(), api.backend.now()) {
-        // The differences would be computed against settings that may be stale.
+        // Refuse the request, because the local settings may be stale and the comparison could be
+        // wrong.
         return Err(ApiError::new(ErrorCode::NoRaftLeader, why));
     }
     let current = &api.control().configured_settings();
@@ -460,7 +465,8 @@ pub(super) async fn add_member(received: Received) -> ApiResult {
     if node == NodeId::default() {
         return Err(ApiError::bad_request("member numbers start at 1"));
     }
-    // I10: on a retry, the new member already has this name, which is not a conflict.
+    // I10: on a retry, the name may already belong to the member being added. Do not treat that as
+    // a conflict.
     let is_taken = |name: &str| received.node(name).is_ok_and(|it| it != node);
     new.name = new.name.or_else(|| default_name(&new.address.parse().ok()?, is_taken));
     let why = match received.api.backend.store_id_at(node, new.address.clone()).await {

@@ -76,8 +76,8 @@ impl Received {
         }
         serde_path_to_error::deserialize(Value::Object(fields)).map_err(|error| {
             let key = error.path().to_string();
-            // A switchover accepts any string in `scheduled_at`, so an error on a string value
-            // means that this endpoint does not support the field.
+            // The switchover endpoint can decode any string in `scheduled_at`. If decoding failed
+            // on a string, this must be a different endpoint, which does not support scheduling.
             if SCHEDULE_FIELDS.contains(&&*key)
                 && self.fields.get(&key).is_some_and(Value::is_string)
             {

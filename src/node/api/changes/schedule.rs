@@ -1,5 +1,5 @@
-//! Scheduled switchovers. The Raft leader starts a switchover when it is due according to the
-//! leader's own wall clock.
+//! Scheduled switchovers. The Raft leader starts a switchover when its wall clock reaches the
+//! scheduled time.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, RequestEnd, WaitUntil};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A switchover that cannot start within this time is cancelled, rather than running unexpectedly
-/// hours later. This can happen if the cluster is down, or if the switchover would interrupt a base
-/// backup or lose a slot.
+/// Maximum delay for a scheduled switchover. After that it is cancelled, so that it cannot run
+/// unexpectedly hours later. A delay can occur if the cluster is down, or if the switchover would
+/// interrupt a base backup or lose a slot.
 const LATE_MAX_MS: u64 = 5 * 60_000;
 
 /// Background task that starts each scheduled switchover when it is due.

@@ -89,7 +89,7 @@ pub(super) fn change_to(wanted: &Settings, current: &Settings) -> SettingsChange
     }
 }
 
-/// One line for each setting that differs.
+/// Returns one line of text for each setting that differs.
 pub(super) fn differences(
     wanted: &Settings,
     current: &Settings,
@@ -161,8 +161,8 @@ fn read_setting(
         }
         "timing" => {
             change.timing = Some(timing(value, &current.timing)?);
-            // The request replaces all durations at once, so pin the version to avoid overwriting a
-            // concurrent change.
+            // The request replaces all the timing settings at once, so pin the version to avoid
+            // overwriting a concurrent change.
             change.expected_version.get_or_insert(current.version);
         }
         "parameters" => parameters(change, value)?,
@@ -265,8 +265,8 @@ fn timing(value: &Value, current: &Timing) -> anyhow::Result<Timing> {
 
 fn parameters(change: &mut SettingsChange, value: &Value) -> anyhow::Result<()> {
     for (name, text) in string_values("parameters", value, ["off", "on"])? {
-        // The Raft leader repeats this check, but by then the value would already have been passed
-        // to the local PostgreSQL for validation.
+        // Check the value now, before it is passed to the local PostgreSQL server for validation.
+        // The Raft leader runs the same check, but only after that step.
         if let Some(text) = &text {
             check_parameter(&name, text)?;
         }

@@ -12,8 +12,8 @@ use crate::api::response::response;
 
 const PAGE: &str = include_str!("page.html");
 
-/// The content security policy allows only the page's inline script and style sheet, restricts
-/// connections to this node, and prevents other sites from framing the page.
+/// The content security policy allows only the page's inline script and style sheet. It also stops
+/// the page from connecting to other hosts, and prevents other sites from framing the page.
 static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |tag: &str| {
         let begin = format!("<{tag}>");
@@ -36,8 +36,8 @@ pub(in crate::api) fn accepts_html(headers: &HeaderMap) -> bool {
     accepted.is_some_and(|accepted| accepted.contains("text/html"))
 }
 
-/// Serves the page with the probe's status code, because some monitoring tools send the same
-/// `Accept` header as a browser.
+/// Serves the web page, using the status code that the probe would have returned. Some monitoring
+/// tools send the same `Accept` header as a browser, and they still need the probe result.
 pub(in crate::api) fn page(status: StatusCode) -> Response {
     let mut response = response(status, "text/html; charset=utf-8", PAGE.as_bytes().to_vec());
     let policy = HeaderValue::from_str(&SECURITY_POLICY).ok();

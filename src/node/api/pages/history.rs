@@ -82,7 +82,7 @@ pub(in crate::api) async fn events(
     Ok(json_response(StatusCode::OK, &events))
 }
 
-/// `GET /audit`: the events and the tables derived from them, which cover primaries, outages,
+/// `GET /audit`: returns the events and the derived tables. These tables cover primaries, outages,
 /// operator requests and monthly availability.
 pub(in crate::api) async fn audit(
     State(api): State<Shared>,
@@ -107,7 +107,7 @@ fn name_members_in_rows(rows: &mut Value, names: &MemberNames) {
     }
 }
 
-/// Shows members by name in a row of the event log, which stores IDs because names can change.
+/// Replaces member IDs with names in an event log row. The log stores IDs because names can change.
 ///
 /// Columns that are not listed here are returned as stored. They include user-supplied values such
 /// as `actor` and `requested_by`.

@@ -111,8 +111,8 @@ pub(super) fn state(snapshot: &Snapshot) -> (&'static str, i32) {
     }
 }
 
-/// Patroni's name for this member's role, which is `primary` only while the member may accept
-/// writes.
+/// Returns Patroni's name for this member's role. The member is reported as `primary` only while it
+/// is allowed to accept writes.
 fn role(snapshot: &Snapshot, now: Moment) -> &'static str {
     match snapshot.role {
         Role::Primary if probes::primary(snapshot, now).is_ok() => "primary",

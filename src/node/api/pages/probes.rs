@@ -1,8 +1,8 @@
 //! Probes for load balancers and Kubernetes. Each probe either succeeds or fails with a reason.
 //!
 //! Probes are pure functions of the status board and the current time. `/primary` checks the lease
-//! against the clock when the response is built, so it stops returning 200 even if the main loop is
-//! stuck.
+//! against the clock when the response is built, so the probe fails when the lease expires, even if
+//! the main loop is stuck.
 
 use std::time::Duration;
 
@@ -31,11 +31,11 @@ pub(in crate::api) enum Probe {
     Replica,
     /// `Primary` or `Replica`.
     ReadOnly,
-    /// A standby that has every acknowledged commit on disk.
+    /// This member is a standby that has every acknowledged commit on disk.
     Sync,
-    /// A standby whose confirmations count towards the commit quorum.
+    /// This member is a standby whose confirmations count towards the commit quorum.
     Quorum,
-    /// A standby that commits never wait for.
+    /// This member is an asynchronous standby.
     Async,
     /// `Primary` or `Sync`.
     ReadOnlySync,
@@ -174,7 +174,7 @@ pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     Ok(())
 }
 
-/// I5: whether this member is the elected primary and its lease covers `now`.
+/// I5: whether this member is the elected primary and its lease is still valid at `now`.
 pub(super) fn has_lease(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let control = &snapshot.control;
     let epoch = control.elected.epoch;
@@ -305,9 +305,9 @@ fn asynchronous(snapshot: &Snapshot) -> ProbeResult {
     }
 }
 
-/// The main loop normally wakes several times a second. On the elected primary, the probe fails
-/// after one lease period without a step, because PostgreSQL has been fenced by then. Other members
-/// are allowed twice as long.
+/// The main loop normally wakes several times a second. On the elected primary, the probe fails if
+/// the loop stalls for a full lease period, because PostgreSQL will have been fenced by then. On
+/// other members, the limit is two lease periods.
 fn alive(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let lease = Duration::from_millis(snapshot.control.lease_ms());
     let is_elected = snapshot.control.elected.primary == Some(snapshot.node);
@@ -322,8 +322,8 @@ fn alive(snapshot: &Snapshot, now: Moment) -> ProbeResult {
 }
 
 /// Checks that this member is healthy enough for a rolling restart to move on to the next member.
-/// It must be in contact with the Raft leader. A standby must also be streaming, caught up and
-/// reachable from the other members.
+/// This member must be in contact with the Raft leader. A standby must also be streaming, caught up
+/// and reachable from the other members.
 fn ready(
     snapshot: &Snapshot,
     reports: &ClusterReports,

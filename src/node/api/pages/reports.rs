@@ -17,7 +17,8 @@ use tokio::sync::Mutex;
 use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, LeaderReports};
 
-/// How long the leader's response is cached. The reports can be about this old in any case.
+/// How long the leader's response is cached. Caching costs little accuracy, because even the
+/// leader's copies of the reports can be about this old.
 const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// The age beyond which a report is considered stale.
@@ -93,8 +94,8 @@ impl ClusterReports {
         }
     }
 
-    /// Merges rather than replaces, because a newly elected Raft leader has not received a report
-    /// from every member yet.
+    /// Merges new reports into the cache. Existing reports are not simply discarded, because a
+    /// newly elected Raft leader may not have heard from every member yet.
     fn keep_newest(&mut self, reports: impl IntoIterator<Item = (NodeId, (Report, Moment))>) {
         for (node, (report, at)) in reports {
             if self.latest.get(&node).is_none_or(|(_, known)| *known <= at) {

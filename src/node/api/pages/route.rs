@@ -1,8 +1,8 @@
-//! `GET /route`: where routers send their sessions (`docs/applications/router.md`).
+//! `GET /route`: tells routers where to send client sessions (`docs/applications/router.md`).
 //!
 //! Routers poll many times a second during a failover, so the response is built from local state
-//! only. The exception is `?apis`, which may query the Raft leader and is requested only every few
-//! seconds.
+//! only. The exception is `?apis`, which may query the Raft leader. Routers send that parameter
+//! only every few seconds.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ use crate::api::response::json_response;
 pub struct RoutePage {
     /// The ID of the responding member.
     pub member: NodeId,
-    /// The cluster's name; empty before the bootstrap.
+    /// The cluster's name; empty before bootstrap.
     pub cluster: String,
     /// Distinguishes this cluster from others with the same name.
     pub cluster_id: ClusterId,
@@ -34,7 +34,7 @@ pub struct RoutePage {
     pub epoch: Epoch,
     /// The elected primary; `None` once the epoch has ended.
     pub primary: Option<NodeId>,
-    /// The last epoch whose election may have lost acknowledged commits.
+    /// The epoch of the most recent election in which acknowledged commits may have been lost.
     pub last_lossy_epoch: Epoch,
     /// The last epoch that ended because PostgreSQL crashed.
     pub last_crashed_epoch: Epoch,
@@ -42,7 +42,8 @@ pub struct RoutePage {
     pub pause_seconds: u64,
     /// Each data member's PostgreSQL address.
     pub postgres: BTreeMap<NodeId, String>,
-    /// Whether the responding member is accepting clients in its current role, primary or standby.
+    /// Whether the responding member is accepting client connections, either as the primary or as a
+    /// standby.
     pub is_open: bool,
     /// The responding member's flush LSN; `None` unless it is a primary that is accepting clients.
     pub flush_lsn: Option<Lsn>,
@@ -85,7 +86,8 @@ pub(in crate::api) async fn page(State(api): State<Shared>, uri: Uri) -> Respons
 fn route(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> RoutePage {
     let control = &snapshot.control;
     let is_primary = control.elected.primary == Some(snapshot.node);
-    // A primary with a full disk keeps its sessions, which can still read and drop tables.
+    // Keep routing sessions to a primary whose disk is full. Clients can still run read-only
+    // queries, and can drop tables to free up space.
     let probed = if is_primary {
         probes::primary(snapshot, now)
     } else {

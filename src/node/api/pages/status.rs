@@ -40,7 +40,8 @@ pub struct Status {
     pub role_for_ms: u64,
     /// The current epoch; 0 before the first election.
     pub epoch: u64,
-    /// The elected primary of this epoch; `None` if the epoch has ended, or the quorum is lost.
+    /// The primary elected for this epoch. This is `None` if the epoch has ended or the cluster has
+    /// lost quorum.
     pub primary: Option<String>,
     /// Why the epoch has ended; `None` if it has not.
     pub epoch_end_reason: Option<String>,
@@ -85,12 +86,13 @@ pub struct Status {
     pub recovery_window: Option<RecoveryWindow>,
     /// Number of times a quorum has been forced.
     pub forced_quorums: u64,
-    /// Why the responding member cannot reach a Raft leader that has a majority. If set, the
-    /// information about other members may be stale.
+    /// Set to the reason if the responding member cannot reach a Raft leader backed by a majority.
+    /// In that case, the information about other members may be stale.
     pub raft_leader_unreachable: Option<String>,
     /// All members, ordered by number.
     pub members: Vec<MemberStatus>,
-    /// The number for the next new member, which is one more than the highest number ever used.
+    /// The number to assign to the next new member. It is one greater than the highest member
+    /// number used so far.
     pub next_number: u64,
 }
 
@@ -168,7 +170,7 @@ pub struct MemberStatus {
     pub can_take_over: Option<bool>,
     /// Why stopping this member now would block writes; `None` if it is safe to stop.
     pub stop_blocker: Option<String>,
-    /// What the member is waiting for, as phrases that follow "waiting for".
+    /// What the member is waiting for. Each entry completes the phrase "waiting for ...".
     pub waiting_for: Vec<String>,
     /// Free and total space per disk. Empty if the member is down.
     pub disks: BTreeMap<String, DiskSpace>,
@@ -181,14 +183,15 @@ pub struct MemberStatus {
     pub details: Details,
     /// The age of the member's latest report; `None` if it has not reported yet.
     pub report_age_ms: Option<u64>,
-    /// The address at which other members connect to this member's node.
+    /// The address on which this member accepts connections from other members.
     pub address: String,
     /// The member's HTTP API address, such as `https://10.0.0.1:8008`; `None` until it has
     /// reported.
     pub api: Option<String>,
     /// The member's PostgreSQL address; empty for a witness.
     pub postgres: String,
-    /// If several standbys have the same WAL, the one with the highest priority is elected.
+    /// If several standbys have reached the same WAL position, the one with the highest priority is
+    /// elected.
     pub priority: u32,
     /// Whether the member is excluded from promotion.
     pub no_failover: bool,
@@ -209,7 +212,7 @@ pub struct MemberStatus {
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum MemberRole {
-    /// Elected, and running as the primary of the current epoch.
+    /// Elected, and running as the primary for the current epoch.
     Primary,
     /// Elected, but not promoted yet.
     Preparing,
@@ -221,7 +224,8 @@ pub enum MemberRole {
     SynchronousStandby,
     /// A member that votes but stores no data.
     Witness,
-    /// The member is not reporting, and either it is the elected primary or our view is stale.
+    /// The role cannot be determined because the member is not reporting. This applies to the
+    /// elected primary, and also to standbys if our view of the cluster is stale.
     #[default]
     #[serde(other)]
     Unknown,
@@ -247,7 +251,7 @@ pub enum PostgresState {
     Unknown,
 }
 
-/// Whether the member has been elected and is running as the primary of the current epoch.
+/// Whether the member has been elected and is running as the primary for the current epoch.
 pub(super) fn is_promoted(control: &ControlState, report: &Report) -> bool {
     control.elected.primary == Some(report.node)
         && report.origin.is_some_and(|origin| origin.epoch == control.elected.epoch)
@@ -270,7 +274,7 @@ fn activity_text(activity: &Activity) -> String {
     format!("{what} ({details})")
 }
 
-/// Milliseconds remaining on the lease, provided that it belongs to the current epoch.
+/// Returns the time remaining on the current epoch's lease, in milliseconds.
 pub(super) fn lease_left(snapshot: &Snapshot, now: Moment) -> Option<u64> {
     let lease = snapshot.lease.filter(|lease| lease.epoch == snapshot.control.elected.epoch)?;
     let left = lease.until.since(now);
@@ -406,7 +410,7 @@ fn next_number(control: &ControlState) -> u64 {
 
 fn synchronous_standbys(control: &ControlState) -> String {
     let Some(target) = control.sync.target() else { return "none".into() };
-    // Until a change is settled, commits may still wait for the old set.
+    // Until a change is settled, commits may still wait for the old set of standbys.
     let pending = if control.sync.is_joint() { ", change pending" } else { "" };
     format!("{target}{pending}")
 }

@@ -18,8 +18,8 @@ pub(crate) enum GuardCommand {
     Disarm { epoch: Epoch },
 }
 
-/// Sends commands to the guard one at a time. If they were reordered, a `Disarm` could clear the
-/// deadline set by a later `Arm`.
+/// Sends commands to the guard one at a time. If the commands were reordered, a `Disarm` could
+/// clear the deadline set by a later `Arm`.
 pub(crate) async fn drive_guard<E: NodeEnv>(
     context: Arc<NodeContext<E>>,
     mut commands: mpsc::Receiver<GuardCommand>,

@@ -100,8 +100,8 @@ pub(super) async fn await_end_of_postgres<E: NodeEnv>(context: Arc<NodeContext<E
     }
 }
 
-/// Periodically updates the replication slots that retain WAL for the other members, and reverts
-/// any changes to the settings that the node manages.
+/// Periodically updates the replication slots that retain WAL for the other members. Also reverts
+/// any user changes to settings managed by the node.
 pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let Some(postgres) = context.env.postgres() else { return };
     let own = context.config.node;

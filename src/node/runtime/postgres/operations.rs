@@ -1,11 +1,11 @@
 //! Runs PostgreSQL operations one at a time.
 //!
-//! A stop bypasses the queue and starts immediately. Queued operations fail, and the running
+//! A stop request bypasses the queue and runs immediately. Queued operations fail, and the running
 //! operation makes no further calls to PostgreSQL. Once the stop succeeds, the running operation is
 //! cancelled.
 //!
-//! All of this happens in a single task, so an operation issued before a stop can never reach
-//! PostgreSQL after it, even on a multi-threaded runtime.
+//! All of this happens in a single task. An operation issued before a stop therefore cannot reach
+//! PostgreSQL after that stop, even on a multi-threaded runtime.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -25,10 +25,11 @@ use tokio::sync::mpsc;
 use crate::env::Postgres;
 
 /// Capacity of the operation queue. The core issues one operation at a time, possibly followed by a
-/// stop, so a full queue means that PostgreSQL is hung. Additional operations fail.
+/// stop, so a full queue means that PostgreSQL is hung. Operations that do not fit in the queue
+/// fail.
 pub(crate) const QUEUED_OPERATIONS_MAX: usize = 32;
-/// For the mutant `sync-after-promote`: how long a new primary accepts writes without synchronous
-/// standbys.
+/// Used only by the `sync-after-promote` mutant. This is how long a new primary accepts writes
+/// without synchronous standbys.
 const UNSAFE_WRITES_FOR: Duration = Duration::from_millis(500);
 
 /// An operation that the core has asked for.
@@ -87,7 +88,7 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
         loop {
             #[cfg(feature = "sim")]
             self.assert_consistent();
-            // Read all new operations first: there may be a stop among them.
+            // Read all new operations first, in case one of them is a stop request.
             let closed = loop {
                 match incoming.poll_recv(context) {
                     Poll::Ready(Some(queued)) => self.enqueue(queued),
@@ -140,7 +141,8 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
         self.stops.push(stop);
     }
 
-    /// Polls the stops in progress. When one succeeds, the operation it interrupted is cancelled.
+    /// Polls the stop requests that are in progress. When a stop succeeds, the interrupted
+    /// operation is cancelled.
     fn poll_stops(&mut self, context: &mut Context<'_>) -> bool {
         let ready = self.stops.iter_mut().enumerate().find_map(|(at, stop)| {
             match stop.as_mut().poll(context) {

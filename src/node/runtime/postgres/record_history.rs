@@ -1,7 +1,7 @@
 //! Writes the cluster's history to the event log in PostgreSQL, while this member is the primary.
 //!
 //! No other work waits for this task. If a write fails, the entries stay in the control state until
-//! a later attempt or the next primary writes them.
+//! they are written, either by a retry or by the next primary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::event_log::RecentHistory;
 use crate::runtime::NodeEnv;
 use crate::runtime::context::NodeContext;
 
-/// How often to look for new entries, and to try again after a failure.
+/// The interval between checks for new entries. This is also the initial retry interval.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After this many consecutive failures, the problem is shown in `status` and retries slow down,
-/// because PostgreSQL logs every failure.
+/// After this many consecutive failures, the problem is shown in `status` and retries slow down.
+/// Retrying less often avoids flooding the PostgreSQL log with errors.
 const QUICK_FAILURES: u32 = 5;
 /// The retry interval once [`QUICK_FAILURES`] has been exceeded.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         let last = control.history.back().map_or(0, |last| last.number);
         if !is_primary(&control, node) || *written.last.lock() == (epoch, last) {
             *written.problem.lock() = None;
-            // Failures in one epoch must not delay the entries of the next one.
+            // Reset the backoff, so that failures in one epoch do not delay writes in the next.
             failures = 0;
             continue;
         }
@@ -67,7 +67,7 @@ pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             }
         };
         *written.problem.lock() = if failures > QUICK_FAILURES { problem.clone() } else { None };
-        // Log the same problem only once: a disk can be full for a while.
+        // Log the same problem only once, because a disk can stay full for a while.
         if problem != logged
             && let Some(problem) = &problem
         {

@@ -1,11 +1,11 @@
 //! Bootstraps a new cluster.
 //!
 //! The initial members are listed in the configuration. The voter with the lowest ID initialises
-//! Raft, but only after all the others have confirmed that they belong to the same cluster and have
-//! no Raft log yet.
+//! Raft. Before it does so, all the other members must confirm that they belong to the same cluster
+//! and have no Raft log yet.
 //!
 //! A node may instead discover that it has already joined the cluster with a different store ID.
-//! That means its disk was replaced and its Raft votes were lost, so it exits rather than risk
+//! That means its disk was replaced and its Raft votes were lost. The node exits rather than risk
 //! voting twice in one term (I8).
 
 use std::collections::BTreeMap;
@@ -28,7 +28,8 @@ use crate::runtime::wire::{Request, Response};
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay between polling rounds.
 const HELLO_INTERVAL: Duration = Duration::from_millis(250);
-/// Operators start the hosts sequentially, so a shorter wait for a member is not worth a warning.
+/// How long to wait for a member before logging a warning. Short waits are normal, because
+/// operators start the hosts one at a time.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a node cannot take part in the cluster.
@@ -58,7 +59,7 @@ pub enum BootstrapError {
     },
 }
 
-/// Fails if the cluster in the control state is not the one that this node is configured for.
+/// Fails if the cluster name in the control state differs from the configured name.
 pub(crate) fn check_cluster(
     config: &NodeConfig,
     control: &ControlState,
@@ -72,8 +73,8 @@ pub(crate) fn check_cluster(
     })
 }
 
-/// Polls the other initial members until Raft is initialised, and initialises it if this member is
-/// responsible for doing so. Reports a fatal error if this member has lost its store.
+/// Polls the other initial members until Raft is initialised. If this member is responsible for
+/// initialising Raft, it does so here. Reports a fatal error if this member has lost its store.
 pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let own = context.config.node;
     let accept_lost_store = !context.config.rules.refuse_wiped_member();

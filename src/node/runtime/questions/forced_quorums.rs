@@ -1,12 +1,12 @@
 //! Discovers a quorum that was forced on another member (see `runtime::force_quorum`).
 //!
-//! Every node polls the other members for a forced quorum newer than its own. When it finds one, it
-//! saves the new Raft group's initial control state and restarts from that state. A member that was
-//! declared lost learns of its removal in the same way.
+//! Every node polls the other members to find out whether it has missed a forced quorum. If so, the
+//! node saves the new Raft group's initial control state and restarts from that state. A member
+//! that was declared lost learns of its removal in the same way.
 //!
 //! The state is always pulled from a data member's recorded address, never pushed. A certificate
-//! alone would not be enough to trust the sender, because removed hosts and cloned hosts also have
-//! valid certificates.
+//! alone does not prove that a sender is trustworthy, because removed hosts and cloned hosts also
+//! have valid certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -33,11 +33,11 @@ const POLL_DELAY_MIN: Duration = Duration::from_millis(200);
 /// operator.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a member that was declared lost may keep acting as a member before the cluster is
-/// reported as split.
+/// If a member was declared lost but remains active for this long, the cluster is reported as
+/// split.
 const RIVAL_AFTER: Duration = Duration::from_secs(3);
-/// How long `status` keeps reporting a rival after the last contact. This must span several polling
-/// rounds, because members are polled in turn.
+/// How long `status` keeps reporting a split cluster after the last contact with the other side.
+/// This must span several polling rounds, because members are polled in turn.
 const RIVAL_FOR: Duration = Duration::from_secs(30);
 
 /// The state that this node keeps while polling for forced quorums.
@@ -47,11 +47,11 @@ pub(crate) struct ForcedQuorums {
     /// saved.
     pub(crate) is_saved: tokio::sync::Mutex<bool>,
     /// The times of first and last contact with each *rival*, a member on the other side of a split
-    /// cluster. For example, if an operator declares n2 lost on n1 and also declares n1 lost on n2,
-    /// each side has removed the other and will not accept its state.
+    /// cluster. For example, suppose an operator tells n1 that n2 is lost, and also tells n2 that
+    /// n1 is lost. Each member removes the other, and neither accepts the other's state.
     rivals: Mutex<BTreeMap<NodeId, (Moment, Moment)>>,
-    /// The time of the last TLS failure for each current or lost member that has not responded
-    /// since.
+    /// The time of each member's last TLS failure, including members that were declared lost. An
+    /// entry is removed when the member responds again.
     untrusted: Mutex<BTreeMap<NodeId, Moment>>,
     /// The number of consecutive failed polls for each member.
     unanswered: Mutex<BTreeMap<NodeId, u32>>,
@@ -59,8 +59,8 @@ pub(crate) struct ForcedQuorums {
 
 impl ForcedQuorums {
     /// Returns the members that are not responding. These polls are the only regular traffic
-    /// between Raft followers, so nothing else would reveal a broken link before a failover depends
-    /// on it.
+    /// between Raft followers. Without them, a broken link would go unnoticed until it was needed
+    /// for a failover.
     pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
         let unanswered = self.unanswered.lock();
         unanswered.iter().filter(|(_, count)| **count > 1).map(|(node, _)| *node).collect()
@@ -72,15 +72,16 @@ impl ForcedQuorums {
         *count = if has_answered { 0 } else { count.saturating_add(1) };
     }
 
-    /// Returns the nodes that are running but fail the TLS handshake, and therefore cannot exchange
-    /// forced quorums with this node.
+    /// Returns the nodes that are running but fail the TLS handshake. Such nodes cannot tell this
+    /// node about a forced quorum, or learn of one from it.
     pub(crate) fn untrusted(&self, now: Moment) -> BTreeSet<NodeId> {
         let mut untrusted = self.untrusted.lock();
         untrusted.retain(|_, last| now.since(*last) < RIVAL_FOR);
         untrusted.keys().copied().collect()
     }
 
-    /// Returns the `status` warning for a split cluster, if a rival has been seen recently.
+    /// Returns the `status` warning for a split cluster, if a member on the other side has been
+    /// seen recently.
     pub(crate) fn notice(&self, now: Moment) -> Option<String> {
         let mut rivals = self.rivals.lock();
         rivals.retain(|_, (_, last)| now.since(*last) < RIVAL_FOR);
@@ -94,8 +95,8 @@ impl ForcedQuorums {
     }
 }
 
-/// Returns the `status` warning for a member that is still running but cannot be told that it was
-/// declared lost.
+/// Returns a `status` warning if a member was declared lost but is still running, and TLS failures
+/// prevent it from finding out.
 pub(crate) fn untrusted_notice<E: NodeEnv>(
     context: &NodeContext<E>,
     now: Moment,
@@ -145,7 +146,7 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         }
         if now >= due {
             // Give a normal Raft election time to finish before polling everyone, so that the polls
-            // do not compete with it.
+            // do not interfere with the election.
             let has_leader = now.since(had_leader_at) <= POLL_INTERVAL;
             let mut all = others(&context);
             all.extend(lost_with_own_address(&context.raft.control()).into_keys());
@@ -159,7 +160,7 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     }
 }
 
-/// Returns the members from which this node would accept a forced quorum.
+/// Returns the members that this node trusts to report a forced quorum.
 fn others<E: NodeEnv>(context: &NodeContext<E>) -> Vec<NodeId> {
     let own = context.config.node;
     let control = context.raft.control();
@@ -198,7 +199,8 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
         }
     } else if let Some(mut first) = first.filter(|it| it.id == control.id && is_later(it)) {
         if !first.members.contains_key(&own) {
-            // The lost majority may have added this member without the survivors' knowledge.
+            // This member may have been added by the members that are now lost, in which case the
+            // survivors have no record of it.
             first.removed_members.insert(own);
         }
         let mut is_saved = context.forced_quorums.is_saved.lock().await;
@@ -217,8 +219,8 @@ pub(crate) fn last_forced_quorum<E: NodeEnv>(
     let control = context.raft.control();
     let is_member = control.members.contains_key(&context.config.node);
     let is_other = known != control.forced_quorum.as_ref().map(|forced| forced.id);
-    // Only a member that was declared lost can be a rival; an ordinary removal does not split the
-    // cluster.
+    // The cluster is split only if the sender was declared lost. An ordinary removal does not split
+    // the cluster.
     let was_lost = control.forced_quorum.as_ref().is_some_and(|it| it.lost.contains_key(&from));
     if is_member && is_other && known.is_some() && was_lost {
         note_rival(context, from);
@@ -227,8 +229,8 @@ pub(crate) fn last_forced_quorum<E: NodeEnv>(
         Some(first) if is_other && !first.members.contains_key(&from) => {
             Some(Box::new(first.for_lost_member()))
         }
-        // Only a current member can serve a survivor, because a lost member's copy of the state has
-        // had its secrets removed.
+        // A survivor needs the complete state, which only a current member can provide. Members
+        // that were declared lost have a copy without the secrets.
         Some(first) if is_other && is_member && control.members.contains_key(&from) => {
             Some(Box::new((*first).clone()))
         }
@@ -270,8 +272,8 @@ pub(crate) async fn save<E: NodeEnv>(
     Ok(())
 }
 
-/// Calls a member without checking its store ID. `timeouts` is the time limit, in Raft election
-/// timeouts.
+/// Calls a member without checking its store ID. `timeouts` is the time limit, expressed as a
+/// multiple of the Raft election timeout.
 pub(crate) async fn call<E: NodeEnv>(
     context: &NodeContext<E>,
     (node, address): (NodeId, String),

@@ -1,9 +1,9 @@
 //! Determines which peers a node trusts before it has joined the cluster.
 //!
 //! Without a control state, the node cannot distinguish a member from a removed host, whose
-//! certificate is still valid. It therefore polls the members listed in its configuration file, and
-//! trusts them and any members they report. Because the file may be out of date, a host that any of
-//! them reports as removed is never trusted.
+//! certificate is still valid. It therefore polls the members listed in its configuration file. It
+//! trusts those members, as well as any others that they report. The file may be out of date, so a
+//! host is never trusted if any response lists it as removed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use super::forced_quorums::call;
 
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Whether `control` predates this node's membership. Such a state cannot be used for access
-/// checks, because a node replaying the Raft log passes through states in which removed hosts are
+/// Whether `control` dates from before this node joined. Such a state cannot be used for access
+/// checks. While replaying the Raft log, the node passes through states in which removed hosts are
 /// still members.
 pub(crate) fn is_before_membership(control: &ControlState, own: NodeId) -> bool {
     !control.members.contains_key(&own) && !control.removed_members.contains(&own)

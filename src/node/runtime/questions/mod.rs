@@ -4,7 +4,7 @@
 //! - `forced_quorums` detects that a majority has been declared lost.
 //! - `introductions` determines which peers to trust before joining.
 //! - `moved_members` finds members whose addresses have changed.
-//! - `standing` determines whether this process may act as the member it is configured to be.
+//! - `standing` determines whether this process may act as the member named in its configuration.
 
 pub(super) mod bootstrap;
 pub(super) mod forced_quorums;

@@ -1,12 +1,12 @@
 //! Finds members whose hosts have new addresses.
 //!
-//! Addresses are stored in the control state, so changing them requires a Raft leader, but no
+//! Addresses are stored in the control state, so changing them requires a Raft leader. However, no
 //! leader can be elected if all the hosts have moved. To break this deadlock, a node falls back to
 //! the address in its configuration file when a member does not respond at its recorded address. If
 //! the fallback works, the node proposes an update to the recorded address.
 //!
-//! A member never updates its own address unless it is the only member, because a clone of its host
-//! could make the same claim.
+//! A member may update its own address only in a single-member cluster. Otherwise, a clone of its
+//! host could take over simply by claiming that the member had moved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The delay between attempts to locate a member.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The members that were found at a new address, each with its recorded address and the new one.
+/// Maps each member that has moved to its recorded address and its new address.
 #[derive(Debug, Default)]
 pub(crate) struct NewAddresses(Mutex<BTreeMap<NodeId, (String, String)>>);
 
@@ -44,7 +44,7 @@ impl NewAddresses {
     }
 }
 
-/// Spawns a search for each member whose configured address differs from its recorded address.
+/// Spawns a task to locate each member whose configured address differs from its recorded address.
 pub(crate) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     let control = context.raft.control();
     for (&node, in_file) in &context.config.addresses {
@@ -59,8 +59,9 @@ pub(crate) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     }
 }
 
-/// Probes both addresses until the recorded address changes. From then on, the control state is
-/// more recent than the configuration file, which was read at startup.
+/// Probes the member's old and new addresses until its address is updated in the control state.
+/// After that update, the control state takes precedence over the configuration file, which was
+/// read at startup.
 async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer) {
     let own = context.config.node;
     let node = old.node;
@@ -98,7 +99,8 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
     }
 }
 
-/// Fetches a member's addresses from its own configuration. Returns `None` if it does not respond.
+/// Asks a member which addresses it has configured for itself. Returns `None` if the member does
+/// not respond.
 async fn ask<E: NodeEnv>(context: &NodeContext<E>, peer: &Peer) -> Option<Addresses> {
     match context.env.network().call(peer, Request::Addresses, ANSWER_TIMEOUT).await {
         Ok(Response::Addresses(addresses)) => Some(addresses),

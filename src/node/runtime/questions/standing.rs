@@ -1,8 +1,9 @@
-//! Tells the core whether this process may act as the member it is configured to be.
+//! Tells the core whether this process may act as the member named in its configuration.
 //!
-//! Two conditions must hold. The other members must reach this process at the member's address,
-//! which rules out a clone (see `senders`). The process must also have caught up on any state that
-//! it could have lost if its host was restored from a snapshot (see `raft::recall`).
+//! Two conditions must hold. First, the other members must be able to reach this process at the
+//! member's address, which rules out a clone (see `senders`). Second, the host may have been
+//! restored from a snapshot, so the process must recover any state lost in that way (see
+//! `raft::recall`).
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -32,7 +33,7 @@ const SHORT_LIMIT: Duration = Duration::from_millis(100);
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a waiting member checks whether it can proceed.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(50);
-/// A wait that takes longer than this is explained to the operator.
+/// If this member has to wait longer than this, the reason is reported to the operator.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 /// How long `status` keeps reporting that the Raft store was rolled back.
 const NOTICE_FOR: Duration = Duration::from_hours(1);
@@ -51,8 +52,8 @@ pub(crate) struct AwaitedVoters {
     until: Moment,
 }
 
-/// Fetches the other voters' Raft progress, and notifies the core whenever this process's standing
-/// changes.
+/// Fetches the other voters' Raft progress. Notifies the core of every change in this process's
+/// standing, that is, whether it may act as the member.
 pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let raft = &context.raft;
     let clock = context.env.clock();
@@ -85,7 +86,8 @@ pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         }
         if let Some(mark) = unsaved_mark.take() {
             let store = raft.store().clone();
-            // Errors are ignored, because a missing mark only makes the next startup wait longer.
+            // Errors are ignored, because a missing boot mark only causes a longer wait at the next
+            // startup.
             context.spawn(async move { drop(store.save_boot_mark(&mark).await) });
         }
         changed.await;
@@ -117,8 +119,8 @@ fn standing(
     Standing::Recalling(as_sender.problem().map(Into::into).or(why))
 }
 
-/// Returns the voters that this member recently gave up waiting for, so that an election need not
-/// wait for them a second time.
+/// Returns the voters that failed to respond during a startup wait that has just timed out. An
+/// election does not need to wait for these voters again.
 pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
     let now = context.env.clock().now();
     let awaited = context.awaited.lock().clone();
@@ -183,10 +185,11 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
     raft.end_asking(others, raft.election_wait()).await;
 }
 
-/// Returns the number of responses needed to overlap with every majority that included this member.
+/// Returns how many other voters must respond. The responders must overlap with every majority that
+/// this member could have been part of.
 ///
-/// With five voters, for example, any such majority contains at least two of the other four, so any
-/// three responses must include one of those two.
+/// For example, suppose there are five voters and this member formed a majority with n2 and n3. If
+/// three of the other voters respond, they must include n2 or n3.
 fn answers_needed(voters: &BTreeSet<NodeId>, own: NodeId) -> usize {
     let others = voters.iter().filter(|voter| **voter != own).count();
     voters.len().div_ceil(2).min(others)

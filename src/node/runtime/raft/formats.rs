@@ -20,7 +20,8 @@ pub struct RaftRequest {
     /// The RPC and its arguments.
     pub call: RaftCall,
     /// The release required by the cluster's format level, if that level is above 1. It is included
-    /// in every request because an outdated binary may be unable to parse anything but a heartbeat.
+    /// in every request because heartbeats may be the only requests that an outdated binary can
+    /// parse.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub needs: Option<Release>,
 }
@@ -41,7 +42,8 @@ pub enum RaftCall {
     TransferLeader { to: NodeId, last: Option<EntryId> },
 }
 
-/// The response to a [`RaftRequest`]. Any ballot in it is the responder's own.
+/// The response to a [`RaftRequest`]. If the response includes a ballot, it is the responder's
+/// current vote.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are defined in the Raft paper")]
 pub enum RaftResponse {

@@ -31,8 +31,8 @@ use super::ticks::{DiskContact, LastLeaderMessage, drive_ticks};
 use super::types::{LogId, TypeConfig, TypesOf};
 use super::watch::{self, OrderedReceiver, OrderedSender};
 
-/// After a snapshot, one fifth of a snapshot interval is kept in the Raft log, so that a member
-/// that was briefly offline can catch up without a snapshot.
+/// Determines how many Raft log entries are kept after a snapshot: the snapshot interval is divided
+/// by this value. The retained entries let a member catch up from the log after a brief outage.
 const KEPT_FRACTION: u64 = 5;
 /// Timeout for sending and installing a snapshot. Snapshots are small and need only one fsync.
 const SNAPSHOT_TIMEOUT_MS: u64 = 2_000;
@@ -43,16 +43,16 @@ type Library<E> = Raft<TypesOf<E>, StateMachine<<E as Env>::Disk>>;
 type Instant<E> = <<E as Env>::Rt as AsyncRuntime>::Instant;
 type Metrics<E> = RaftMetrics<TypesOf<E>>;
 
-/// How long after a message from the Raft leader a member refuses to start an election or vote for
-/// another candidate.
+/// After hearing from the Raft leader, a member temporarily refuses to start an election or vote
+/// for another candidate. Returns the length of that period.
 pub(super) fn no_election_ms(config: &NodeConfig) -> u64 {
-    // The library refuses a timeout of zero.
+    // The library rejects a timeout of zero.
     (config.raft_election_ms.1 / 2).max(4)
 }
 
 fn library_config(config: &NodeConfig) -> Result<openraft::Config, OpenError> {
-    // The library first waits for `election_timeout_max`, and then for a random time between the
-    // two timeouts.
+    // Before starting an election, openraft waits for `election_timeout_max` plus a random delay.
+    // That delay lies between `election_timeout_min` and `election_timeout_max`.
     let no_election_ms = no_election_ms(config);
     let shortest_ms = config.raft_election_ms.0.saturating_sub(no_election_ms);
     let shortest_ms = shortest_ms.clamp(no_election_ms / 2, no_election_ms - 1);
@@ -101,7 +101,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     pub(super) clock: E::Clock,
     /// The leases that this member has promised.
     pub(super) promised: Mutex<PromisedLeases>,
-    /// The latest WAL position that a primary has included in a promise request.
+    /// The latest WAL position reported by a primary when requesting a lease promise.
     pub(super) primary_position: OrderedSender<Option<WalPosition>>,
     pub(super) recall: OrderedSender<Recall>,
     /// The number of the last history entry known to be in the event log.
@@ -110,8 +110,8 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     /// The members to which Raft cannot connect.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
     pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
-    /// The last Raft leader that sent entries in an unsupported format level, and the release they
-    /// require.
+    /// Set when a Raft leader sends entries whose format is too new for this binary. Holds that
+    /// leader's ballot and the required release.
     pub(super) too_new_leader: Mutex<Option<(Ballot, Release)>>,
     pub(super) store: Store<E::Disk>,
     pub(super) disk_contact: DiskContact<Instant<E>>,
@@ -205,13 +205,14 @@ impl<E: NodeEnv> RaftHandle<E> {
         &self.0.process
     }
 
-    /// Whether this member has ever had a Raft membership, from `initialise` or from a leader.
+    /// Whether Raft has been initialised on this member, either by calling `initialise` or by
+    /// receiving a membership from a leader.
     pub async fn is_initialised(&self) -> bool {
         self.0.raft.is_initialized().await.unwrap_or(false)
     }
 
-    /// Initialises Raft with these voters. Harmless if several members do it with the same voters.
-    /// Fails if this member already has a Raft log.
+    /// Initialises Raft with these voters. Several members can safely call this, provided that they
+    /// pass the same voters. Fails if this member already has a Raft log.
     pub async fn initialise(&self, members: BTreeMap<NodeId, RaftNode>) -> anyhow::Result<()> {
         let members: BTreeMap<u64, RaftNode> =
             members.into_iter().map(|(id, node)| (id.0, node)).collect();
@@ -253,11 +254,11 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// Confirms that this member is the leader (Raft's ReadIndex). Returns its term, or `None` if
-    /// that could not be confirmed.
+    /// Confirms that this member is the leader (Raft's ReadIndex). Returns the current term, or
+    /// `None` if leadership could not be confirmed.
     ///
-    /// Success means that a quorum acknowledged this leader after the call started, and that this
-    /// member has applied and published everything committed before the call.
+    /// Success means that a quorum acknowledged this leader after the call started. It also means
+    /// that this member has applied and published everything committed before the call.
     pub async fn confirm(&self) -> Option<Term> {
         if !self.0.disk_contact.answers() {
             return None;
@@ -286,7 +287,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.0.leader_contact.silence().is_some_and(|silence| silence < timeout)
     }
 
-    /// All nodes of the current Raft membership, voters and learners.
+    /// Returns all nodes in the current Raft membership, including learners.
     #[must_use]
     pub fn nodes(&self) -> BTreeMap<NodeId, RaftNode> {
         let metrics = self.0.raft.metrics();
@@ -302,7 +303,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// Waits until `view` or `control` has changed since the last call. Returns `false` if Raft has
-    /// failed on this member, which then has to exit.
+    /// failed locally, in which case the node must exit.
     ///
     /// This method is cancellation-safe. Only one task may call it, because each change is reported
     /// only once across all clones.
@@ -334,14 +335,15 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// Starts transferring leadership to another voter; the result becomes visible in `view`. A
-    /// failed transfer costs no more than one election.
+    /// Starts transferring leadership to another voter; the result becomes visible in `view`. At
+    /// worst, a failed transfer causes one extra election.
     pub async fn transfer_leadership(&self, to: NodeId) {
         let view = self.view();
         // Once a transfer starts, no commands are accepted until there is a new leader, so check
         // first that the target is eligible.
         if view.leads && to != self.0.config.node && view.voters.contains(&to) {
-            // The call fails only if Raft itself has failed, which `changed` reports.
+            // The error can be ignored. It means that Raft itself has failed, and `changed` will
+            // report that.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }
     }
@@ -372,7 +374,7 @@ fn view<Rt: AsyncRuntime + Send + Sync>(
     refusing: &BTreeSet<NodeId>,
 ) -> RaftView {
     // I8: openraft exposes a new term before the vote is on disk. Report only the durable term,
-    // because a restart would lose the other.
+    // because the newer term would be lost in a restart.
     let term = metrics.vote.leader_id.term;
     let is_durable = term == metrics.current_term;
     let leads = is_durable && metrics.state == ServerState::Leader;

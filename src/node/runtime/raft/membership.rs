@@ -19,11 +19,11 @@ use super::handle::RaftHandle;
 use super::types::{Membership, Payload, TypesOf};
 
 impl<E: NodeEnv> RaftHandle<E> {
-    /// Makes `voters` the Raft voters and the other `members` learners. Nodes that are not in
-    /// `members` are removed.
+    /// Sets the Raft voters to `voters`. All other nodes in `members` become learners. Nodes that
+    /// are not in `members` are removed.
     ///
-    /// The change is made in steps, starting with the completion of any interrupted change. If a
-    /// call fails partway through, the next call resumes from that point.
+    /// The change is made in steps. If an earlier change was interrupted, it is completed first. If
+    /// a call fails partway through, the next call resumes from that point.
     pub async fn change_voters(
         &self,
         voters: BTreeSet<NodeId>,
@@ -51,7 +51,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         };
         let mut metrics = self.0.raft.metrics();
         let replicated = async { while lagging().is_some() && metrics.changed().await.is_ok() {} };
-        // After a timeout, the check below reports what is missing.
+        // Ignore a timeout here, because the check below reports which member is still lagging.
         let _ = E::Rt::timeout(self.request_timeout(), replicated).await;
         let Some(member) = lagging() else { return Ok(()) };
         bail!("{member} has not received enough of the Raft log to vote")
@@ -91,12 +91,12 @@ struct TargetMembership {
 #[derive(Debug)]
 struct MembershipStep {
     membership: Membership,
-    /// The members that become voters in this step, and must catch up on the Raft log first.
+    /// The members that become voters in this step. They must catch up on the Raft log first.
     new_voters: BTreeSet<u64>,
 }
 
 impl TargetMembership {
-    /// Checks that there are voters, and that all of them are members.
+    /// Checks that there is at least one voter, and that every voter is a member.
     fn new(voters: &BTreeSet<NodeId>, members: BTreeMap<NodeId, RaftNode>) -> Result<Self> {
         if voters.is_empty() {
             bail!("there must be at least one voter");

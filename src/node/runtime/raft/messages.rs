@@ -21,7 +21,7 @@ use super::formats::{Ballot, RaftCall, RaftRequest, RaftResponse, convert};
 use super::handle::RaftHandle;
 use super::types::{Entry, Snapshot, TypesOf, raised_level};
 
-/// How long a heartbeat waits for openraft's response, which may be blocked on the disk.
+/// How long to wait for openraft to respond to a heartbeat. openraft may be blocked on disk I/O.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
 
 impl<E: NodeEnv> RaftHandle<E> {
@@ -33,8 +33,8 @@ impl<E: NodeEnv> RaftHandle<E> {
 
     /// Fails if this binary is older than `needs`.
     ///
-    /// I8: an outdated binary would silently drop fields that it does not recognise, so it must not
-    /// accept the entry that raises the format level, or any entry after it.
+    /// I8: an outdated binary would silently drop fields that it does not recognise. It must
+    /// therefore not accept the entry that raises the format level, or any entry after it.
     pub(crate) fn require(&self, needs: &Release) -> Result<(), TooOld> {
         let config = &self.0.config;
         if !config.rules.refuse_later_level() {
@@ -45,8 +45,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// Rejects entries that require a newer release, and all subsequent heartbeats from the same
-    /// leader. If a majority has been downgraded, that leader can no longer commit anything, and
-    /// rejecting its heartbeats allows a new leader to be elected.
+    /// leader. If a majority of members have been downgraded, that leader can no longer commit
+    /// anything. Rejecting its heartbeats allows a new leader to be elected.
     fn require_level_of(&self, leader: Ballot, entries: &[Entry]) -> Result<(), TooOld> {
         let mut too_new = self.0.too_new_leader.lock();
         let known = too_new.as_ref().filter(|(known, _)| *known == leader).map(|(_, needs)| needs);
@@ -106,8 +106,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     ) -> Result<RaftResponse, RaftError<TypesOf<E>>> {
         let is_heartbeat = request.entries.is_empty();
         let committed = request.leader_commit;
-        // Committed entries need not wait for promised leases, because a majority has already
-        // accepted them.
+        // Committed entries need not wait for promised leases to expire, because a majority has
+        // already accepted those entries.
         let entries = request.entries.iter().filter(|entry| Some(entry.log_id) > committed);
         let _changes = self.await_promised(entries.filter_map(|entry| self.decisive(entry))).await;
         let response = match self.append_entries(request).await? {
@@ -129,8 +129,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Passes an `AppendEntries` request to openraft, with a fast path for heartbeats.
     ///
     /// The library responds only after everything it has accepted is on disk. A heartbeat need not
-    /// wait for that, because it only checks that this member still follows the leader. Without the
-    /// fast path, a single slow fsync would stall lease renewal.
+    /// wait for the disk, because its only purpose is to check that this member still follows the
+    /// leader. Without the fast path, a single slow fsync would stall lease renewal.
     async fn append_entries(
         &self,
         request: AppendEntriesRequest<TypesOf<E>>,

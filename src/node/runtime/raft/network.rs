@@ -26,8 +26,8 @@ use super::formats::{RaftCall, RaftNode, RaftRequest, RaftResponse, convert};
 use super::types::{Snapshot, TypesOf, Vote};
 use super::watch::{OrderedReceiver, OrderedSender};
 
-/// The delay before retrying an unreachable member. Once the network recovers, contact resumes
-/// within twice this time.
+/// The delay before retrying an unreachable member. After the network recovers, it takes at most
+/// two of these intervals to re-establish contact.
 const BACKOFF: Duration = Duration::from_millis(100);
 
 type RpcFailure<E> = RPCError<TypesOf<E>>;

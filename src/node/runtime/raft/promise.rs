@@ -1,14 +1,15 @@
 //! Grants and enforces lease promises, which let a primary renew its lease while there is no Raft
 //! leader.
 //!
-//! Until a promised lease expires, this member delays appending any voter change, and any election
-//! that depends on the lease having expired. For example, suppose n1 is the primary and obtains
+//! While a promised lease is valid, this member delays two kinds of log entry: voter changes, and
+//! elections that assume the lease has expired. For example, suppose n1 is the primary and obtains
 //! promises from itself and n2. Electing n3 requires a majority, which must include n1 or n2, so
 //! the election cannot commit while n1's lease is still valid. The rule itself is implemented in
 //! [`PromisedLeases`](pg_replica_protocol::ha::PromisedLeases).
 //!
 //! I4: without a Raft leader, the control state cannot record how much WAL the primary has written.
-//! Each voter therefore saves that position in its own store, and reports it to the next leader.
+//! Each voter therefore saves the primary's WAL position in its own store, and reports it to the
+//! next leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,8 +25,8 @@ use crate::runtime::NodeEnv;
 use super::handle::RaftHandle;
 use super::types::{Entry, Membership, Payload};
 
-/// The minimum delay between saves of the primary's WAL position, which keeps the disk free for
-/// Raft votes.
+/// The minimum delay between saves of the primary's WAL position. Saving more often could keep the
+/// disk busy and delay Raft votes.
 const SAVE_PAUSE: Duration = Duration::from_millis(400);
 
 /// A guard that marks a voter change as pending. Drop it once the change is in this member's Raft
@@ -39,8 +40,8 @@ impl<E: NodeEnv> Drop for VoterChange<E> {
 }
 
 impl<E: NodeEnv> RaftHandle<E> {
-    /// Promises the lease of this epoch to `primary`, whose WAL ends at `position`. Returns `None`
-    /// if this member may not promise it.
+    /// Promises `primary` a lease for `epoch`. `position` is the end of the primary's WAL. Returns
+    /// `None` if this member is not allowed to make the promise.
     #[must_use]
     pub fn promise_lease(
         &self,
@@ -53,8 +54,8 @@ impl<E: NodeEnv> RaftHandle<E> {
             return None;
         }
         let mut promised = self.0.promised.lock();
-        // Read the Raft log before the control state. Otherwise both reads could miss an entry that
-        // is applied between them.
+        // Read the Raft log before the control state. In the opposite order, an entry applied
+        // between the two reads could be missed entirely.
         let voters = self.certain_voters(epoch)?;
         let control = self.control();
         let is_current = control.elected.epoch == epoch && control.elected.primary == Some(primary);
@@ -68,9 +69,9 @@ impl<E: NodeEnv> RaftHandle<E> {
         promised.promise(epoch, over_at).then_some(promise)
     }
 
-    /// Returns the current voters, or `None` if a promise would be unsafe. That is the case during
-    /// a voter change, and while the log contains an unapplied entry that ends `epoch`, because
-    /// other members may already have acted on that entry.
+    /// Returns the current voters, or `None` if a promise would be unsafe. Promises are unsafe
+    /// during a voter change. They are also unsafe if an entry that ends `epoch` is in the log but
+    /// has not been applied here, because other members may already have acted on it.
     fn certain_voters(&self, epoch: Epoch) -> Option<BTreeSet<NodeId>> {
         let metrics = self.0.raft.metrics();
         let (applied, membership) = {
@@ -95,7 +96,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         Some(voters.iter().copied().map(NodeId).collect())
     }
 
-    /// The latest WAL position that a primary has included in a promise request.
+    /// Returns the latest WAL position reported by a primary when requesting a lease promise.
     #[must_use]
     pub fn primary_position(&self) -> Option<WalPosition> {
         *self.0.primary_position.borrow_watched()
@@ -122,8 +123,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// Classifies an entry that may have to wait for a promised lease to expire. Entries that are
-    /// already in the log, which a new Raft leader may resend, never have to wait.
+    /// Determines whether an entry may have to wait for a promised lease to expire. A new Raft
+    /// leader may resend entries that are already in the log, and those never have to wait.
     pub(super) fn decisive(&self, entry: &Entry) -> Option<DecisiveEntry> {
         let decisive = match &entry.payload {
             Payload::Blank => None,

@@ -6,10 +6,11 @@
 //! now vote for n3, and the committed entry would be overwritten.
 //!
 //! To prevent this, a node fetches the other voters' [`RaftProgress`] at startup, a step we call
-//! *recall*. Any vote or entry that this member contributed to a majority is also known to another
-//! voter. The node therefore abstains in the newest term they report, and refuses to vote for a
-//! candidate that is missing their entries. In the example, n2 learns of entry 10 from n1 and
-//! rejects n3. The polling is done by `questions::standing`.
+//! *recall*. If this member was part of a majority for some vote or entry, at least one other voter
+//! also has a record of it. The node therefore abstains from voting in the highest term that the
+//! other voters report. It also rejects any candidate that is missing entries held by those voters.
+//! In the example, n2 learns of entry 10 from n1 and rejects n3. The polling is done by
+//! `questions::standing`.
 
 use std::time::Duration;
 
@@ -25,11 +26,11 @@ use super::formats::{EntryId, RaftCall, convert};
 use super::handle::RaftHandle;
 use super::types::Vote;
 
-/// How long an incoming Raft message is held while this member polls the other voters, which
-/// usually respond sooner.
+/// Maximum time to hold an incoming Raft message while this member polls the other voters. They
+/// usually respond well within this limit.
 const HOLD_LIMIT: Duration = Duration::from_millis(100);
-/// An ID that no member has. Voting for it prevents this member from casting a real vote in that
-/// term.
+/// A placeholder ID that is never assigned to a member. Voting for this ID prevents this member
+/// from casting a real vote in that term.
 const NO_MEMBER: u64 = 0;
 
 /// A member's Raft progress, or the maximum over several members.
@@ -40,7 +41,8 @@ pub struct RaftProgress {
     last: Option<EntryId>,
     /// The last entry that is known to be committed.
     committed: Option<EntryId>,
-    /// The epoch of the control state, whether it has ended, and whether its primary was promoted.
+    /// A tuple of the current epoch, whether that epoch has ended, and whether its primary was
+    /// promoted.
     epoch: (Epoch, bool, bool),
 }
 
@@ -62,8 +64,9 @@ impl RaftProgress {
 pub(crate) enum RecallStage {
     /// This member is waiting for the other voters to respond.
     Asking,
-    /// Another voter has newer epoch information. If this member acted now, it might follow a
-    /// primary that it had detached from (L5), or be promoted twice in one epoch (I2).
+    /// Another voter has newer epoch information. If this member acted now, it might resume
+    /// following a primary after having detached from it (L5), or be promoted twice in one epoch
+    /// (I2).
     LacksEpoch,
     /// The epoch is up to date, but the log is missing entries that this member may have
     /// acknowledged.
@@ -81,8 +84,9 @@ pub(super) struct Recall {
     /// Whether a Raft message arrived during polling.
     was_called: bool,
     others: RaftProgress,
-    /// Until this deadline, the other voters' uncommitted entries are required too. The requirement
-    /// expires because the only member holding them may be permanently lost.
+    /// Until this deadline, this member must also catch up on the other voters' uncommitted
+    /// entries. The requirement is temporary because those entries may exist only on a member that
+    /// is permanently lost.
     grace_until: Moment,
     /// When a rollback of the store was last detected, if ever.
     went_back_at: Option<Moment>,
@@ -129,20 +133,22 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.change_recall(|recall| recall.is_asking = true);
     }
 
-    /// Resumes participation in Raft, given the other voters' progress. Their uncommitted entries
-    /// are required only until `grace_period` has elapsed.
+    /// Resumes participation in Raft. `others` is the progress that this member must catch up to.
+    /// Once `grace_period` has elapsed, only committed entries are required.
     pub async fn end_asking(&self, others: RaftProgress, grace_period: Duration) {
         let own = self.progress();
         if others.term > own.term {
-            // This member may have voted in that term before a rollback. A dummy vote prevents a
-            // second vote, and also makes it reject leaders from earlier terms.
+            // This member may have voted in that term before a rollback. Casting a dummy vote
+            // prevents this member from voting twice, and also makes it reject leaders from earlier
+            // terms.
             let vote = Vote::new(others.term, NO_MEMBER);
             // Present the vote as a leadership transfer, because openraft otherwise refuses to
             // abandon a recently active leader.
             let (leadership_transfer_from, _) = self.0.store.vote_and_last_entry();
             let last_log_id = convert(own.last);
             let request = VoteRequest { vote, last_log_id, leadership_transfer_from };
-            // The call fails only if Raft itself has failed, which `changed` reports.
+            // The error can be ignored. It means that Raft itself has failed, and `changed` will
+            // report that.
             let _ = self.0.raft.vote(request).await;
         }
         let grace_until = self.0.clock.now() + grace_period;
@@ -151,8 +157,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         });
     }
 
-    /// Whether this member has every entry that it may have acknowledged. Until then it does not
-    /// stand for election and promises no lease.
+    /// Whether this member has every entry that it may have acknowledged. While any such entry is
+    /// missing, the member does not stand for election or promise leases.
     #[must_use]
     pub fn has_recalled_log(&self) -> bool {
         self.recall().is_enough(self.progress().last, self.0.clock.now())
@@ -167,7 +173,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.0.raft.runtime_config().elect(self.has_recalled_log());
     }
 
-    /// Records evidence from another member that this member's store has been rolled back.
+    /// Records that the local store has been rolled back, as revealed by a message from another
+    /// member.
     pub fn note_went_back(&self) {
         let now = self.0.clock.now();
         let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.election_wait());
@@ -209,7 +216,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         Duration::from_millis(self.control().settings.timing.election_wait_ms)
     }
 
-    /// Records that this member is missing an entry that it had acknowledged to the Raft leader.
+    /// Records that this member has lost an entry after acknowledging it to the Raft leader.
     pub(super) fn note_forgotten(&self, last: Option<EntryId>, committed: Option<EntryId>) {
         if self.0.config.rules.recall_before_voting() {
             let known =

@@ -21,12 +21,13 @@ use super::store::{Store, StoredState};
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use super::watch::{self, OrderedReceiver, OrderedSender};
 
-/// The Raft state machine of this member.
+/// This member's Raft state machine.
 #[derive(Debug)]
 pub struct StateMachine<D: Disk> {
     store: Store<D>,
     progress: AppliedProgress,
-    /// The only in-memory copy of the control state, so it cannot diverge from what the node sees.
+    /// The published control state. The state machine keeps no separate copy, so it always sees the
+    /// same state as the rest of the node.
     published: OrderedSender<Arc<ControlState>>,
     observer: Arc<dyn Observer>,
 }
@@ -81,8 +82,8 @@ impl<D: Disk> StateMachine<D> {
         let changed = control != *self.control();
         if self.store.rules().persist_applied_state() {
             // Entries that change nothing can safely be reapplied after a restart, so they need no
-            // fsync. This speeds up a new leader's initial no-op entry, which lease renewals have
-            // to wait for.
+            // fsync. This matters for a new leader's initial no-op entry, because lease renewals
+            // are blocked until that entry is applied.
             let has_effect = changed || progress.group_since != self.progress.group_since;
             self.store.save_applied(&progress, changed.then_some(&control), has_effect).await?;
         }
@@ -158,7 +159,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        // The applied state is durable, so a snapshot can be made at any time and is not stored.
+        // Snapshots are not stored. The applied state is durable, so a snapshot can be built from
+        // it at any time.
         Ok(self.progress.last_applied.map(|_| self.snapshot_source().snapshot()))
     }
 }

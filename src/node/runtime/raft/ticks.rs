@@ -17,11 +17,12 @@ use crate::runtime::NodeEnv;
 
 use super::handle::{RaftInstance, no_election_ms};
 
-/// A leader stops sending heartbeats if a single write takes longer than this, since another
-/// member's disk may be faster.
+/// A leader stops sending heartbeats if a single write takes longer than this. That allows another
+/// member, whose disk may be faster, to take over.
 const DISK_LIMIT: Duration = Duration::from_millis(600);
 
-/// When this member last heard from the Raft leader or, as the leader, sent heartbeats.
+/// On a follower, the time of the last message from the Raft leader. On the leader, the time at
+/// which it last sent heartbeats.
 #[derive(Debug)]
 pub(super) struct LastLeaderMessage<I>(Mutex<Option<I>>);
 
@@ -64,8 +65,8 @@ impl<I: Instant> LastLeaderMessage<I> {
 
 /// Sends heartbeats whenever this member is the leader, until Raft shuts down.
 ///
-/// A lost connection triggers an immediate round. If the primary's node has died, the refused
-/// connection is the earliest sign that a failover is needed.
+/// A lost connection triggers an immediate round of heartbeats. If the primary's node has died, a
+/// refused connection is the earliest sign that a failover is needed.
 pub(super) async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>, network: E::Network) {
     let mut lost_connection = false;
     while let Some(instance) = member.upgrade() {

@@ -13,7 +13,7 @@ use super::formats::RaftNode;
 
 /// The term of the leader that wrote a log entry.
 type CommittedLeaderId = <LeaderId as openraft::vote::RaftLeaderId>::Committed;
-/// A term together with the candidate voted for in that term.
+/// A term and the candidate that received the vote in that term.
 pub(super) type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
 pub(super) type Vote = openraft::impls::Vote<LeaderId>;
 /// The position of an entry in the Raft log.
@@ -26,16 +26,17 @@ pub(super) type Membership = openraft::Membership<u64, RaftNode>;
 pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 /// The last log entry that a snapshot covers, and the membership at that entry.
 pub(super) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
-/// A snapshot, with the control state.
+/// A Raft snapshot, which contains the control state.
 pub(super) type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, Arc<ControlState>>;
-/// The type configuration in the environment `E`.
+/// The type configuration for the environment `E`.
 pub(super) type TypesOf<E> = TypeConfig<<E as Env>::Rt>;
 
 /// The type configuration. It has no data and depends only on the async runtime `Rt`.
 pub type TypeConfig<Rt> = RaftTypes<PhantomData<fn() -> Rt>>;
 
-/// The type behind [`TypeConfig`]. It is parameterised by a marker type because openraft requires
-/// these derived traits, which the runtimes themselves do not implement.
+/// The type behind [`TypeConfig`]. openraft requires the traits derived below, but the runtimes do
+/// not implement them. The type parameter is therefore a marker type rather than the runtime
+/// itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RaftTypes<Marker>(Marker);
 

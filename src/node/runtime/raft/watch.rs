@@ -109,8 +109,8 @@ impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for OrderedSen
 impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for OrderedReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
-            // Created before the check below, so that a change between the check and the wait is
-            // not missed.
+            // Create this future before the check below, so that a change between the check and the
+            // wait is not missed.
             let notified = self.channel.changed.notified();
             {
                 let state = self.channel.state.read();

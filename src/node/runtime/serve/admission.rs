@@ -20,11 +20,11 @@ const TERM_STEP_MAX: u64 = 1 << 32;
 pub enum PeerKind {
     /// A data member, or this node itself. These senders may forward operator requests.
     Trusted,
-    /// A witness, or a node that appears only in the Raft membership because bootstrap or its
-    /// removal is in progress.
+    /// A witness, or a node that is in the Raft membership but not in the control state. The latter
+    /// happens during bootstrap and while a member is being removed.
     RaftOnly,
-    /// An unknown sender, at a time when this node has no Raft leader. The sender may have joined
-    /// and become the leader while this node was offline.
+    /// The sender is unknown, and this node currently has no Raft leader. The sender may have
+    /// joined and become the leader while this node was offline.
     PossibleLeader,
     /// The sender has been removed, or was never a member.
     Outsider,
@@ -67,9 +67,10 @@ impl PeerKind {
     ) -> Result<(), &'static str> {
         match request {
             Request::Stamped(_, request) => self.admits(from, request, term),
-            // These requests are read-only, and a node needs them before it has joined.
+            // These requests are read-only, and a node must be able to send them before it has
+            // joined.
             Request::Hello | Request::Addresses | Request::HasSent(_) => Ok(()),
-            // A member that was declared lost needs this request to find out. The handler removes
+            // This request is how a member finds out that it was declared lost. The handler removes
             // secrets from the response as necessary.
             Request::LastForcedQuorum { .. } => Ok(()),
             _ if self == Self::Outsider => Err("the sender is not a member of this cluster"),
@@ -112,7 +113,7 @@ mod tests {
     use super::*;
     use crate::runtime::raft::{Ballot, RaftCall, RaftRequest};
 
-    /// Returns whether n2 may send this request, for each kind of peer that n2 could be.
+    /// Checks whether n2 may send this request. Returns one result for each kind of peer.
     fn admitted(request: &Request) -> [bool; 4] {
         let senders = [Trusted, RaftOnly, PossibleLeader, Outsider];
         senders.map(|sender| sender.admits(NodeId(2), request, || Term(7)).is_ok())

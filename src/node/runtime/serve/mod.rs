@@ -1,6 +1,6 @@
 //! Handles requests from other members. Raft messages are passed to Raft, and heartbeats to the
-//! core. Followers relay heartbeats to the Raft leader, except for lease promise requests, which
-//! every member handles itself.
+//! core. Followers relay heartbeats to the Raft leader. The exception is a request for a lease
+//! promise, which the receiving member handles itself.
 //!
 //! Each request is first authorised by `admission`. `senders` then verifies that it comes from the
 //! real member rather than a clone of its host.
@@ -59,7 +59,7 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
         && report.node != from
     {
         // Do not trust the API address in a relayed report, because routers and browsers would be
-        // directed to it.
+        // directed to that address.
         report.api = None;
     }
     match request {
@@ -127,9 +127,9 @@ async fn raft<E: NodeEnv>(context: &NodeContext<E>, request: RaftRequest) -> Res
 
 /// Strips the stamp from a request, and verifies the sender if the request type requires it.
 ///
-/// An unknown sender cannot be verified, because there is no address to call back. It is let
-/// through since it may be a Raft leader that joined while this member was offline, and `admission`
-/// has already restricted what it can request.
+/// An unknown sender cannot be verified, because there is no address to call back. Its request is
+/// still accepted, because the sender may be a Raft leader that joined while this member was
+/// offline. `admission` has already restricted what such a sender can request.
 async fn verify_sender<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     from: NodeId,
@@ -177,8 +177,8 @@ async fn heartbeat<E: NodeEnv>(
     reply.send(Response::Heartbeat(answer));
 }
 
-/// Handles a proposed command. Only operator requests from this node's own host are forwarded to
-/// the leader, because other members contact the leader directly.
+/// Handles a proposed command. Operator requests that originate on this member are forwarded to the
+/// leader. Nothing else is forwarded, because other members contact the leader directly.
 async fn propose<E: NodeEnv>(context: &NodeContext<E>, from: NodeId, command: Command) -> Response {
     let is_own_request = from == context.config.node && matches!(command, Command::Operate { .. });
     if !is_own_request {

@@ -1,10 +1,10 @@
-//! Verifies that a request comes from the member it claims to come from.
+//! Verifies that the sender of a request really is the member it claims to be.
 //!
 //! A clone of a host has the member's certificate, Raft store and ID; only its address differs.
 //! Each request therefore carries a random [`Stamp`], which the receiver verifies by calling back
-//! the member's recorded address. For example, if n2 is at 10.0.0.2 and its clone at 10.0.0.9
-//! requests a vote from n1, then n1 asks 10.0.0.2 whether it sent that stamp. The real n2 says no,
-//! and n1 rejects the request.
+//! the member's recorded address. For example, suppose a clone of n2 requests a vote from n1. To
+//! verify the request, n1 connects to n2's recorded address and asks whether n2 sent that stamp.
+//! The real n2 says no, and n1 rejects the request.
 //!
 //! A successful check is cached per process and source IP address. The address must be part of the
 //! key because a clone made from a memory snapshot also has the same process number.
@@ -32,18 +32,20 @@ use crate::runtime::questions::moved_members::NewAddresses;
 use crate::runtime::wire::{Request, Response};
 
 /// The number of recent stamps that a process remembers. This must exceed the number of requests a
-/// Raft leader can send during one callback.
+/// Raft leader can send while a receiver is calling back to verify a stamp.
 const REMEMBERED_REQUESTS: usize = 1_024;
 /// Timeout for the callback, which may have to open a new connection.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a Raft leader's entries are held while waiting for the callback.
+/// Maximum time to hold a Raft leader's entries while a callback verifies the sender.
 const LEADER_CALLBACK_WAIT: Duration = Duration::from_millis(50);
-/// A process is reported only after being rejected for this long. Isolated rejections are normal,
-/// for example after packet loss or when a request from the member's previous process arrives late.
+/// A sender is reported to the operator only after its requests have been rejected for this long.
+/// Isolated rejections are normal, for example after packet loss or when a request from the
+/// member's previous process arrives late.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// How long `status` keeps showing a rejected process after its last request.
 const REPORT_FOR: Duration = Duration::from_mins(1);
-/// Maximum number of rejected processes to track. Any others are rejected without being reported.
+/// Maximum number of rejected processes to track. Beyond this limit, processes are still rejected
+/// but are not reported.
 const SUSPECTS_MAX: usize = 16;
 
 /// Identifies a request and the process that sent it.
@@ -173,8 +175,8 @@ impl OwnProcess {
         *standing = match (&*standing, doubt) {
             (Standing::Member | Standing::Unproven(_), Doubt::Copy) => Standing::Copy(why.clone()),
             (Standing::Unproven(None), Doubt::NoAnswer) => Standing::Unproven(Some(why.clone())),
-            // One member's failed callback does not override what another member has already
-            // established.
+            // A failed callback from one member does not override an earlier result from another
+            // member.
             _ => return why,
         };
         self.changed.notify_one();
@@ -209,10 +211,10 @@ struct Suspect {
     last: Moment,
 }
 
-/// A request's claim to come from a member.
+/// The identity claimed by the sender of a request, which has not been verified yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Claim {
-    /// The claimed member, including the address to call back.
+    /// The member that the sender claims to be, including the address for the callback.
     pub(crate) member: Peer,
     /// The IP address that the request came from.
     pub(crate) source: String,
@@ -225,8 +227,8 @@ impl Senders {
         self.versions.get(&node).copied().unwrap_or_default()
     }
 
-    /// Returns the claimed member ID and a warning for each process that is being rejected
-    /// persistently.
+    /// Returns a warning for each process whose requests keep being rejected. Each warning is
+    /// paired with the member ID that the process claims.
     pub(crate) fn notices(&self, now: Moment) -> Vec<(NodeId, String)> {
         let suspects = self.suspects.iter();
         let shown =
@@ -249,7 +251,7 @@ impl Senders {
         self.confirmed.get(&claim.member.node).filter(|it| it.process == claim.stamp.process)
     }
 
-    /// Classifies a claim whose callback received no response.
+    /// Determines the rejection reason when the verification callback receives no response.
     fn doubt_without_answer(&self, claim: &Claim) -> Doubt {
         let is_twin =
             self.same_process(claim).is_some_and(|it| !it.sources.contains(&claim.source));
@@ -274,8 +276,8 @@ impl Senders {
         self.suspects.remove(&(member.node, source));
     }
 
-    /// Records a rejection. Returns a warning to log the first time that rejections have persisted
-    /// for [`REPORT_AFTER`].
+    /// Records a rejection. Once a process has been rejected for [`REPORT_AFTER`], this returns a
+    /// one-time warning for the log.
     fn refuse(&mut self, claim: &Claim, doubt: Doubt, now: Moment) -> Option<String> {
         self.suspects.retain(|_, it| now.since(it.last) < REPORT_FOR);
         let key = (claim.member.node, claim.source.clone());
@@ -334,11 +336,12 @@ pub(crate) fn speaks_for_member(request: &Request) -> bool {
     }
 }
 
-/// Verifies a claim, calling the member back unless the sending process is already verified.
+/// Verifies the sender's identity by calling back the member's address. The callback is skipped if
+/// the sending process has already been verified.
 ///
-/// A Raft leader's entries are accepted even if the callback gets no response, because they may
-/// contain the leader's new address. This is safe because a clone receives no votes, and so cannot
-/// have been elected.
+/// A Raft leader's entries are accepted even if the callback gets no response, because the entries
+/// may contain the leader's new address. This is safe because a clone receives no votes, and so
+/// cannot have been elected.
 pub(crate) async fn check<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     claim: Claim,
@@ -348,8 +351,8 @@ pub(crate) async fn check<E: NodeEnv>(
         context.raft.process().note_reached();
         return Ok(());
     }
-    // Stop waiting early enough for the rejection to reach the sender before its request times out.
-    // The callback continues in the background, and its result is cached.
+    // Limit the wait, so that the sender receives a rejection instead of timing out. The callback
+    // continues in the background, and its result is cached.
     let for_others = Duration::from_millis(context.config.raft_election_ms.1 / 2);
     let wait = if is_from_leader { LEADER_CALLBACK_WAIT } else { for_others };
     let (result_tx, result_rx) = oneshot::channel();

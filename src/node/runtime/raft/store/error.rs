@@ -7,7 +7,7 @@ use crate::env::DiskError;
 
 use super::FILE;
 
-/// Why the Raft store cannot be used. Nothing was written to it.
+/// Why the Raft store cannot be used. The store has not been modified.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The file could not be opened.
@@ -28,9 +28,9 @@ pub enum OpenError {
          cluster {expected:?}; correct the configuration or use another directory"
     )]
     OtherCluster {
-        /// The cluster in the store.
+        /// The cluster name recorded in the store.
         found: String,
-        /// The cluster in the configuration.
+        /// The configured cluster name.
         expected: String,
     },
     /// The store belongs to another member.
@@ -39,9 +39,9 @@ pub enum OpenError {
          {expected}; correct the configuration or use another directory"
     )]
     OtherNode {
-        /// The member in the store.
+        /// The member ID recorded in the store.
         found: NodeId,
-        /// The member in the configuration.
+        /// The configured member ID.
         expected: NodeId,
     },
     /// The store's format level is too new for this binary.

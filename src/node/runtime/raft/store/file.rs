@@ -1,12 +1,13 @@
 //! Validates, opens and protects the Raft store's underlying file.
 //!
-//! **The file is validated first**, using an in-memory copy. It is opened for writing only if it is
-//! intact, belongs to this member and has a supported format. A rejected file is never modified.
+//! **The file is validated first**, using an in-memory copy. The real file is opened for writing
+//! only if it is intact, belongs to this member and has a supported format. A rejected file is
+//! never modified.
 //!
-//! **The file is rewritten before use.** Reads are served from the kernel's page cache, so if an
-//! fsync failed in an earlier run, the disk may hold older data, and no later fsync would report
-//! the problem. The node therefore writes back what it read and syncs it, and refuses to start if
-//! that fails.
+//! **The file is rewritten before use.** If an fsync failed in an earlier run, the disk may hold
+//! older data than the kernel's page cache. Neither a read nor a later fsync would reveal the
+//! problem. The node therefore rewrites the entire file and syncs it, and refuses to start if that
+//! fails.
 //!
 //! **Writes are allowed only inside transactions.** redb normally also writes when the database is
 //! closed. Blocking those writes makes a clean shutdown look the same as a crash, so every startup
@@ -21,14 +22,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use redb::backends::InMemoryBackend;
 use redb::{BackendError, Database, DatabaseError, StorageBackend};
 
-/// The size of redb's cache, which is enough to hold the entire store of a quiet cluster.
+/// The size of redb's cache, which is enough to hold the entire store of a mostly idle cluster.
 const CACHE_BYTES: usize = 512 * 1024;
 
-/// The first bytes of every redb file. When redb creates a file, it writes them last.
+/// The first bytes of every redb file. These bytes are written last when a file is created.
 const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
-/// A marker in every store's identity record. A file that contains it must once have been a valid
-/// store.
+/// A marker in every store's identity record. A file that contains this marker must once have been
+/// a valid store.
 pub(super) const MARKER: &str = "pg_replica store";
 
 /// The result of [`inspect`].
@@ -90,7 +91,7 @@ pub(super) fn inspect(file: &impl StorageBackend) -> io::Result<FileState> {
     })
 }
 
-/// Opens a file that `inspect` has found new or valid.
+/// Opens a file after `inspect` has confirmed that it is either new or valid.
 pub(super) fn open<F: StorageBackend>(
     file: F,
     new: bool,
@@ -123,7 +124,7 @@ fn rewrite_and_sync(file: &impl StorageBackend) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Runs `work` and returns a panic as an error.
+/// Runs `work`, converting any panic to an error.
 pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|_| {
         io::Error::other(
@@ -133,7 +134,8 @@ pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> io::Result<T> {
 }
 
 /// Whether redb was interrupted while creating the file, leaving the magic number missing or
-/// incomplete. A file that also contains an identity record is treated as a damaged store instead.
+/// incomplete. If the file contains an identity record, its creation must have finished, so it is
+/// treated as damaged instead.
 fn creation_was_interrupted(bytes: &[u8]) -> bool {
     let head = &bytes[..bytes.len().min(MAGIC.len())];
     let complete = head.len() == MAGIC.len() && head == MAGIC;

@@ -2,12 +2,13 @@
 //! and the applied control state.
 //!
 //! The log and the vote are cached in memory. New entries become readable before they are durable,
-//! so that openraft can replicate them while the local write is in progress; they count towards the
-//! quorum only once the store reports them as flushed. All other changes are made durable before
-//! the cache is updated. The commit index is not stored, because the durable applied state serves
-//! the same purpose.
+//! so that openraft can replicate them while the local write is in progress. The local copies count
+//! towards the quorum only once the store reports them as flushed. All other changes are made
+//! durable before the cache is updated. The commit index is not stored, because the durable applied
+//! state serves the same purpose.
 //!
-//! `open` loads the store using `file`, and `reset` replaces its contents after a forced quorum.
+//! The `open` module loads the store with the help of `file`. The `reset` module replaces the
+//! store's contents after a forced quorum.
 
 mod error;
 mod file;
@@ -45,8 +46,8 @@ pub const FILE: &str = "raft.redb";
 
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
-/// Every format level that the store has used, with a version that supports it. All releases can
-/// read this table.
+/// Maps each format level used by this store to a pg_replica version that supports that level. All
+/// releases can read this table.
 const LEVELS: TableDefinition<u32, &str> = TableDefinition::new("levels");
 const IDENTITY: &str = "identity";
 const VOTE: &str = "vote";
@@ -55,19 +56,19 @@ const APPLIED: &str = "applied";
 const CONTROL: &str = "control";
 const PRIMARY_POSITION: &str = "primary_position";
 const BOOT_MARK: &str = "boot_mark";
-/// The key for the initial control state of the latest forced quorum.
+/// The key that holds the control state created when a quorum was last forced.
 const FORCED_QUORUM: &str = "recovery";
 
 /// The member that a store belongs to.
 #[derive(Clone, Debug)]
 pub struct StoreOwner {
-    /// The member ID, which must match that of an existing store.
+    /// The member ID. If the store already exists, it must contain the same ID.
     pub node: NodeId,
-    /// The cluster name, which must match that of an existing store.
+    /// The cluster name. If the store already exists, it must contain the same name.
     pub cluster: String,
     /// The running release, which must support the store's format level.
     pub release: Release,
-    /// The store ID for a new store. An existing store keeps its own.
+    /// The ID to assign if a new store is created. An existing store keeps its current ID.
     pub new_store_id: StoreId,
 }
 
@@ -87,7 +88,7 @@ pub struct Store<D: Disk> {
 
 #[derive(Debug)]
 struct OpenStore {
-    /// `None` only while this is being dropped.
+    /// `None` only while the store is being dropped.
     database: Option<Database>,
     gate: WriteGate,
     cache: Mutex<RaftLogCache>,
@@ -150,7 +151,8 @@ impl<D: Disk> Store<D> {
         self.store.rules
     }
 
-    /// Whether a log entry newer than `after` matches `is_wanted`, committed or not.
+    /// Whether any log entry newer than `after` satisfies `is_wanted`. Uncommitted entries are
+    /// included.
     pub(super) fn has_after(
         &self,
         after: Option<LogId>,
@@ -187,7 +189,7 @@ impl<D: Disk> Store<D> {
         self.cache().primary_position
     }
 
-    /// Saves how much WAL the primary has written.
+    /// Saves the primary's WAL position.
     pub(super) async fn save_primary_position(&self, position: WalPosition) -> io::Result<()> {
         self.save(PRIMARY_POSITION, serde_json::to_vec(&position)?).await?;
         self.cache().primary_position = Some(position);
@@ -200,8 +202,8 @@ impl<D: Disk> Store<D> {
         (cache.vote, cache.entries.last_key_value().map(|(_, it)| it.log_id).max(cache.purged))
     }
 
-    /// Returns the [`Disk::boot_mark`] that was saved when this member last completed recall. The
-    /// value is read once, when the store is opened.
+    /// Returns the [`Disk::boot_mark`] that was saved when this member last completed its startup
+    /// check for a rollback (see `recall`). The value is read once, when the store is opened.
     pub(crate) fn boot_mark(&self) -> Option<String> {
         self.cache().boot_mark.clone()
     }
@@ -210,8 +212,8 @@ impl<D: Disk> Store<D> {
         self.save(BOOT_MARK, serde_json::to_vec(mark)?).await
     }
 
-    /// Saves the initial control state of a forced quorum. The store is reset to that state the
-    /// next time it is opened.
+    /// Saves the control state created by forcing a quorum. The next time the store is opened, it
+    /// is reset to that state.
     pub(crate) async fn save_forced_quorum(&self, first: &ControlState) -> io::Result<()> {
         let needs = first.needs.clone();
         let first = serde_json::to_vec(first)?;
@@ -236,8 +238,8 @@ impl<D: Disk> Store<D> {
     /// Saves the applied state. `control` is `None` if the control state is unchanged.
     ///
     /// Without `sync`, the change becomes durable only with the next synced write. This is safe
-    /// because the entries can be reapplied from the log until they are purged, and a purge is
-    /// itself a synced write.
+    /// because the entries can be reapplied from the log after a crash. Purging those entries is a
+    /// synced write, so it also makes this change durable.
     pub(super) async fn save_applied(
         &self,
         progress: &AppliedProgress,
@@ -290,7 +292,8 @@ impl<D: Disk> Store<D> {
 
     fn cache(&self) -> MutexGuard<'_, RaftLogCache> {
         let cache = self.store.cache.lock();
-        // Every access comes through here, so this checks each change before it is used.
+        // All cache access goes through this function, so an inconsistency is caught before the
+        // data is used.
         #[cfg(feature = "sim")]
         cache.assert_consistent();
         cache
@@ -300,7 +303,8 @@ impl<D: Disk> Store<D> {
 impl Drop for OpenStore {
     fn drop(&mut self) {
         // After one panic, redb may panic again on close, and a double panic would abort the
-        // process. Ignoring it loses nothing, because the gate blocks any writes at this point.
+        // process. The second panic is safe to ignore, because the write gate blocks all writes at
+        // this point.
         let _ = file::catch_panic(|| drop(self.database.take()));
     }
 }
@@ -409,7 +413,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
 }
 
 /// Records the format level. Call this in every transaction that might be the first to use a new
-/// level, so that an older binary reports the store as too new rather than damaged.
+/// level. The record lets an older binary report the store as too new rather than damaged.
 fn note_level(transaction: &WriteTransaction, needs: &Release) -> Result<(), redb::Error> {
     let mut levels = transaction.open_table(LEVELS)?;
     if levels.get(needs.level)?.is_none() {

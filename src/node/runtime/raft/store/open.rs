@@ -31,7 +31,6 @@ struct StoreIdentity {
     store_id: StoreId,
 }
 
-/// The content of a valid store.
 struct Contents {
     identity: StoreIdentity,
     cache: RaftLogCache,

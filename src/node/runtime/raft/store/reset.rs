@@ -1,6 +1,6 @@
 //! Resets the Raft store after a forced quorum. The result looks as if the member had just
-//! installed a snapshot of the new Raft group's initial control state, which is identical on all
-//! surviving members.
+//! installed a snapshot of the new Raft group's initial control state. That state is identical on
+//! all surviving members.
 
 use std::io;
 
@@ -15,8 +15,8 @@ use super::{
     APPLIED, AppliedProgress, CONTROL, IDENTITY, LOG, META, PRIMARY_POSITION, PURGED, VOTE,
 };
 
-/// I7: the store's contents before each forced quorum, keyed by the forced quorum's sequence number
-/// and the original key.
+/// I7: preserves the store's previous contents whenever a quorum is forced. Each row is keyed by
+/// the forced quorum's sequence number and the row's original key.
 const RETAINED: TableDefinition<(u64, &str), &[u8]> = TableDefinition::new("retained");
 
 /// Copies the store's contents to [`RETAINED`], then reinitialises the store from `first`.
