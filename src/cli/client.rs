@@ -24,8 +24,9 @@ use crate::screen::{print_json, print_line};
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for the `/liveness` probe that is used to skip unresponsive members.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for requests that change the cluster. It is longer than the server's own wait for
-/// the outcome, so that the server's response arrives first.
+/// The timeout for requests that change the cluster. The server also limits how long it waits for
+/// the outcome. This timeout is longer, so that the client does not give up before the server
+/// responds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// Connection options shared by all subcommands that use the HTTP API.
@@ -67,8 +68,9 @@ pub struct ApiArgs {
 }
 
 impl ApiArgs {
-    /// Fills in defaults from this host's configuration file: the members' addresses, starting with
-    /// the local member, and the member's certificate if the current user can read its key.
+    /// Fills in defaults from this host's configuration file. The addresses default to those of all
+    /// members, with the local member first. The local member's certificate is used if the current
+    /// user can read its private key.
     fn on_this_host(&self) -> Self {
         let mut args = self.clone();
         args.api = vec![format!("127.0.0.1:{API_PORT}")];
@@ -78,7 +80,8 @@ impl ApiArgs {
         let config = read(&file.display().to_string(), &text, &Overrides::default());
         let Ok(config) = config else { return args };
         args.api = config.api_urls();
-        // If the certificate is derived from a secret, the only copy on disk is PostgreSQL's.
+        // If the certificate is derived from a secret, it exists on disk only in the copy written
+        // for PostgreSQL.
         let [ca, own, _] = ServerTls::files(&config.home_dir());
         let tls = config.tls_files().unwrap_or(TlsFiles { ca, cert: own.clone(), key: own });
         let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
@@ -284,8 +287,8 @@ impl ApiClient {
     /// Sends a request to each member in turn until one of them returns the outcome.
     ///
     /// Every attempt uses the same request ID, so the request is executed at most once. Requests
-    /// that bypass Raft are not deduplicated, and so are never retried if they might have been
-    /// delivered.
+    /// that bypass Raft are not deduplicated, so they are retried only when it is certain that they
+    /// were not delivered.
     pub async fn send_request(&self, request: impl Into<ApiRequest>) -> Result<Value, ClientError> {
         let request = request.into();
         let token = self.token()?;
@@ -355,8 +358,8 @@ impl ApiClient {
     }
 
     /// Sends a request to one member. If there are other members to try, `/liveness` is probed
-    /// first, because a frozen process still accepts connections and would use up the whole request
-    /// timeout.
+    /// first. A frozen process still accepts connections, so without the probe we would wait for
+    /// the full request timeout.
     async fn send(
         &self,
         endpoint: &Endpoint,

@@ -1,8 +1,9 @@
-//! Replaces a member with a new one, which has a new number but inherits the name and tags.
+//! Replaces a member. The new member gets its own number, but inherits the old member's name and
+//! tags.
 //!
-//! A replacement takes several requests. Each is derived from the cluster status alone, so an
-//! interrupted caller can resume. This module is used by `pg_replica members replace` and by
-//! containers that have lost their volume.
+//! A replacement takes several requests. The next request is always derived from the cluster status
+//! alone, so an interrupted replacement can be resumed. This module is used by `pg_replica members
+//! replace` and by containers that have lost their volume.
 
 use pg_replica_node::api::requests::{AddMember, ApiRequest, ChangeMember, RemoveMember};
 use pg_replica_node::api::{MemberStatus, PostgresState, Status};

@@ -20,8 +20,8 @@ use super::cluster;
 pub(super) struct AdoptArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Directory containing postgresql.conf and pg_hba.conf, if they are neither in the data
-    /// directory nor in /etc/postgresql.
+    /// Directory containing postgresql.conf and pg_hba.conf. Required only if these files are
+    /// neither in the data directory nor in /etc/postgresql.
     #[arg(long, value_name = "DIR")]
     config_dir: Option<PathBuf>,
     /// Print the SQL that creates pg_replica's roles, and exit. To adopt a standby, first run this
@@ -74,13 +74,13 @@ fn warn_of_unlogged_tables(instance: &PostgresInstance) -> Result<(), CliError> 
         UnloggedOutlook::Empty => {}
         UnloggedOutlook::Kept(bytes) => print_error(&format!(
             "WARNING: unlogged tables ({}) are kept only if this member becomes the first primary, \
-             and only until its first stop, switchover or failover.",
+             and they will still be emptied by the next shutdown, switchover or failover.",
             bytes_text(bytes)
         )),
         UnloggedOutlook::Lost(bytes) => print_error(&format!(
             "WARNING: the adoption will empty all unlogged tables ({}).\n\
-             DETAIL: They cannot be kept after a crash, or if an index such as GiST has used \
-             PostgreSQL's fake LSN counter.\n\
+             DETAIL: Their contents cannot be kept after a crash, or if an index such as GiST has \
+             used PostgreSQL's fake LSN counter.\n\
              HINT: To keep a table, run ALTER TABLE … SET LOGGED first.",
             bytes_text(bytes)
         )),
@@ -112,9 +112,9 @@ pub(super) fn prepare(
     }
     if adopted.lacks_commits {
         print(
-            "This standby did not see its primary shut down, so it may be missing commits. It \
-             will follow a member that has all commits. If there is no such member, rerun this \
-             command with --accept-data-loss.\n",
+            "This standby did not receive its primary's shutdown checkpoint, so it may be missing \
+             commits. It will follow a member that has all commits. If there is no such member, \
+             rerun this command with --accept-data-loss.\n",
         );
     }
     if adopted.is_standby && !loaded.config.wait_for_first_standby {

@@ -11,7 +11,8 @@ use crate::config::read_secret;
 use crate::error::CliError;
 use crate::screen::print;
 
-/// Host names included in every member certificate, so that local clients can verify it.
+/// Every member certificate includes these host names, so that verification succeeds for local
+/// clients.
 pub(super) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// The arguments of `pg_replica certs`.
@@ -27,17 +28,17 @@ pub(super) struct CertsArgs {
     /// Directory to write the files to.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Additional host names or addresses to include in the certificates, for HTTP clients such as
-    /// curl that verify them. Use `2=db2.example.org` for one member, or `db.example.org` for all
-    /// members. pg_replica itself does not need these names.
+    /// Additional host names or addresses to include in the certificates. HTTP clients such as curl
+    /// need them for host name verification. Use `2=db2.example.org` for one member, or
+    /// `db.example.org` for all members. pg_replica itself does not need these names.
     #[arg(long, value_delimiter = ',', value_name = "[N=]HOST,...")]
     hosts: Vec<String>,
     /// Users or tools to create certificates for, such as alice. A certificate has no privileges
     /// until you assign it a role with `pg_replica access grant`.
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     users: Vec<String>,
-    /// Derive the CA from the secret in this file, as members configured with `tls.secret_file` do.
-    /// Use this to issue a certificate to a witness, which must not be given the secret itself.
+    /// Derive the CA from the secret in this file, for a cluster that uses `tls.secret_file`. Use
+    /// this to issue a certificate to a witness, which must not be given the secret itself.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
 }

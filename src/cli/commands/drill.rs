@@ -1,5 +1,4 @@
-//! `pg_replica drill`, which measures how a crash and a switchover affect a client of a live
-//! cluster.
+//! `pg_replica drill`: measures how a crash and a switchover affect a client of a live cluster.
 //!
 //! The client logs in with this member's certificate, so no password or HBA rule has to be set up.
 #![allow(clippy::disallowed_methods, reason = "a drill uses real time and tasks")]
@@ -70,7 +69,8 @@ impl DrillArgs {
             };
             warn_of_unlogged_tables(&status, "the drill");
             confirm(&question, self.yes)?;
-            // Check again, because the cluster may have changed while the prompt was waiting.
+            // Check again, because the cluster may have changed while we were waiting for
+            // confirmation.
             let status = require_healthy(&client).await?;
             if !is_here(&status) {
                 return Err(elsewhere());

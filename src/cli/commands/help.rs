@@ -6,7 +6,8 @@ use clap::{Command, CommandFactory};
 
 use super::Cli;
 
-/// The help's headings and their commands. Every visible command must appear in exactly one group.
+/// The headings in the help output, and the commands listed under each. Every visible command must
+/// appear in exactly one group.
 pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Inspect the cluster", &["status", "explain", "history"]),
     ("Change the primary", &["switchover", "failover", "force-quorum", "pause", "resume", "drill"]),

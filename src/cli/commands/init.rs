@@ -25,27 +25,28 @@ pub(super) struct InitArgs {
     /// Name of the cluster.
     #[arg(long, default_value = "main")]
     cluster: String,
-    /// This member's number. For an initial member, this is its position in --hosts. For a member
-    /// joining later, choose a number that the cluster has never used.
+    /// This member's number. For an initial member, this is its position in --hosts. When joining
+    /// an existing cluster, choose a number that the cluster has never used.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=999_999))]
     member: u64,
-    /// Hosts of the initial members, in member number order. For a member joining later, list only
-    /// its own host. Members are named after their hosts; to give a name to an IP address, write
-    /// `db1=10.0.0.1`. Without this option, the file describes three members on this host.
+    /// Hosts of the initial members, ordered by member number. When joining an existing cluster,
+    /// list only the new member's host. Members are named after their hosts. To name a member that
+    /// is listed by IP address, write `db1=10.0.0.1`. Without this option, the generated file
+    /// configures three members on this host.
     #[arg(long, value_delimiter = ',', value_name = "[NAME=]HOST,...")]
     hosts: Vec<String>,
-    /// Numbers and hosts of the existing members, when joining a running cluster. The new member
-    /// initially trusts only these members.
+    /// Numbers and hosts of the existing members. Use this option to join a running cluster. The
+    /// new member initially trusts only these members.
     #[arg(long, value_delimiter = ',', value_name = "NUMBER=HOST,...", value_parser = parse_member)]
     #[arg(requires = "hosts", conflicts_with = "dir")]
     members: Vec<(u64, String)>,
-    /// Networks from which clients may connect using TLS and a password, such as 10.0.0.0/24. This
-    /// sets the initial value of the `hba` cluster setting.
+    /// Networks from which clients may connect, such as 10.0.0.0/24. Clients must use TLS and a
+    /// password. This sets the initial value of the `hba` cluster setting.
     #[arg(long, value_delimiter = ',', value_name = "NETWORK,...", requires = "hosts")]
     #[arg(conflicts_with = "members")]
     clients: Vec<String>,
-    /// Replication mode, either quorum-sync (the default, in which commits wait for standbys) or
-    /// async.
+    /// Replication mode: quorum-sync (the default) or async. In quorum-sync mode, commits wait for
+    /// standbys.
     #[arg(long)]
     mode: Option<Mode>,
     /// File to write. An existing file is never overwritten.
@@ -100,8 +101,8 @@ impl InitArgs {
         };
         print(&format!(
             "Created {output}. Next steps:\n\
-             1. Create the files listed under [tls], readable by the service's user:\n    \
-             {create}\n\
+             1. Create the files listed under [tls], and make them readable by the service \
+             user:\n    {create}\n\
              2. Check the configuration:\n    pg_replica check --config {output}\n"
         ));
         Ok(())
@@ -119,8 +120,8 @@ impl InitArgs {
         }
     }
 
-    /// Creates one directory per member, containing the files for `/etc/pg_replica`, and a `tls`
-    /// directory containing the CA and all certificates and keys.
+    /// Creates a directory for each member with the files to install in `/etc/pg_replica`. Also
+    /// creates a `tls` directory, which holds the CA and all certificates and keys.
     fn create_cluster(&self, directory: &Path) -> Result<(), CliError> {
         let shown = directory.display();
         if directory.exists() {
@@ -141,8 +142,8 @@ impl InitArgs {
         Ok(())
     }
 
-    /// Creates the directory for a joining member. Its number is higher than that of any
-    /// certificate issued so far, because member numbers must not be reused.
+    /// Creates the directory for a joining member. Member numbers must not be reused, so the new
+    /// member gets a higher number than any member that already has a certificate.
     fn add_member(&self, directory: &Path) -> Result<(), CliError> {
         let shown = directory.display();
         if self.hosts.len() != 1 {
@@ -210,8 +211,9 @@ impl InitArgs {
     }
 }
 
-/// Issues a certificate for each configuration, and writes both to a directory named after the
-/// member. Returns the shell commands for copying the files to the hosts.
+/// Issues a certificate for each member, and writes the certificate and configuration file to a
+/// directory named after that member. Returns the shell commands for copying the files to the
+/// hosts.
 fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError> {
     let configs = texts.iter().map(|text| read("pg_replica.toml", text, &Overrides::default()));
     let configs = configs.collect::<Result<Vec<_>, _>>();
@@ -269,7 +271,8 @@ fn write_member(directory: &Path, tls: &Path, node: u64, text: &str) -> io::Resu
     fs::create_dir_all(&own)?;
     let file = directory.join("pg_replica.toml");
     write_new(&file, text)?;
-    // `tls` has the same mode as on the host, in case it is copied by a tool that preserves modes.
+    // Give `tls` the permissions that it needs on the target host, because some copy tools preserve
+    // permissions.
     for (path, mode) in [(directory, 0o700), (&own, 0o2755), (&file, 0o644)] {
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     }

@@ -48,7 +48,7 @@ enum CliCommand {
     /// Runs three members in a temporary directory, along with clients that write continuously.
     /// Press Ctrl-C to stop the demo and delete the directory.
     Demo(DemoArgs),
-    /// Run this host's member. Normally started by the service manager.
+    /// Run pg_replica on this host. Normally started by the service manager.
     Run(run::RunArgs),
     /// Route an application's sessions to the primary, even across a failover.
     ///
@@ -62,9 +62,10 @@ enum CliCommand {
     Adopt(adopt::AdoptArgs),
     /// Rehearse a crash and a switchover, and report the impact on a client.
     ///
-    /// Run this command on the primary's host. During both faults it writes numbered rows to a
-    /// scratch table through a router. Afterwards it switches back to the original primary and
-    /// drops the table. The faults are real, so they also affect your other clients.
+    /// Run this command on the primary's host. A test client connects through a router and writes
+    /// numbered rows to a scratch table during the crash and the switchover. Afterwards, the drill
+    /// switches back to the original primary and drops the table. The faults are real, so they also
+    /// affect your other clients.
     Drill(drill::DrillArgs),
     /// Restore a backup to create a new cluster or a standby.
     Restore(restore::RestoreArgs),
@@ -75,8 +76,8 @@ enum CliCommand {
     Certs(certs::CertsArgs),
     /// Create new certificates for all members of a running cluster.
     ///
-    /// Each new certificate covers the member's addresses, plus all host names and addresses in its
-    /// current certificate. This command only writes the files. To install them, see
+    /// Each new certificate covers the member's addresses, plus all host names and addresses in the
+    /// certificate that it replaces. This command only writes the files. To install them, see
     /// docs/tasks/certificates.md.
     Renew(renew::RenewArgs),
     /// Kill PostgreSQL when its lease expires. Started automatically by `pg_replica run`.
@@ -170,9 +171,9 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Whether the binary was invoked as `node`, for example by `cargo run --bin node`. This is checked
-/// at run time, so that a copy of `node` installed as `pg_replica` does not unexpectedly start a
-/// demo.
+/// Whether the binary was invoked as `node`, for example by `cargo run --bin node`. The name is
+/// checked at run time because the same binary may be installed as `pg_replica`, where starting a
+/// demo by default would be unexpected.
 fn is_called_node() -> bool {
     std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("node"))
 }

@@ -1,8 +1,9 @@
 //! `pg_replica renew`: creates new certificates for the members of a running cluster.
 //!
 //! All input comes from the running cluster, because the operator's files may be stale or lost.
-//! Stale input would do real harm, since member numbers change with each replacement, and clients
-//! such as Prometheus fail if a new certificate omits the host name that they connect to.
+//! Stale input could produce unusable certificates. A member's number changes whenever the member
+//! is replaced. Clients such as Prometheus also reject a certificate that omits the host name they
+//! connect to.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -139,7 +140,8 @@ async fn plan_member(client: &ApiClient, cluster: &str, member: &MemberStatus) -
     valid_for.extend(LOCAL_HOSTS.map(String::from));
     valid_for.extend(host_of(&member.postgres));
     valid_for.insert(host.clone());
-    // Another CA may have signed a name that ours refuses, such as a wildcard.
+    // A certificate from another CA may contain names that our CA does not support, such as
+    // wildcards.
     for name in valid_for.extract_if(.., |name| !is_certifiable(name)) {
         print_error(&format!(
             "WARNING: omitting unsupported name \"{name}\" from the certificate for {}",

@@ -30,8 +30,8 @@ pub(super) struct RestoreArgs {
     /// of a new cluster.
     #[arg(long, conflicts_with_all = ["target", "target_timeline", "no_backups", "config_members"])]
     standby: bool,
-    /// The `restore_command` for a backup that was taken by another tool and is already in the data
-    /// directory [default: the command that the tool wrote to postgresql.auto.conf].
+    /// The `restore_command` to use if another backup tool has already restored the files into the
+    /// data directory [default: the command that the tool wrote to postgresql.auto.conf].
     #[arg(long, value_name = "COMMAND", conflicts_with = "from")]
     restore_command: Option<String>,
     /// Skip the confirmation prompt.

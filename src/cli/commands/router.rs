@@ -18,7 +18,7 @@ use crate::service::install_log;
 /// The arguments of `pg_replica router`.
 #[derive(Args)]
 pub(super) struct RouterArgs {
-    /// Comma-separated list of data members, from which the router discovers the rest of the
+    /// Comma-separated list of data members. The router contacts them to discover the rest of the
     /// cluster. PORT is the HTTP API port (default: 8008).
     #[arg(long, required = true, value_name = "HOST[:PORT]", value_delimiter = ',')]
     #[arg(env = "PG_REPLICA_ROUTER_MEMBERS", hide_env_values = true, value_parser = parse_member)]
@@ -26,13 +26,14 @@ pub(super) struct RouterArgs {
     /// The cluster's CA certificate (ca.crt).
     #[arg(long, value_name = "FILE", env = "PG_REPLICA_ROUTER_CA", hide_env_values = true)]
     ca: PathBuf,
-    /// Address to listen on for connections to the primary, as HOST:PORT or a Unix socket path.
-    /// Sessions are moved to a new primary only if they use a loopback address or a Unix socket.
+    /// Listen address for connections to the primary. Specify HOST:PORT or the path of a Unix
+    /// socket. Sessions are moved to a new primary only if they use a loopback address or a Unix
+    /// socket.
     #[arg(long, value_name = "ADDRESS", default_value = "localhost:5432", value_delimiter = ',')]
     #[arg(env = "PG_REPLICA_ROUTER_LISTEN", hide_env_values = true, value_parser = parse_listen)]
     listen: Vec<Listen>,
-    /// Address to listen on for connections to a standby, or to the primary if no standby is
-    /// available. These sessions are never moved to another server.
+    /// Listen address for connections to a standby. If no standby is available, connections go to
+    /// the primary. These sessions are never moved to another server.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_listen)]
     #[arg(env = "PG_REPLICA_ROUTER_LISTEN_STANDBYS", hide_env_values = true)]
     listen_standbys: Vec<Listen>,
@@ -53,11 +54,12 @@ pub(super) struct RouterArgs {
     #[arg(long, value_name = "HOST:PORT")]
     #[arg(env = "PG_REPLICA_ROUTER_METRICS", hide_env_values = true)]
     metrics: Option<Address>,
-    /// CA certificate for verifying PostgreSQL, if the members use separate certificates for client
-    /// connections.
+    /// CA certificate for verifying the PostgreSQL servers. Required if the members use separate
+    /// certificates for client connections.
     #[arg(long, value_name = "FILE", env = "PG_REPLICA_ROUTER_SERVER_CA", hide_env_values = true)]
     server_ca: Option<PathBuf>,
-    /// Client certificate for PostgreSQL. Anyone who can reach the router can log in with it.
+    /// Client certificate for PostgreSQL. Anyone who can reach the router can log in with this
+    /// certificate.
     #[arg(long, value_name = "FILE", requires = "key")]
     #[arg(env = "PG_REPLICA_ROUTER_CERT", hide_env_values = true)]
     cert: Option<PathBuf>,

@@ -1,5 +1,5 @@
-//! Arguments shared by the subcommands that read the local configuration. Loading drops root
-//! privileges before accessing any path that the configuration refers to.
+//! Arguments shared by the subcommands that read the local configuration. The process drops root
+//! privileges before it accesses any path named in the configuration.
 
 use std::path::PathBuf;
 
@@ -32,8 +32,8 @@ impl ConfigArgs {
         self.load_in_two_steps()?
     }
 
-    /// Falls back to the last file that the node started with, if `error` is in the current file.
-    /// This keeps a typo that is deployed to every host from taking down the cluster.
+    /// If `error` was caused by the configuration file, falls back to the last version of the file
+    /// that worked. Otherwise, deploying a typo to every host could take down the cluster.
     pub(crate) fn last_good(&self, error: &ConfigError) -> Option<LoadedConfig> {
         let is_in_file = matches!(error.set_at, ConfigSource::Line { .. } | ConfigSource::File(_));
         if !is_in_file {
@@ -66,8 +66,9 @@ impl ConfigArgs {
 
 /// Switches to the node's user when running as root. `owner` is the configuration file's owner.
 ///
-/// The file specifies both commands to execute and the user to run them as, so `postgres.user` is
-/// trusted only if root owns the file. Otherwise the process switches to the file's owner.
+/// The file can specify commands to execute, and `postgres.user` determines who runs them. That key
+/// is therefore trusted only if root owns the file. Otherwise the process switches to the file's
+/// owner.
 fn give_up_root(config: &Config, owner: u32) -> Result<(), ConfigError> {
     if !geteuid().is_root() {
         return Ok(());
@@ -80,7 +81,7 @@ fn give_up_root(config: &Config, owner: u32) -> Result<(), ConfigError> {
              that user, or specify another one in a configuration file owned by root"
         )));
     };
-    // Allow the guard to lock its memory. If this fails, the guard logs the fact and runs anyway.
+    // Allow the guard to lock its memory. If this fails, the guard logs a message and runs anyway.
     let _ = setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None });
     account.assume().map_err(|why| error(format!("could not switch to user `{name}`: {why}")))
 }

@@ -273,7 +273,7 @@ fn socket(config: &Config) -> Checked {
 fn timings(config: &Config) -> Checked {
     let timing = &config.settings.timing;
     timing.check().map_err(|wrong| {
-        // Point to the first of the conflicting keys that was set explicitly.
+        // Several keys conflict. Report the error at the first one that the user set explicitly.
         let mut names = wrong.fields.iter().map(|field| format!("settings.{field}"));
         let set = names.find(|name| config.entries.has(name));
         config.error(set.as_deref().unwrap_or("settings"), wrong.why)
@@ -424,8 +424,8 @@ impl Config {
         }
         if self.members.len() == 1 && !self.join {
             warnings.push(
-                "a single-member cluster cannot tolerate any failure; use three members to \
-                 tolerate one"
+                "a single-member cluster cannot tolerate any failure; use at least three members \
+                 for fault tolerance"
                     .into(),
             );
         }

@@ -65,7 +65,8 @@ impl Config {
         }
     }
 
-    /// The member names from the file, which are used until the control state is available.
+    /// Returns the member names from the configuration file. These names are used until the control
+    /// state is available.
     #[must_use]
     pub fn names(&self) -> MemberNames {
         let named = self.members.iter().filter_map(|(node, it)| Some((*node, it.name.clone()?)));

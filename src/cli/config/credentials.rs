@@ -27,8 +27,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Loads and validates the certificates. If the secret is unchanged since `before`, the
-    /// previously derived certificate is reused.
+    /// Loads and validates the certificates. If `before` has the same secret, the previously
+    /// derived certificate is reused.
     pub fn read(config: &Config, before: Option<&Self>) -> Result<Self, ConfigError> {
         let node = config.member;
         let cluster = &config.cluster;
@@ -56,14 +56,15 @@ impl Credentials {
         Ok(Self { tls: ServerTls { member, server }, secret })
     }
 
-    /// Switches all users of these certificates to `new`. Returns whether anything changed.
+    /// Replaces the certificates with `new` everywhere they are in use. Returns whether anything
+    /// changed.
     pub fn replace(&mut self, new: Self) -> bool {
         self.secret = new.secret;
         self.tls.member.replace(&new.tls.member) | self.tls.server.replace(&new.tls.server)
     }
 }
 
-/// Reads a shared secret from a file, which must not be accessible to all users.
+/// Reads a shared secret from a file, which must not be world-accessible.
 pub(crate) fn read_secret(file: &Path) -> anyhow::Result<SharedSecret> {
     let (text, _) = text_and_owner(file)?;
     check_permissions(file)?;

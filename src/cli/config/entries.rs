@@ -1,5 +1,5 @@
-//! Merges the file, environment variables and `--set` options into one table, recording where each
-//! key was set so that errors can point there.
+//! Merges the file, environment variables and `--set` options into one table. The source of each
+//! key is recorded for use in error messages.
 //!
 //! Values are validated individually here, while `check` validates the relationships between them.
 
@@ -39,7 +39,7 @@ impl Overrides {
         for (name, value) in variables {
             let Some(name) = name.to_str() else { continue };
             let Some(rest) = name.strip_prefix(keys::PREFIX) else { continue };
-            // Kubernetes sets an empty variable for a label that the pod does not have.
+            // Kubernetes sets the variable to an empty string if the pod has no zone label.
             if is_reserved(rest) || (rest == "ZONE" && value.is_empty()) {
                 continue;
             }
@@ -71,9 +71,9 @@ impl Overrides {
     }
 }
 
-/// Whether a variable has our prefix but is not a configuration key. Such variables select the
-/// configuration file, are used by client commands or hooks, or are set by Kubernetes for a service
-/// named `pg-replica`.
+/// Whether a variable has our prefix but is not a configuration key. Some of these variables select
+/// the configuration file or are used by client commands and hooks. Kubernetes sets the others if
+/// there is a service named `pg-replica`.
 fn is_reserved(rest: &str) -> bool {
     ["API", "API_CA", "API_CERT", "API_KEY", "CONFIG", "PORT"].contains(&rest)
         || ["PORT_", "SERVICE_", "HOOK_"].iter().any(|start| rest.starts_with(start))
@@ -172,7 +172,8 @@ impl Entries {
         ConfigError::at(self.source(name), what)
     }
 
-    /// Returns where a key was set, falling back to its section and then to the file.
+    /// Returns the location where a key was set. For an unset key, returns the location of its
+    /// section or, failing that, the file as a whole.
     pub(super) fn source(&self, name: &str) -> ConfigSource {
         match (self.sources.get(name), name.rsplit_once('.')) {
             (Some(source), _) => source.clone(),
@@ -184,8 +185,8 @@ impl Entries {
 
 /// Validates one value by deserializing a configuration that contains nothing else.
 ///
-/// Checking only the merged table would hide an invalid line for as long as it is overridden, and
-/// would report errors in alphabetical order rather than in file order.
+/// If we checked only the merged table, an override could hide an invalid line in the file. Errors
+/// would also be reported in alphabetical order rather than in file order.
 fn validate(name: &str, source: &ConfigSource, value: &RawValue) -> Result<(), ConfigError> {
     let mut table = RawValue::empty_table();
     table.insert(name, value.clone());

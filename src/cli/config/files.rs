@@ -55,8 +55,8 @@ impl LoadedConfig {
         Ok(Self { file, config, credentials, token_hash, notice: None })
     }
 
-    /// Saves a copy of the file after a successful start, as a fallback in case a later edit breaks
-    /// it.
+    /// Saves a copy of the configuration file after a successful start. The node falls back to this
+    /// copy if a later edit breaks the original.
     pub(crate) fn keep_as_last_good(&self) {
         if let (Some(copy), Ok(text)) = (last_good_file(), fs::read(&self.file)) {
             drop(replace_file(&copy, &text));
@@ -107,8 +107,9 @@ impl LoadedConfig {
     }
 }
 
-/// The fallback is available only under systemd, which supplies the state directory independently
-/// of the configuration. Root must not read the copy, because the node's user can modify it.
+/// Returns the path of the last good copy of the configuration. The copy is available only under
+/// systemd, which lets us find the state directory without parsing the configuration. Root must not
+/// read the copy, because the node's user can modify it.
 pub(super) fn last_good_file() -> Option<PathBuf> {
     if geteuid().is_root() {
         return None;
@@ -117,7 +118,7 @@ pub(super) fn last_good_file() -> Option<PathBuf> {
     Some(Path::new(&directory).join("last-good.toml"))
 }
 
-/// Containers and plugin mode keep the file next to the data directory.
+/// In containers and in plugin mode, the configuration file is stored next to the data directory.
 pub(crate) fn file_beside_data() -> Option<PathBuf> {
     let directory = sibling(Path::new(&std::env::var_os("PGDATA")?), "pg_replica");
     Some(directory.join("pg_replica.toml")).filter(|file| file.exists())
@@ -249,16 +250,16 @@ fn check_bin_dir(config: &Config) -> Result<(), ConfigError> {
     })
 }
 
-/// A new base backup is written next to the data directory and then renamed to it, which is
-/// impossible if the data directory is a mount point.
+/// A new base backup is written next to the data directory and then renamed into place. The rename
+/// is impossible if the data directory is a mount point.
 fn check_mount_point(config: &Config) -> Result<(), ConfigError> {
     let data_dir = config.postgres.data_dir.as_ref();
     let Some(data_dir) = data_dir.filter(|it| is_mount_point(it)) else { return Ok(()) };
     Err(config.error(
         "postgres.data_dir",
         format!(
-            "{} is a mount point, so a new base backup could not replace it; use a subdirectory \
-             instead",
+            "{} is a mount point, so it cannot be replaced by a new base backup; use a \
+             subdirectory instead",
             data_dir.display()
         ),
     ))
@@ -314,9 +315,9 @@ mod tests {
 
         #[track_caller]
         fn assert_refused(&self, lines: &str, line: usize, parts: &[&str]) {
-            let Err(bad) = self.load(lines) else { panic!("the configuration is accepted") };
+            let Err(bad) = self.load(lines) else { panic!("expected a configuration error") };
             let error = bad.to_string();
-            assert!(error.contains(&format!("node.toml:{line}:")), "not in line {line}: {error}");
+            assert!(error.contains(&format!("node.toml:{line}:")), "expected line {line}: {error}");
             for part in parts {
                 assert!(error.contains(part), "no `{part}` in: {error}");
             }
@@ -347,7 +348,7 @@ mod tests {
         let directory = ConfigDirectory::new("absent");
         let error = |name: &str| {
             let loaded = load(Some(&directory.path(name)), &Overrides::default());
-            loaded.err().expect("the file is accepted").to_string()
+            loaded.err().expect("loading should fail").to_string()
         };
         assert!(error("none.toml").contains("could not open"), "{}", error("none.toml"));
         assert!(error("none.toml").contains("`pg_replica init`"));

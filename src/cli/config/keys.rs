@@ -2,9 +2,10 @@
 //! misspelled keys.
 //!
 //! `keys.toml` is also the template for `pg_replica init`. Each paragraph consists of a comment
-//! followed by either a section header or a key with its default or an example value. `N` stands
-//! for a member number and `NAME` for a PostgreSQL parameter. Tests keep the file consistent with
-//! [`ConfigFile`](super::ConfigFile) and `docs/reference/configuration.md`.
+//! followed by a section header or a key. The value shown for a key is its default, or an example
+//! if there is no default. `N` stands for a member number and `NAME` for a PostgreSQL parameter.
+//! Tests keep the file consistent with [`ConfigFile`](super::ConfigFile) and
+//! `docs/reference/configuration.md`.
 
 use std::sync::LazyLock;
 
@@ -16,7 +17,8 @@ use super::error::quoted;
 
 /// The prefix of all configuration environment variables.
 pub(super) const PREFIX: &str = "PG_REPLICA_";
-/// Longer names get no suggestion, because computing their edit distance would be slow.
+/// No correction is suggested for names longer than this, because computing the edit distance would
+/// be slow.
 const SUGGESTION_MAX: usize = 64;
 
 /// A section of the file.
@@ -163,8 +165,8 @@ fn unknown_key(path: &[&str], pattern: &[&str]) -> String {
     format!("unknown key {}; {remedy}", quoted(&path.join(".")))
 }
 
-/// Guesses the intended key. In order of preference, the guess is a name that differs by one
-/// character, the same key in another section, or a name that differs by a few characters.
+/// Guesses the intended key. We first look for a name that differs by one character, then for the
+/// same key in another section, and finally for a name that differs by a few characters.
 fn nearest(path: &[&str]) -> Option<String> {
     let name = Some(path.join(".")).filter(|name| name.len() <= SUGGESTION_MAX)?;
     let last = *path.last()?;

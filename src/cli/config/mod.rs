@@ -6,8 +6,8 @@
 //! disk, along with the certificates and secrets that it refers to. `convert` derives the
 //! configuration of each of the node's components.
 //!
-//! Loading stops at the first error, which is reported as a single line stating where the value was
-//! set, what is wrong with it, and how to fix it.
+//! Loading stops at the first error. The error message is a single line that states where the value
+//! was set, what is wrong with it, and how to fix it.
 
 mod args;
 mod check;
@@ -96,7 +96,7 @@ impl Config {
     /// This member's own entry in `members`.
     #[must_use]
     pub fn me(&self) -> &MemberConfig {
-        self.members.get(&self.member).expect("a configuration without its own member is refused")
+        self.members.get(&self.member).expect("validation ensures that this member is listed")
     }
 
     /// The listen address for peer connections, which defaults to this member's `peers` address.
@@ -130,7 +130,8 @@ impl Config {
         Some(TlsFiles { ca: ca?, cert: cert?, key: key? })
     }
 
-    /// The certificate that PostgreSQL presents to clients, or `None` to use the member's.
+    /// The certificate that PostgreSQL presents to clients, or `None` to use the member
+    /// certificate.
     fn postgres_tls_files(&self) -> Option<TlsFiles> {
         let PostgresConfig { tls_ca, tls_cert, tls_key, .. } = self.postgres.clone();
         Some(TlsFiles { ca: tls_ca?, cert: tls_cert?, key: tls_key? })

@@ -122,8 +122,8 @@ impl RawValue {
 impl<'de> Deserializer<'de> for RawValue {
     type Error = ValueError;
 
-    /// Floats and unsupported values are presented as a unit. No field accepts a unit, so the
-    /// visitor fails with the type that it expects.
+    /// Floats and unsupported values are passed to the visitor as `()`. No field accepts `()`, so
+    /// the visitor returns an error that names the expected type.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
         match self.parse_untyped() {
             Self::Untyped(text) | Self::String(text) => visitor.visit_string(text),

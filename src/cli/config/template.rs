@@ -1,4 +1,4 @@
-//! Generates the commented file for `pg_replica init` by filling a member's values into
+//! Generates the commented file for `pg_replica init` by substituting a member's values into
 //! `keys.toml`.
 
 use std::collections::BTreeMap;
@@ -21,11 +21,12 @@ pub struct TemplateInput {
     /// The member number. If it exceeds the initial member count, the member joins an existing
     /// cluster.
     pub member: u64,
-    /// The initial members' hosts, ordered by member number, or just the local host when joining.
-    /// If the list is empty, three members share one host. An entry of the form `NAME=HOST` also
-    /// sets the member's name.
+    /// The initial members' hosts, ordered by member number. When joining an existing cluster, the
+    /// list contains only the local host. If the list is empty, three members share one host. An
+    /// entry of the form `NAME=HOST` also sets the member's name.
     pub hosts: Vec<String>,
-    /// The numbers and hosts of existing members, when joining.
+    /// The numbers and hosts of the existing members. Empty unless this member is joining a
+    /// cluster.
     pub present: BTreeMap<u64, String>,
     /// The networks from which clients may connect.
     pub clients: Vec<String>,
@@ -59,8 +60,8 @@ impl TemplateInput {
         Some(host.split_once('=').map_or((None, host), |(name, host)| (Some(name), host)))
     }
 
-    /// The address of a member. Members on different hosts use the default ports; members on one
-    /// host each need their own.
+    /// The address of a member. Members on different hosts use the default ports; members that
+    /// share a host need distinct ports.
     fn address(&self, number: u64, port: u16) -> String {
         let offset = u16::try_from(number).unwrap_or_default();
         let (host, port) = match self.host_of(number) {
@@ -130,8 +131,9 @@ pub fn template(input: &TemplateInput) -> String {
     render(input, &input.values())
 }
 
-/// Renders the file for a joining member, based on an existing member's valid file, `model`. Keys
-/// that are specific to that member, to its host or to the bootstrap are not copied.
+/// Renders the configuration file for a joining member. `model` must be a valid file from an
+/// existing member. Its keys are copied, except for member-specific, host-specific and bootstrap
+/// keys.
 pub(crate) fn for_new_member(model: &str, input: &TemplateInput) -> String {
     const OWN: [&str; 10] = [
         "member",

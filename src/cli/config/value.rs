@@ -110,7 +110,8 @@ fn integer<'de, D: Deserializer<'de>>(
     number.ok_or_else(|| expected(&format!("an integer from {} to {}", range.start(), range.end())))
 }
 
-/// Builds a type error in the user's terms, where serde would name a Rust type such as `u64`.
+/// Builds a type error that describes the expected value in plain words. serde's own error would
+/// name a Rust type such as `u64`.
 fn expected<E: Error>(what: &str) -> E {
     E::invalid_type(Unexpected::Other("value"), &what)
 }

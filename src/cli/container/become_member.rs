@@ -1,6 +1,6 @@
-//! Turns a PostgreSQL service into a cluster member. In plugin mode, the extension executes this as
-//! `pg_replica take-over` in place of the server (`extension/hand_over.c`). The container
-//! entrypoint uses the same code.
+//! Turns a PostgreSQL service into a cluster member. In plugin mode, the extension replaces the
+//! server process with `pg_replica take-over` (`extension/hand_over.c`). The container entrypoint
+//! uses the same code.
 //!
 //! On first start, the `pg_replica.*` settings in `postgresql.conf` are converted to a
 //! configuration file next to the data directory. Only that file is read from then on, because a
@@ -66,7 +66,7 @@ pub(crate) struct BecomeMemberArgs {
     /// File containing the cluster's shared secret.
     #[arg(long, value_name = "FILE")]
     pub(super) secret_file: String,
-    /// Port for connections between members, which must be the same on all of them.
+    /// Port for connections between members. All members must use the same port.
     #[arg(long, value_name = "PORT")]
     pub(super) raft_port: u16,
     /// How long an isolated primary may keep accepting writes.
@@ -148,7 +148,7 @@ impl BecomeMemberArgs {
         fs::rename(&unfinished, file).map_err(write_error(file))?;
         let source = self.source();
         let file = file.display();
-        tracing::info!("this member is now configured in {file} instead of by {source}");
+        tracing::info!("this member is now configured in {file}, which supersedes {source}");
         Ok(())
     }
 
@@ -194,7 +194,7 @@ impl BecomeMemberArgs {
             let wrong = |why| anyhow!("{hosts}: {why}; list only host names or IP addresses");
             config.members.insert(NodeId(number), member.map_err(wrong)?);
         }
-        // A container keeps the secret out of its volume.
+        // In a container, the secret comes from the environment and is not stored on the volume.
         config.tls.secret_file = self.in_container.is_none().then(|| (&self.secret_file).into());
         let listen = self.listen.iter().map(String::as_str).chain([self.own_host()]);
         let listen: BTreeSet<&str> = listen.filter(|it| !it.is_empty()).collect();
@@ -206,8 +206,8 @@ impl BecomeMemberArgs {
         config.settings.mode = self.mode.parse().map_err(|why| anyhow!("{mode}: {why}"))?;
         config.settings.timing.lease_ms = self.lease_ms;
         Ok(format!(
-            "# Generated from {}, which this file supersedes.\n# `pg_replica init` writes a file \
-             with all keys and their descriptions.\n{}",
+            "# Generated from {}. This file now takes precedence.\n# `pg_replica init` writes a \
+             file with all keys and their descriptions.\n{}",
             self.source(),
             config.to_toml()?
         ))
@@ -246,7 +246,7 @@ impl BecomeMemberArgs {
         };
         let asked = others.join(" and ");
         tracing::info!(
-            "waiting for a database to copy, polling {asked} on port {API_PORT}{advice}"
+            "waiting for a database to copy (polling {asked} on port {API_PORT}){advice}"
         );
         loop {
             for host in &others {

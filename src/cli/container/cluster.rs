@@ -110,8 +110,9 @@ fn lease_ms(environment: &Environment) -> Result<u64, CliError> {
     Ok(lease_ms)
 }
 
-/// Returns the member hosts and this member's number. A list that comes from a file can change, so
-/// an unlisted container waits to be added. Exiting would only put the pod in `CrashLoopBackOff`.
+/// Returns the member hosts and this member's number. If the host list comes from a file, it can
+/// change at run time, so a container that is not yet listed waits until it is added. Exiting would
+/// only put the pod in `CrashLoopBackOff`.
 fn wait_until_listed(environment: &Environment) -> Result<(Vec<String>, u64), CliError> {
     let mut has_logged = false;
     loop {

@@ -1,9 +1,9 @@
 //! Initializes the database on a container's first start. The environment variables and
 //! `/docker-entrypoint-initdb.d` follow the conventions of the official `postgres` image.
 //!
-//! The database is built in a staging directory, `$PGDATA/new`, on a server that clients cannot
-//! reach. Its files are then moved up into `$PGDATA`, with `PG_VERSION` last. After an
-//! interruption, the next start either initializes from scratch or completes the move.
+//! The database is built in the staging directory `$PGDATA/new`, using a temporary server that
+//! clients cannot reach. The files are then moved up into `$PGDATA`. `PG_VERSION` is moved last.
+//! After an interruption, the next start either initializes from scratch or completes the move.
 
 use std::fs;
 use std::io::{self, Write};
@@ -52,8 +52,8 @@ impl DatabaseOptions {
         }
         let options = environment.text_or("POSTGRES_INITDB_ARGS", "")?;
         if options.split_whitespace().any(|it| it.starts_with("--waldir") || it.starts_with("-X")) {
-            let why =
-                "POSTGRES_INITDB_ARGS must not move the WAL; set POSTGRES_INITDB_WALDIR instead";
+            let why = "POSTGRES_INITDB_ARGS must not set the WAL directory; set \
+                       POSTGRES_INITDB_WALDIR instead";
             return Err(CliError::usage(why));
         }
         Ok(Self {
@@ -67,7 +67,8 @@ impl DatabaseOptions {
 }
 
 /// Creates the server's directories and makes `account` their owner. The parent of the data
-/// directory is included only if it is new or a mount point, since it could be `/var/lib`.
+/// directory could be a system directory such as `/var/lib`, so its owner is changed only if it is
+/// newly created or is a mount point.
 pub(super) fn chown_directories(
     account: &Account,
     data: &Path,
@@ -82,9 +83,9 @@ pub(super) fn chown_directories(
     directories.into_iter().try_for_each(|directory| chown_directory(account, directory))
 }
 
-/// Changes a directory's owner without following untrusted symlinks. The account could have
-/// replaced a path component with a symlink to `/etc`, for example, to trick root into giving that
-/// directory away. We therefore follow only root-owned symlinks, and stop at any other.
+/// Changes a directory's owner without following untrusted symlinks. For example, the unprivileged
+/// user could replace a path component with a symlink to `/etc`, tricking root into changing the
+/// owner of `/etc`. We therefore follow a symlink only if root owns it.
 fn chown_directory(account: &Account, directory: &Path) -> io::Result<()> {
     let mut reached = openat(CWD, ".", OFlags::PATH, Mode::empty())?;
     for part in directory {
@@ -109,8 +110,8 @@ fn chown_directory(account: &Account, directory: &Path) -> io::Result<()> {
     Ok(chownat(&reached, ".", Some(user), Some(group), AtFlags::empty())?)
 }
 
-/// Fails if the database would be lost along with the container, or if PGDATA does not point to an
-/// existing database created by the official `postgres` image.
+/// Fails if removing the container would destroy the database. Also fails if the official
+/// `postgres` image left a database in a directory other than PGDATA.
 pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
     let other = Path::new("/var/lib/postgresql/data");
     let data = server.data.display();
@@ -131,7 +132,7 @@ pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
         let found = found.display();
         format!(
             "there is a database in {found}, but PGDATA is {data}; set PGDATA={found} to use it, \
-             or set PGDATA to another directory for a new database"
+             or set PGDATA to another directory to create a new database"
         )
     } else if !server.data.starts_with(other) && is_mount_point(other) {
         format!(
@@ -146,7 +147,7 @@ pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
     } else if let Some(wal) = server.wal_parent.as_ref().filter(|wal| !is_on_volume(wal)) {
         format!(
             "no volume is mounted at POSTGRES_INITDB_WALDIR={}, so the WAL would be lost with the \
-             container; mount one there, or unset the variable",
+             container; mount a volume there, or unset the variable",
             wal.display()
         )
     } else {
@@ -195,8 +196,8 @@ pub(super) fn restrict_permissions(data: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes the lock files left by a killed server. Its PID may have been reused in the new
-/// container, which would prevent PostgreSQL from starting.
+/// Removes the lock files left by a killed server. The PID in those files may have been reused in
+/// the new container, which would prevent PostgreSQL from starting.
 pub(super) fn remove_stale_locks(data: &Path) -> io::Result<()> {
     let socket_lock = Path::new(SOCKET_DIRECTORY).join(format!(".s.PGSQL.{POSTGRES_PORT}.lock"));
     remove_file(&data.join("postmaster.pid")).and_then(|()| remove_file(&socket_lock))

@@ -1,9 +1,10 @@
 //! Decides whether an unconfigured container bootstraps a new cluster or joins a running one.
 //!
-//! An empty volume is ambiguous, because it may be new or may replace a lost volume, so the
-//! container probes the other hosts. An unreachable host is never assumed to be empty. Suppose that
-//! db1 and db2 lose their volumes while db3 is down: if db1 bootstrapped an empty cluster, it would
-//! supersede the only remaining copy of the data, which is on db3.
+//! An empty volume may belong to a new cluster, or may be the replacement for a lost volume. The
+//! container probes the other hosts to find out which case applies. An unreachable host is never
+//! assumed to be empty. Suppose that db1 and db2 lose their volumes while db3 is down, so that db3
+//! has the only remaining copy of the data. If db1 now bootstrapped a new cluster, its empty
+//! database would supersede that copy.
 //!
 //! While waiting, the container responds to probes with the state of its own volume. Both sides
 //! authenticate with certificates derived from the cluster secret.
@@ -45,7 +46,8 @@ const IF_CLUSTER_IS_GONE: &str = "see docs/on-call/majority-lost.md";
 /// How a container becomes a member.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FirstStart {
-    /// Bootstrap a new cluster from this container's database, creating it if necessary.
+    /// Bootstrap a new cluster from this container's database. The database is created first if
+    /// necessary.
     FirstPrimary,
     /// Become an initial member of a new cluster, and take a base backup from the first primary.
     Standby,
@@ -117,15 +119,17 @@ impl Hosts {
         status_of_leader(&probe(self.all.iter().map(String::as_str), tls).await).cloned()
     }
 
-    /// Picks the next unused member number from this host's own sequence. With three hosts, the
-    /// second one uses 2, 5, 8 and so on, so containers that join concurrently never collide.
+    /// Picks the next unused member number from this host's own sequence. For example, the second
+    /// of three hosts uses 2, 5, 8 and so on. Containers that join concurrently therefore never
+    /// pick the same number.
     fn next_number(&self, status: &Status) -> u64 {
         let step = self.all.len() as u64;
         self.position + status.next_number.saturating_sub(self.position).next_multiple_of(step)
     }
 }
 
-/// Probes the other containers, without a timeout, until their responses allow a decision.
+/// Probes the other containers until it is clear how this container should start. There is no
+/// timeout.
 pub(super) fn discover(
     hosts: &Hosts,
     own: Volume,
@@ -269,8 +273,8 @@ fn join(hosts: &Hosts, status: &Status) -> anyhow::Result<FirstStart> {
     let is_listed = |member: &&MemberStatus| hosts.all.iter().any(|host| is_at(member, host));
     if let Some(other) = status.members.iter().find(|it| own.is_empty() && !is_listed(it)) {
         bail!(
-            "the running cluster has no member at {}; to add one, CLUSTER_MEMBERS must also list \
-             {}",
+            "the running cluster has no member at {}; before this host can be added, \
+             CLUSTER_MEMBERS must also list {}",
             hosts.own(),
             host_before(other)
         );

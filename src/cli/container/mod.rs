@@ -63,8 +63,8 @@ pub(crate) struct ContainerArgs {
     /// primary first, and never restart it with its existing data.
     #[arg(long, group = "action")]
     promote: bool,
-    /// Stop PostgreSQL for maintenance, but keep the container running. A primary switches over
-    /// first.
+    /// Stop PostgreSQL for maintenance, but keep the container running. If this member is the
+    /// primary, a switchover is performed first.
     #[arg(long, group = "action")]
     stop: bool,
     /// Start PostgreSQL again after --stop.
@@ -73,7 +73,7 @@ pub(crate) struct ContainerArgs {
     /// Exit with status 0 if this container's server is ready. Used as the image's health check.
     #[arg(long, group = "action")]
     is_ready: bool,
-    /// Print the CA certificate derived from CLUSTER_SECRET, for routers and clients.
+    /// Print the CA certificate that routers and clients need. It is derived from CLUSTER_SECRET.
     #[arg(long, group = "action")]
     print_ca: bool,
     /// `postgres` followed by server options, or a different command to run instead.
@@ -95,7 +95,7 @@ Environment variables (append _FILE to a name to read the value from a file):
                   a primary and replicas, without automatic failover
 See docs/install/docker.md for details.";
 
-/// The container's PostgreSQL server, independent of the mode.
+/// The container's PostgreSQL server. All three modes use this type.
 #[derive(Clone)]
 struct LocalServer {
     installation: Installation,

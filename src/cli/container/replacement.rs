@@ -28,7 +28,7 @@ use super::first_start::{Hosts, admin_certificates};
 use super::{CliError, failed, log};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Holds the new member number, and is stored next to the configuration file.
+/// The file that holds the new member number. It is stored next to the configuration file.
 const FILE: &str = "joins_as";
 
 /// Records the pending join for [`finish`]. `state` is the directory containing the configuration
@@ -84,7 +84,8 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
     Ok(())
 }
 
-/// Replaces this host's previous members, starting with the newest because it holds the name.
+/// Replaces any members that previously ran on this host. The newest is replaced first, because it
+/// has the name that the new member will inherit.
 fn next_step(status: &Status, address: &Address, new: NodeId) -> ReplacementStep {
     let postgres = address.at_port(POSTGRES_PORT);
     let mut others = status.members.iter().filter(|member| member.number != new);

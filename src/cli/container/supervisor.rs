@@ -1,9 +1,9 @@
 //! The container's init process. It starts the main process, forwards signals to it, and reaps
 //! orphaned processes, which would otherwise remain as zombies.
 //!
-//! The supervisor also keeps the container alive while PostgreSQL is stopped for maintenance. Such
-//! a stop is requested through a file next to the data directory, so it survives a container
-//! restart.
+//! The supervisor also keeps the container alive while PostgreSQL is stopped for maintenance. A
+//! maintenance stop is requested by creating a stop file next to the data directory, so the request
+//! survives a container restart.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,7 +21,8 @@ use crate::error::start_runtime;
 
 /// How often the stop file is polled.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Written to the initially empty stop file once the server has stopped.
+/// The stop file is created empty. The supervisor writes this text to it once the server has
+/// stopped.
 const STOPPED: &[u8] =
     b"Run `pg_replica container --start` to remove this file and start PostgreSQL.\n";
 
@@ -113,7 +114,8 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
     }
 }
 
-/// Signals completion to [`stop`], without recreating a stop file that has just been removed.
+/// Tells [`stop`] that the server has stopped, by writing to the stop file. If the file has just
+/// been removed, it is not recreated.
 fn acknowledge_stop(data: &Path, just_stopped: bool) {
     let file = &stop_file(data);
     if just_stopped {

@@ -1,5 +1,5 @@
-//! Sets up the role, database and table used by the demo and `chaos` writers, plus an event log for
-//! the example in `src/events/`.
+//! Sets up the role, database and table used by the demo and `chaos` writers. Also creates an event
+//! log for the example in `src/events/`.
 
 use std::os::unix::net;
 use std::path::Path;
@@ -15,9 +15,9 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 
 /// Creates the demo's role, database and table on a primary, unless they already exist.
 ///
-/// The connection uses the Unix socket in the directory `socket`. `superuser` consists of a role
-/// that can log in there without a password, and the OS account to connect as (`None` for the
-/// current account).
+/// The connection uses the Unix socket in the directory `socket`. `superuser` is a pair of a role
+/// and an OS account. The role must be able to log in without a password from that account. `None`
+/// stands for the current account.
 pub async fn create_demo_database(
     socket: &Path,
     port: u16,

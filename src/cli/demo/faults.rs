@@ -102,7 +102,8 @@ pub(super) struct Experiment {
 }
 
 impl Experiment {
-    /// Injects a fault on the primary. Errors are shown to the user as the reason for refusing.
+    /// Injects a fault on the primary. If the fault cannot be injected, the error is shown to the
+    /// user.
     pub(super) async fn begin(
         fault: DemoFault,
         cluster: &DemoCluster,
@@ -145,7 +146,7 @@ impl Experiment {
     }
 
     /// Whether writes have resumed (or never stopped), so that the outcome can be reported. The
-    /// status, fetched at `polled_at`, must also be recent, because the outcome names the primary.
+    /// report names the current primary, so the last status poll (`polled_at`) must also be recent.
     pub(super) fn is_over(&self, results: &WriteResults, polled_at: Option<Instant>) -> bool {
         let is_outdated = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= SETTLE_TIME);
         let waits = results.since_last >= OUTAGE_MIN || is_outdated;

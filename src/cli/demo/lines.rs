@@ -9,7 +9,7 @@ use crate::screen::{Palette, print, status_text};
 use super::nodes::{DemoCluster, DemoUser};
 use super::writer::WriteResults;
 
-/// Only this many of the most recent outages are listed.
+/// The maximum number of recent outages to list.
 const OUTAGES_SHOWN: usize = 6;
 
 /// The elected primary, the epoch, the number of outages, and the number of members running as

@@ -43,7 +43,8 @@ use writer::{WriteResults, Writers};
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How long the cluster may take to elect its first primary.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Enough clients to notice every outage, without slowing the host down.
+/// The default number of clients. This is enough to detect every outage without slowing down the
+/// host.
 const WRITERS: u32 = 4;
 
 /// The arguments of `pg_replica demo`.

@@ -32,7 +32,7 @@ const MEMBERS: usize = 3;
 pub(super) const DATA: &str = "state/data";
 /// The demo's directory name is this prefix followed by the process ID.
 const DIRECTORY_PREFIX: &str = "pg_replica-demo-";
-/// How long a killed node stays down, which gives the user time to watch the failover.
+/// How long a killed node stays down. The delay gives the user time to watch the failover.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How long the nodes may take to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -148,7 +148,6 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// The IP address of a member.
     fn host(&self, number: usize) -> String {
         self.lab.as_ref().map_or_else(|_| "127.0.0.1".into(), |lab| lab.address(number))
     }
@@ -368,7 +367,7 @@ fn write_secret(path: &Path, secret: &str) -> io::Result<()> {
     writeln!(file, "{secret}")
 }
 
-/// Cleans up after earlier demos that were killed before they could do so themselves.
+/// Removes the processes and directories left behind by demos that were killed.
 fn remove_directories_of_killed_demos() {
     let Ok(entries) = fs::read_dir(std::env::temp_dir()) else { return };
     for entry in entries.flatten() {

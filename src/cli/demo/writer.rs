@@ -13,9 +13,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::nodes::DemoUser;
 
-/// The minimum gap between acknowledged commits that is reported as an outage.
+/// A gap between acknowledged commits is reported as an outage if it lasts at least this long.
 pub(super) const OUTAGE_MIN: Duration = Duration::from_millis(250);
-/// The timeout for connecting, and for each query, when checking for lost rows.
+/// The connection and query timeout used when checking for lost rows.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -57,7 +57,7 @@ struct Tally {
     last_outage_ended: Option<Instant>,
     /// The highest sequence number that each writer has tried to insert.
     highest: BTreeMap<u32, i64>,
-    /// Rows whose commit was never acknowledged, and which therefore may or may not exist.
+    /// Rows whose commit was never acknowledged. They may or may not be in the database.
     in_doubt: BTreeSet<(u32, i64)>,
 }
 

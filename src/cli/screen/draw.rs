@@ -137,7 +137,7 @@ fn members_table(status: &Status, width: u16) -> Table<'static> {
         .header(Row::new(heading.into_iter().take(columns)).style(FAINT))
 }
 
-/// Whether the member can take over, followed by any operation that it has in progress.
+/// Describes whether the member can take over, and appends any operation that is in progress.
 fn failover_readiness(member: &MemberStatus) -> String {
     match &member.in_progress {
         Some(work) => format!("{} ({work})", can_take_over(member)),

@@ -1,4 +1,4 @@
-//! Keeps a node from starting before its disks are mounted, and measures their free space.
+//! Delays startup until the node's disks are mounted, and monitors free disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -57,7 +57,8 @@ fn measure(config: &Config) -> BTreeMap<String, DiskSpace> {
     if let Some(data) = &config.postgres.data_dir {
         directories.push(("data".into(), data.clone()));
         directories.push(("wal".into(), data.join("pg_wal")));
-        // Every heartbeat carries this list, so a disk with many tablespaces appears only once.
+        // This list is sent with every heartbeat. To keep it short, list each disk only once, even
+        // if it holds many tablespaces.
         let device = |directory: &Path| fs::metadata(directory).map(|it| it.dev()).ok();
         let mut devices = BTreeSet::from([device(data)]);
         for link in fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten() {
@@ -78,8 +79,8 @@ fn space_in(directory: &Path) -> Option<DiskSpace> {
     })
 }
 
-/// Detects a pending restart. Package updates do not restart the service, because they might run on
-/// all members at the same time.
+/// Detects whether the binary has been replaced since the node started. A package update does not
+/// restart the service, because all members might be updated at the same time.
 fn replaced_binary() -> Option<String> {
     let binary = fs::read_link("/proc/self/exe").ok()?;
     let path = binary.to_str()?.strip_suffix(" (deleted)")?;

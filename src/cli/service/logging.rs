@@ -1,7 +1,8 @@
 //! The node's log, which is written to standard error with one line per event.
 //!
-//! Member IDs are replaced by names in each field before the line is formatted. Doing that
-//! afterwards would not work for JSON, where the entire message is inside double quotes.
+//! Member IDs are replaced by names in each field before the line is formatted. Substituting names
+//! in the finished line would not work for JSON, because quoted text is left unchanged and JSON
+//! quotes the entire message.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -85,7 +86,8 @@ impl FormatEvent<Registry, DefaultFields> for JsonLogFormat {
     }
 }
 
-/// A list rather than a map, so that every line starts with its timestamp.
+/// The fields are stored in a list to preserve their order, so that every line starts with its
+/// timestamp.
 struct JsonLogFields(Vec<(&'static str, Value)>);
 
 impl Serialize for JsonLogFields {

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use crate::config::{Config, Credentials};
 
-/// Kept short because a new member cannot take a base backup until its upstream allows it to log
-/// in.
+/// How often to check for membership changes. The interval is short because a new member cannot
+/// take a base backup until the upstream server accepts its login.
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the certificate files are reread.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,7 +102,7 @@ pub(super) async fn renew_certificates(
         if let Some(why) = &problem
             && problem != last_problem
         {
-            tracing::warn!("could not reload the certificates, keeping the current ones: {why}");
+            tracing::warn!("could not reload the certificates: {why}; keeping the current ones");
         }
         let expiry =
             [&in_use.tls.member, &in_use.tls.server].into_iter().flat_map(|it| it.expiry());

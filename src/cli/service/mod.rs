@@ -146,8 +146,9 @@ async fn begin_scheduled_switchovers(board: Arc<StatusBoard>, backend: Arc<dyn B
 
 /// Lets `systemctl start` return once other members can connect, because the operator's next
 /// command may be `members add`. We do not wait for a primary, since the election may need members
-/// that the operator has yet to start. A member with an empty Raft store queries its peers first,
-/// because it must exit if it has already joined the cluster with a different store.
+/// that the operator has yet to start. If the Raft store is empty, we also wait until the node has
+/// queried its peers. They may report that this member previously joined with a different store, in
+/// which case the node must exit.
 async fn notify_when_ready(network: OsNetwork, board: Arc<StatusBoard>) {
     board.wait_until_store_accepted().await;
     network.wait_until_accepting().await;
@@ -277,9 +278,9 @@ async fn instance_to_run(loaded: &LoadedConfig) -> Result<Option<PostgresInstanc
     }))
 }
 
-/// Replaces the host names in `listen_addresses` with their IP addresses. If PostgreSQL resolved
-/// the names itself and started during a DNS outage, it would only log a warning and then run
-/// without listening on those addresses.
+/// Replaces the host names in `listen_addresses` with their IP addresses. We do not leave this to
+/// PostgreSQL, which only logs a warning if a name cannot be resolved. A server started during a
+/// DNS outage would keep running without listening on those addresses.
 async fn resolve_listen_addresses(listen: &str) -> Result<String, ServiceError> {
     let mut addresses = BTreeSet::new();
     for host in listen.split(',').map(str::trim) {

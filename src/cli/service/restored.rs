@@ -1,5 +1,6 @@
 //! Bootstraps a new cluster from a backup. The restore saves the old cluster's settings, access
-//! rules and member list on the first member, whose node then uses them for the bootstrap.
+//! rules and member list on the first member. That member then uses them to bootstrap the new
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,8 +26,8 @@ use crate::screen::print_line;
 /// What to restore.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct BackupChoice {
-    /// Backup repository, such as /backup, or a file containing the repository settings in the
-    /// format used by `pg_replica config apply`.
+    /// Backup repository, such as /backup. Alternatively, specify a file that contains the
+    /// repository settings, in the same format as for `pg_replica config apply`.
     #[arg(long, value_name = "REPOSITORY|FILE")]
     pub(crate) from: Option<String>,
     /// Restore the database as it was at this time, such as "2026-12-22 10:00+01" [default: the
@@ -39,26 +40,26 @@ pub(crate) struct BackupChoice {
     /// Stop at this named restore point, created with `pg_create_restore_point()`.
     #[arg(long, value_name = "NAME", group = "target")]
     pub(crate) target_name: Option<String>,
-    /// Follow this timeline [default: the one that was current at the target time or restore
-    /// point, otherwise the newest].
+    /// Timeline to recover along. If the target is a time or a restore point, the default is the
+    /// timeline that was current at that point. Otherwise the default is the newest timeline.
     #[arg(long, value_name = "NUMBER")]
     pub(crate) target_timeline: Option<u32>,
-    /// Use only this backup [default: the newest backup from which the target can be reached,
-    /// falling back to older ones if it is damaged].
+    /// Use only this backup. By default, the restore uses the newest backup that can reach the
+    /// recovery target. If that backup is damaged, older backups are tried.
     #[arg(long, value_name = "LABEL", requires = "from")]
     pub(crate) backup: Option<String>,
     /// The stanza to restore, if the repository has several.
     #[arg(long, value_name = "NAME", requires = "from")]
     pub(crate) stanza: Option<String>,
-    /// Take the access rules from this stanza [default: the cluster's latest rules, or none if they
-    /// may since have been revoked].
+    /// Restore the access rules from this stanza. By default, the cluster's latest saved rules are
+    /// restored. If those rules might be out of date, no rules are restored.
     #[arg(long, value_name = "STANZA", requires = "from")]
     pub(crate) access_from: Option<String>,
     /// Disable backups in the new cluster, for example when you only need to retrieve one table.
     #[arg(long, requires = "from")]
     pub(crate) no_backups: bool,
-    /// Use the member list from this host's configuration file [default: the old cluster's last
-    /// member list, if this host was on it].
+    /// Use the member list from this host's configuration file. By default, the old cluster's most
+    /// recent member list is used, provided that it includes this host.
     #[arg(long, requires = "from")]
     pub(crate) config_members: bool,
 }
@@ -110,8 +111,8 @@ impl BackupChoice {
             bail!(
                 "the new cluster's backups would use a repository or passphrase that may be \
                  outdated\n\
-                 DETAIL: Stanza {} has been superseded, and these settings cannot read its \
-                 successor.\n\
+                 DETAIL: Stanza {} has been superseded, and the newer stanza cannot be read with \
+                 these settings.\n\
                  HINT: Add --no-backups. After the restore, enable backups with the current \
                  settings.",
                 plan.stanza()
@@ -132,8 +133,9 @@ impl BackupChoice {
     /// Chooses between the member list in the backup and the one in the configuration file. Clears
     /// `cluster.members` if the file's list is to be used.
     ///
-    /// Each file reflects the membership at the time its host was set up. If n3 was later replaced
-    /// by n4, for example, n1's file still lists n3, and only the backup has the correct list.
+    /// A configuration file lists the members that existed when its host was set up. If a member
+    /// was replaced later, the older files still list the old member, and only the backup has the
+    /// correct list.
     fn choose_members(
         &self,
         config: &Config,
@@ -178,9 +180,10 @@ impl BackupChoice {
     }
 }
 
-/// Restricts a copy restored under a different cluster name, such as a staging copy, to the clients
-/// given to `init --clients`. A restore under the original name ignores the rules in the
-/// configuration file, because they date from the first start and may since have been revoked.
+/// Restricts access to a backup that is restored under a different cluster name, such as a staging
+/// copy. Only the networks passed to `init --clients` may connect. A restore under the original
+/// name ignores the rules in the configuration file. Those rules date from the cluster's first
+/// start and may have been revoked since.
 fn restrict_copy(configured: &[String], restored: &mut Vec<String>) {
     if configured.is_empty() {
         return;
@@ -216,8 +219,8 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
         );
     }
 
-    // The lowest-numbered voter bootstraps the cluster, so the restore must run there or it would
-    // be ignored. A witness bootstraps only if no lower-numbered member has been replaced.
+    // The lowest-numbered voter bootstraps the cluster, so a backup restored on any other member
+    // would be ignored. A witness is skipped if a member with a lower number has been replaced.
     let was_replaced = |node: NodeId| {
         !cluster.members.is_empty() && cluster.removed_members.iter().any(|other| *other < node)
     };
@@ -232,8 +235,8 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
         );
     }
 
-    // Reusing a number adds no risk with a shared secret, since any member can issue any
-    // certificate.
+    // If the cluster uses a shared secret, reusing a member number adds no risk, because any member
+    // can already issue any certificate.
     let reused = members.keys().filter(|node| cluster.removed_members.contains(node)).join(", ");
     ensure!(
         reused.is_empty() || config.tls_files().is_none(),
@@ -243,8 +246,9 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
     Ok(())
 }
 
-/// Grants the admin role to the admin certificate, which commands in a container need in order to
-/// reach the cluster. Its key is derived from the shared secret, so this does not widen access.
+/// Grants the admin role to the admin certificate. Commands that run in a container need this
+/// certificate to access the cluster. The private key is derived from the shared secret, so this
+/// does not widen access.
 pub(crate) fn grant_admin(config: &Config, cluster: &mut SavedCluster) {
     let admin = Grant { role: AccessRole::Admin, token_hash: None };
     cluster.grants.entry(admin_name(&config.cluster)).or_insert(admin);

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// Time allowed for the shutdown announcement to reach the Raft leader. By default, members report
 /// five times a second.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(600);
-/// Older reports are ignored, because their sender has shut down or is unreachable.
+/// Reports older than this are ignored, because their sender has shut down or is unreachable.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
 /// How long a single fsync may take while PostgreSQL is shutting down.
 const SLOW_SYNC: Duration = Duration::from_secs(10);
@@ -33,7 +33,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
-    /// Closes when standard input does. `None` if the node is independent of its parent process.
+    /// This channel is closed when standard input reaches end of file. `None` if the node is
+    /// independent of its parent process.
     parent: Option<Receiver<Infallible>>,
 }
 
@@ -76,8 +77,8 @@ fn end_of_input() -> Receiver<Infallible> {
 /// Does the part of the shutdown that requires the main loop to be running.
 ///
 /// A primary switches over to a standby. If every standby is ineligible or is also shutting down,
-/// the primary runs a checkpoint instead, so that the shutdown checkpoint is short enough to finish
-/// within the lease.
+/// the primary runs a checkpoint instead. This leaves little work for the shutdown checkpoint,
+/// which must finish before the lease expires.
 ///
 /// The other members wait for a primary that is shutting down. Suppose that n1 (the primary), n2
 /// and n3 are stopped together. If n2 and n3 exited immediately, n1 could not renew its lease, and
@@ -143,7 +144,8 @@ pub(super) async fn prepare(
 }
 
 /// Waits until writes would continue without this member, or until the whole cluster is stopping.
-/// Also gives up during a prolonged outage, because this restart may be the fix for it.
+/// The wait also ends during a prolonged outage, because the operator may be restarting this member
+/// to fix the problem.
 async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
     let mut last_logged = String::new();
     let mut last_writable = Instant::now();
@@ -175,7 +177,8 @@ async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
     }
 }
 
-/// Fetches recent member reports from the Raft leader. Returns none if the leader is unreachable.
+/// Fetches recent member reports from the Raft leader. Returns an empty list if the leader is
+/// unreachable.
 async fn reports(board: &StatusBoard, backend: &dyn Backend) -> Vec<Report> {
     if let Some(reports) = &board.snapshot().reports {
         let now = OsClock.now();
@@ -245,7 +248,8 @@ async fn no_progress(board: &StatusBoard) {
 }
 
 /// Performs a fast shutdown, and escalates to an immediate shutdown if PostgreSQL makes no progress
-/// for `limit`. While PostgreSQL is waiting for the disk, it is allowed at least [`SLOW_SYNC`].
+/// for `limit`. While PostgreSQL is waiting for the disk, the timeout is extended to at least
+/// [`SLOW_SYNC`].
 pub(super) async fn stop_postgres(postgres: &OsPostgres, limit: Duration) {
     let progress = async || postgres.observe().await.ok().and_then(|seen| seen.progress);
     let mut stopping = std::pin::pin!(postgres.stop(StopMode::Fast));

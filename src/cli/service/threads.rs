@@ -11,7 +11,8 @@ use crate::error::{CliError, start_runtime};
 
 use super::ServiceError;
 
-/// How long a restarting node waits for its previous tasks, one of which may be blocked in fsync.
+/// How long a restarting node waits for the tasks on the old runtime to finish. A task may be
+/// blocked in fsync.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits for the disks to be mounted, and then runs the node until it is stopped.
@@ -27,7 +28,8 @@ pub(crate) fn run_until_stopped(loaded: LoadedConfig, with_parent: bool) -> Resu
     account::hide_memory();
     loop {
         let mut builder = Builder::new_multi_thread();
-        // With two threads, the lease is still renewed while one is blocked on a busy disk.
+        // Use two threads, so that one can renew the lease while the other is blocked on a busy
+        // disk.
         builder.worker_threads(2);
         let runtime = start_runtime(builder)?;
         // Spawn the main loop so that it runs on the same threads as the tasks it communicates

@@ -28,8 +28,8 @@ pub(crate) enum AccessCommand {
     Grant {
         /// The role to grant: viewer, operator or admin.
         role: AccessRole,
-        /// A certificate's DNS name (such as alice.main.pg-replica), a name for the new token, or
-        /// `anonymous` for unauthenticated callers.
+        /// Who receives the role. Specify a certificate's DNS name (such as alice.main.pg-replica),
+        /// a name for the new token, or `anonymous` for unauthenticated callers.
         name: String,
         /// Generate and print a token. The cluster stores only its hash. Any previous token with
         /// this name is revoked.
@@ -41,7 +41,7 @@ pub(crate) enum AccessCommand {
         /// The name, as shown by `pg_replica access list`.
         name: String,
     },
-    /// Show which role your own certificate or token has.
+    /// Show the role granted to your certificate or token.
     Whoami,
 }
 

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct CanStopArgs {
     /// Name of the member, such as db2 [default: check each member individually].
     member: Option<String>,
-    /// Wait up to this many seconds for the member to become safe to stop.
+    /// Maximum time to wait for the member to become safe to stop.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     wait: u32,
     #[command(flatten)]
@@ -88,7 +88,7 @@ fn check(status: &Status, member: Option<&str>) -> Result<(), ClientError> {
 ///
 /// A member that has just died still appears to be alive until its last report expires. If n2
 /// crashed a moment before `can-stop n3` was run, we could wrongly approve stopping n3. The caller
-/// therefore requires reports that are newer than the command itself.
+/// therefore requires reports that were sent after the command started.
 fn is_newer_than(status: &Status, age_max: Duration) -> bool {
     let mut alive = status.members.iter().filter(|it| it.state != PostgresState::Unknown);
     alive.all(|it| it.report_age_ms.map(Duration::from_millis) < Some(age_max))

@@ -33,7 +33,7 @@ pub(crate) enum ConfigCommand {
         /// Run `pg_replica restart --pending --yes` afterwards.
         #[arg(long)]
         restart: bool,
-        /// Confirm a change that endangers backups, their encryption or the WAL archive.
+        /// Apply the change even if it puts backups, backup encryption or the WAL archive at risk.
         #[arg(long)]
         yes: bool,
     },
@@ -50,7 +50,7 @@ pub(crate) enum ConfigCommand {
         /// Run `pg_replica restart --pending --yes` afterwards.
         #[arg(long)]
         restart: bool,
-        /// Confirm a change that endangers backups, their encryption or the WAL archive.
+        /// Apply the change even if it puts backups, backup encryption or the WAL archive at risk.
         #[arg(long)]
         yes: bool,
     },
@@ -86,8 +86,8 @@ fn explain_hidden_text(mut error: ClientError) -> ClientError {
     error
 }
 
-/// Sends the settings. If the cluster requires confirmation, prompts the operator and sends them
-/// again.
+/// Sends the settings. If the cluster requires confirmation, this prompts the operator and then
+/// resends the settings.
 async fn send_confirmed<R: Into<ApiRequest>>(
     request: fn(Value) -> R,
     mut settings: Value,
@@ -119,7 +119,7 @@ async fn apply(
     Ok(())
 }
 
-/// One line per setting, with the keys that `set` accepts.
+/// Formats one line per setting, using the key names that `config set` accepts.
 pub(super) fn text(settings: &Value) -> String {
     let mut rows = Vec::new();
     for (key, value) in flatten_settings(settings) {

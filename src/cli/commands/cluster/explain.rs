@@ -84,7 +84,7 @@ pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
     lines.join("\n")
 }
 
-/// The member's own checks, and those that affect every member.
+/// Returns the health checks that concern either this member or the whole cluster.
 fn checks_for<'a>(
     status: &'a Status,
     member: &MemberStatus,

@@ -41,8 +41,8 @@ pub(super) fn question(args: &FailoverArgs, status: &Status) -> String {
     };
     if !args.accept_data_loss {
         return format!(
-            "{change}? The request will be refused if it would lose more data than an automatic \
-             failover is allowed to."
+            "{change}? The request will be refused if the data loss would exceed the limit for \
+             automatic failover."
         );
     }
     let target = status.members.iter().find(|member| member.member == *to);

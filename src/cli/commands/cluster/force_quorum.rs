@@ -68,9 +68,9 @@ async fn await_primary(
     let limit = OsClock.now() + WAIT_LIMIT;
     let mut blocker = None;
     while OsClock.now() < limit {
-        // The lost members' names may never disappear from the status, because containers with
-        // empty volumes immediately rejoin under the same names. A higher epoch is therefore also
-        // accepted as proof that the status is current.
+        // Normally we know that the status is current once the lost members have disappeared from
+        // it. However, containers with empty volumes immediately rejoin under the same names, so we
+        // also accept a higher epoch as proof.
         if let Ok(status) = client.status().await
             && (status.epoch > epoch_before || lost.iter().all(|it| status.member(it).is_none()))
         {

@@ -11,7 +11,7 @@ use crate::screen::{cell, event_summary, headed_table, time, truncated};
 /// The arguments of `pg_replica history`.
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
-    /// Show the NUMBER most recent events, outages and requests.
+    /// Maximum number of recent events, outages and requests to show.
     #[arg(long, value_name = "NUMBER", default_value_t = 20)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(super) limit: u32,
@@ -26,7 +26,8 @@ pub(super) async fn run(args: &HistoryArgs, client: &ApiClient) -> Result<(), Cl
     let limit = args.limit;
     let history: Value = match client.get(&format!("/audit?limit={limit}")).await {
         Ok(history) => history,
-        // No member can read the event log, but recent events are also kept in the control state.
+        // No member could read the event log, so fall back to the recent events in the control
+        // state.
         Err(why) => {
             let events: Value = client.get(&format!("/events?limit={limit}")).await?;
             eprintln!("only the latest events are available: {why}");

@@ -26,8 +26,8 @@ pub(super) async fn reload(args: MemberArgs) -> Result<(), ClientError> {
 pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
     let question = format!(
         "Delete the old data directories and WAL retained on {}? They may contain rows that are \
-         missing from the cluster. If nothing was retained and a base backup is waiting for disk \
-         space, the current data directory will be deleted instead.",
+         missing from the cluster. If there is no retained data and a base backup is waiting for \
+         disk space, the current data directory will be deleted instead.",
         args.member
     );
     confirm(&question, args.yes)?;

@@ -27,13 +27,14 @@ pub(crate) enum MembersCommand {
     /// Add a member.
     ///
     /// pg_replica must already be running on the new host. Use `pg_replica init --join` to generate
-    /// its files.
+    /// the new member's configuration and certificate.
     Add(AddArgs),
-    /// Replace a member with a new one that inherits its name and tags.
+    /// Replace a member. The new member inherits its name and tags.
     ///
     /// pg_replica must already be running on the new host; use `pg_replica init --join` to generate
-    /// its files. If the old member is down, it is removed immediately. Otherwise it is removed
-    /// once the new member has caught up. If the command is interrupted, run it again.
+    /// the new member's configuration and certificate. If the old member is down, it is removed
+    /// immediately. Otherwise it is removed once the new member has caught up. If the command is
+    /// interrupted, run it again.
     Replace(ReplaceArgs),
     /// Change a member's name, priority or tags.
     Tag(TagArgs),
@@ -49,7 +50,7 @@ pub(crate) enum MembersCommand {
         /// New PostgreSQL address.
         #[arg(long, value_name = "HOST:PORT")]
         postgres: Option<String>,
-        /// Change the address even if the member does not respond there.
+        /// Change the address even if the member does not respond at the new address.
         #[arg(long)]
         force: bool,
     },
@@ -87,12 +88,11 @@ pub(crate) struct AddArgs {
     /// Never promote this member, not even in a switchover.
     #[arg(long)]
     no_failover: bool,
-    /// Add a non-voting member, which is never promoted and whose failure does not affect the
-    /// quorum.
+    /// Add a non-voting member. It is never promoted, and its failure does not affect the quorum.
     #[arg(long)]
     no_vote: bool,
-    /// The new member's number, as set in its configuration file [default: query its API on port
-    /// 8008].
+    /// The new member's number, as set in its configuration file [default: read from the new
+    /// member's API on port 8008].
     #[arg(long, value_name = "N")]
     number: Option<u64>,
 }
@@ -114,7 +114,8 @@ pub(crate) struct TagArgs {
     /// If `true`, `/replica` returns 503, so that load balancers send no queries to this member.
     #[arg(long)]
     no_load_balance: Option<bool>,
-    /// If `true`, commits wait for this member only while too few other standbys are connected.
+    /// If `true`, this member is used as a synchronous standby only when too few other standbys are
+    /// connected.
     #[arg(long)]
     no_sync: Option<bool>,
     /// If `true`, this member does not vote and is never promoted, so its failure does not affect
@@ -154,7 +155,7 @@ pub(super) async fn run(command: MembersCommand, client: &ApiClient) -> Result<(
 ///
 /// A member remains in the Raft configuration for a short time after it is removed or tagged
 /// `no_vote`. Shutting down its host during that time could cost the cluster its quorum, so the
-/// command must not report success any earlier.
+/// command must wait for the removal before reporting success.
 pub(super) async fn wait_for_voter_removal(
     client: &ApiClient,
     name: &str,
@@ -175,8 +176,8 @@ pub(super) async fn wait_for_voter_removal(
     )))
 }
 
-/// Whether the named member is a Raft voter, or `None` if the status is inconclusive. A node that
-/// cannot reach the Raft leader is reliable only about its own vote.
+/// Whether the named member is a Raft voter, or `None` if the status is inconclusive. If the
+/// responding node cannot reach the Raft leader, we trust only what it reports about itself.
 fn votes(status: &Status, name: &str) -> Option<bool> {
     let knows = status.raft_leader_unreachable.is_none() || status.member == name;
     let voters = &status.raft_voters;

@@ -42,24 +42,24 @@ pub(crate) enum ClusterCommand {
     Status(status::StatusArgs),
     /// Show the cluster's history.
     ///
-    /// Lists outages and their causes, requests and who made them, recent events, and monthly
-    /// availability.
+    /// Lists recent events, outages, requests and monthly availability. Each outage includes its
+    /// cause, and each request includes its sender.
     #[command(after_help = EPOCH)]
     History(history::HistoryArgs),
-    /// Make a standby the primary, without losing data.
+    /// Promote a standby to primary without losing data.
     Switchover(switchover::SwitchoverArgs),
     /// Fail over manually when automatic failover is paused or blocked.
     Failover(failover::FailoverArgs),
     /// Continue with the surviving members after permanently losing the majority.
     ///
-    /// The surviving members keep their data, settings and history, but commits that exist only on
-    /// the lost members are lost. Power off the lost hosts first. If they are still running and
-    /// cannot reach a surviving member, you will have two primaries.
+    /// The surviving members keep their data, settings and history, but any commits that did not
+    /// reach them are lost. Power off the lost hosts first. If they are still running and cannot
+    /// reach a surviving member, you will have two primaries.
     ForceQuorum(force_quorum::ForceQuorumArgs),
     /// Pause automatic failover.
     ///
-    /// A primary that loses contact with the majority of the members is still stopped, so that
-    /// there are never two primaries.
+    /// Even while failover is paused, the primary is stopped if it loses contact with a majority of
+    /// the members. This ensures that there are never two primaries.
     Pause(ApiArgs),
     /// Resume automatic failover.
     Resume(ApiArgs),
@@ -77,13 +77,13 @@ pub(crate) enum ClusterCommand {
     Reload(member_request::MemberArgs),
     /// Rebuild a standby from a new base backup.
     ///
-    /// This is refused unless a primary is running, because the standby might hold the best
+    /// This command requires a running primary. Without a primary, the standby might hold the best
     /// remaining copy of the data.
     Reinit(member_request::MemberArgs),
     /// Delete old data directories and WAL retained after a base backup or rewind.
     ///
-    /// If nothing was retained and a base backup is waiting for disk space, this deletes the
-    /// standby's current data directory instead, to make room for the new copy.
+    /// A standby with no retained data may still be waiting for disk space for a base backup. In
+    /// that case, this command deletes the standby's current data directory to make room.
     Purge(member_request::MemberArgs),
     /// Show or change cluster-wide settings.
     Config(WithSubcommand<config::ConfigCommand>),
@@ -97,7 +97,7 @@ pub(crate) enum ClusterCommand {
     /// Install a new release on one member at a time, as described in docs/tasks/minor-update.md.
     /// Until you finalize the release, you can roll members back in the same way.
     Release(WithSubcommand<release::ReleaseCommand>),
-    /// Upgrade to a new major version of PostgreSQL with seconds of downtime.
+    /// Upgrade to a new major version of PostgreSQL with only seconds of downtime.
     ///
     /// The primary runs `pg_upgrade --link`, and the standbys reuse their existing table files. If
     /// any step fails, the cluster automatically rolls back to the old version. See

@@ -27,11 +27,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct ReplaceArgs {
     /// Name of the member, such as db3.
     member: String,
-    /// Host of the new member, which must use the same ports [default: the old member's host].
+    /// The new member's host. The port numbers stay the same [default: the old member's host].
     #[arg(long)]
     host: Option<String>,
-    /// The new member's number, as set in its configuration file [default: query its API on port
-    /// 8008].
+    /// The new member's number, as set in its configuration file [default: read from the new
+    /// member's API on port 8008].
     #[arg(long, value_name = "N")]
     number: Option<u64>,
     /// Skip the confirmation prompt.
@@ -90,7 +90,7 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
     }
 }
 
-/// Describes the new member's current activity or blocker for the waiting operator.
+/// Describes the new member's current activity or blocker, for use in progress messages.
 fn progress_of(status: &Status, new: &MemberStatus) -> Option<String> {
     if new.report_age_ms.is_some() && !is_alive(new) {
         return Some(
@@ -103,9 +103,9 @@ fn progress_of(status: &Status, new: &MemberStatus) -> Option<String> {
 
 /// Validates the replacement before anything is changed. Returns the member's name and the plan.
 async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacement), ClientError> {
-    // Look for an interrupted replacement, in which the old member has already been renamed. Member
-    // numbers always increase, so the current holder of the name can be its successor only if the
-    // holder has a higher number.
+    // Look for an interrupted replacement, in which the old member has already been renamed.
+    // Another member may now have the original name. Since member numbers always increase, that
+    // member is the successor only if its number is higher than the old member's.
     let holder = status.member(&args.member).map(|it| it.number);
     let is_being_replaced = |it: &&MemberStatus| {
         name_before(it) == args.member && holder.is_none_or(|holder| holder > it.number)
@@ -137,14 +137,14 @@ async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacemen
     } else if successor.is_none() && new.0 < status.next_number {
         format!(
             "pg_replica at {host} is configured with member number {}, but a new member needs {} \
-             or higher; generate new files with `pg_replica init --join`, and start it with empty \
-             directories",
+             or higher; generate new files with `pg_replica init --join`, and start the new member \
+             with empty directories",
             new.0, status.next_number
         )
     } else if is_alive(old) && old.address == address.to_string() {
         format!(
-            "{name} was running on {host} a moment ago; stop it, or specify the new host with \
-             --host"
+            "{name} was running on {host} a moment ago; stop the old member, or specify the new \
+             host with --host"
         )
     } else {
         return Ok((name, Replacement { old: old.number, new, address, postgres }));
@@ -160,9 +160,9 @@ fn at_host(host: &str, address: &str) -> Result<Address, ClientError> {
         .map_err(|_| ClientError::Usage(format!("{host:?} is not a valid host name or IP address")))
 }
 
-/// Returns the `given` member number, or else queries the node at `address` for it. The response
-/// need not be authenticated, because the cluster admits a node only if its certificate matches the
-/// number.
+/// Returns `given` if it is set, and otherwise asks the node at `address` for its member number.
+/// The response need not be authenticated, because the cluster admits a node only if its
+/// certificate matches the number.
 pub(super) async fn number_of_node(
     address: &str,
     given: Option<u64>,

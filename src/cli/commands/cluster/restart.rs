@@ -1,4 +1,4 @@
-//! `pg_replica restart`: restarts PostgreSQL on one member, or on several, one at a time.
+//! `pg_replica restart`: restarts PostgreSQL on one member, or performs a rolling restart.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use crate::screen::print_line;
 
 /// How often the status is polled during a restart.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long members need to report that a parameter change requires a restart.
+/// Time allowed for members to report a pending restart after a parameter change.
 const REPORTED_AFTER: Duration = Duration::from_secs(2);
 /// A restart is complete once PostgreSQL has been reported as running for this long.
 const SETTLED_AFTER: Duration = Duration::from_secs(1);
-/// A blocker that is still reported this long after the restart request is treated as a failure.
+/// The restart is considered to have failed if the member still reports a blocker after this time.
 const PROBLEM_AFTER: Duration = Duration::from_secs(10);
 /// How long to wait for PostgreSQL to come back before reporting an error.
 const RESTART_LIMIT: Duration = Duration::from_mins(2);
@@ -35,8 +35,8 @@ pub(crate) struct RestartArgs {
     /// Name of the member, such as db2.
     #[arg(required_unless_present_any = ["pending", "all"])]
     pub member: Option<String>,
-    /// Restart PostgreSQL on all members. The standbys are restarted one at a time, and the primary
-    /// last, using a switchover.
+    /// Restart PostgreSQL on all members. The standbys are restarted first, one at a time. The
+    /// primary is then restarted by means of a switchover.
     #[arg(long, conflicts_with_all = ["member", "pending"])]
     pub all: bool,
     /// Like --all, but restart only members with pending parameter changes or updated binaries.
@@ -125,15 +125,15 @@ struct RollingRestart {
 impl RollingRestart {
     /// Restarts the members in up to two passes.
     ///
-    /// The second pass is needed for parameters that cannot be lower on a standby than on the
-    /// primary. Suppose that `max_connections` is lowered from 200 to 100. The standbys have to
-    /// keep 200 for as long as the primary does, so their restart is still pending after the first
-    /// pass, and switching over to one of them would not help. The primary is therefore restarted
-    /// in place, and the second pass applies the new value on the standbys.
+    /// The second pass is needed because some parameters must be at least as high on a standby as
+    /// on the primary. Suppose that `max_connections` is lowered from 200 to 100. The standbys must
+    /// keep the old value until the primary uses the new one. They therefore still need a restart
+    /// after the first pass, and a switchover would not help. Instead, the primary is restarted in
+    /// place, and the second pass applies the new value on the standbys.
     async fn run(self, yes: bool, client: &ApiClient) -> Result<(), ClientError> {
         let Self { members: mut nodes, force, is_stuck } = self;
         let question = format!(
-            "Restart PostgreSQL on {}? Direct clients will be disconnected.",
+            "Restart PostgreSQL on {}? Clients that connect directly will be disconnected.",
             nodes.join(", then on ")
         );
         let before = client.status().await?;
@@ -206,8 +206,8 @@ fn pending(status: &Status) -> Vec<String> {
     in_restart_order(waiting.filter(|member| member.state != PostgresState::Unknown))
 }
 
-/// Puts standbys that are safe to stop first, and the primary last. If n2 is unfit and n3 is
-/// therefore indispensable, restarting n2 first may make n3 safe to stop as well.
+/// Puts standbys that are safe to stop first, and the primary last. For example, if n2 is
+/// unhealthy, commits depend on n3. Restarting n2 first may fix it, which makes n3 safe to stop.
 fn in_restart_order<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
     let in_order = members.sorted_by_key(|it| (it.is_primary, it.stop_blocker.is_some()));
     in_order.map(|member| member.member.clone()).collect()
@@ -220,7 +220,7 @@ async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), Client
     while OsClock.now().since(started) < RESTART_LIMIT {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let Ok(status) = client.status().await else { continue };
-        // A blocker from before the restart may still be reported until the member next retries.
+        // The member may keep reporting an old blocker until it retries the operation that failed.
         let problem =
             status.member(node).and_then(|member| status.health.blocker_of(&member.member));
         if let Some(problem) = problem

@@ -23,8 +23,8 @@ pub(crate) struct StatusArgs {
     /// Refresh the status continuously at this interval [default: 1].
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "1")]
     pub watch: Option<u64>,
-    /// Print only the verdict, and exit like a monitoring plugin: 0 for OK, 1 for DEGRADED, 2 for
-    /// NO WRITES, and 3 for UNKNOWN or if no member responds.
+    /// Print only the verdict, for use as a monitoring plugin. The exit code is 0 for OK, 1 for
+    /// DEGRADED, 2 for NO WRITES and 3 for UNKNOWN. If no member responds, the verdict is UNKNOWN.
     #[arg(long, conflicts_with = "watch")]
     pub check: bool,
     #[command(flatten)]
@@ -42,7 +42,7 @@ pub(super) async fn run(args: &StatusArgs, client: &ApiClient) -> Result<(), Cli
         return watch(client, interval).await;
     }
     loop {
-        // Keep going after errors, because an outage is often the reason for watching.
+        // Keep going after errors, because operators often run `--watch` during an outage.
         if let Err(error) = show().await {
             print_error(&error.to_string());
         }

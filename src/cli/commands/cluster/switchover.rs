@@ -1,4 +1,4 @@
-//! `pg_replica switchover`: makes a standby the primary, without losing data.
+//! `pg_replica switchover`: promotes a standby to primary without losing data.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -29,11 +29,12 @@ pub(crate) struct SwitchoverArgs {
     /// Cancel the scheduled switchover.
     #[arg(long, conflicts_with_all = ["to", "at", "interrupt_backups", "lose_slots"])]
     pub cancel: bool,
-    /// Switch over even if that interrupts a base backup, which will have to start over.
+    /// Switch over even if a base backup is in progress. The backup will have to restart from the
+    /// beginning.
     #[arg(long)]
     pub interrupt_backups: bool,
-    /// Switch over even if a replication slot has not been copied to the new primary and will be
-    /// lost.
+    /// Switch over even if some replication slots have not been copied to the new primary. Those
+    /// slots will be lost.
     #[arg(long)]
     pub lose_slots: bool,
     /// Skip the confirmation prompt.
@@ -65,7 +66,8 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
     warn_of_unlogged_tables(&status, "the switchover");
     confirm(&question, args.yes)?;
     let request = client.request(Switchover {
-        // This makes the request fail if the primary changed while the prompt was waiting.
+        // This makes the request fail if the primary changed while we were waiting for
+        // confirmation.
         leader: Some(primary.clone()),
         candidate: args.to.clone(),
         scheduled_at: args.at.clone(),

@@ -36,14 +36,14 @@ pub(crate) struct UpgradeArgs {
     /// Roll back to the old version if clients have been blocked for this long.
     #[arg(long, value_name = "SECONDS", default_value_t = UpgradePlan::DEFAULT_PAUSE_S)]
     max_pause: u64,
-    /// Standby that retains its old data directory for rollback. It is rebuilt from a base backup
-    /// instead of being upgraded in place.
+    /// Keep the old data directory on this standby, so that you can roll back. The standby is
+    /// rebuilt from a base backup instead of being upgraded in place.
     #[arg(long, value_name = "MEMBER")]
     keep: Option<String>,
     /// Upgrade even if replication slots will be lost.
     #[arg(long)]
     lose_slots: bool,
-    /// Upgrade even if `pg_upgrade` could run functions owned by ordinary roles with superuser
+    /// Trust functions owned by ordinary roles. `pg_upgrade` may run these functions with superuser
     /// privileges.
     #[arg(long)]
     trust_functions: bool,
@@ -67,8 +67,8 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         args.keep.as_ref().map(|keep| format!("the data directory retained on {keep}"));
     let question = format!(
         "Upgrade cluster {} to PostgreSQL {version}? Clients will be blocked for up to {} s, and \
-         unlogged tables will be emptied. Afterwards, you can only roll back to {}, which loses \
-         all later writes.",
+         unlogged tables will be emptied. Afterwards, you can only roll back to {}. Rolling back \
+         loses all later writes.",
         before.cluster,
         args.max_pause,
         rollback_source.as_deref().unwrap_or("an earlier backup")
