@@ -1,5 +1,5 @@
-//! Rules for the source tree that no compiler checks: which module may use what, how long files may
-//! get, which words are retired, and whether references in the documentation are valid.
+//! Enforces source tree rules that the compiler cannot check: which module may use what, how long
+//! files may get, which words are retired, and whether references in the documentation are valid.
 //!
 //! These tests read the source files and documents as text.
 

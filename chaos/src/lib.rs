@@ -2,14 +2,14 @@
 //! PostgreSQL and real clients.
 //!
 //! Each member has its own network namespace. The scenarios, the clients, the nemesis and the
-//! oracle are shared with the simulator. This crate only adds another world for them to run in, and
-//! tolerances for a real host (`slack`).
+//! oracle are shared with the simulator. This crate only adds another world for them to run in,
+//! along with timing tolerances for real hardware (`slack`).
 //!
 //! Reading order: `tests/harness/lab` (the namespaces, the switch, and their removal),
 //! `cluster_under_test`, `unsupported` (what cannot be done on one kernel), `world` (a cluster with
 //! its faults and clients), `verdict` and `slack`. `runner` runs three kinds of experiments in such
 //! worlds: `scenario`, `explore` (random runs of user and platform actions) and `bench` (the
-//! comparison with Patroni). `cli` selects which to run.
+//! comparison with Patroni). `cli` selects which kind to run.
 #![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 #![allow(clippy::disallowed_methods, reason = "it uses the real clock and real tasks")]
 

@@ -1,6 +1,6 @@
-//! Runs a simulator scenario on a real cluster. The plan's faults are injected while clients write,
-//! and are then healed. Once the cluster has recovered, the rows are counted and the simulator's
-//! oracle checks the run.
+//! Runs a simulator scenario on a real cluster. The plan's faults are injected while clients are
+//! writing, and are cleared afterwards. Once the cluster has recovered, the rows are counted and
+//! the simulator's oracle checks the run.
 
 use std::io;
 use std::path::Path;

@@ -2,8 +2,8 @@
 //!
 //! The time limits in scenarios come from the simulator, where computation is instantaneous. Here,
 //! three PostgreSQL servers, three nodes and all clients share two cores with the rest of the
-//! system, so a client or an election may have to wait for CPU time. There is no tolerance for
-//! guarantees that are independent of timing, such as having a single writer and losing no data.
+//! system, so a client or an election may have to wait for CPU time. Guarantees that do not depend
+//! on timing, such as having a single writer and losing no data, are still checked strictly.
 
 use std::time::Duration;
 

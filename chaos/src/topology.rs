@@ -1,4 +1,4 @@
-//! Translates the simulator's description of hosts and links for the lab.
+//! Converts the simulator's description of hosts and links into the form that the lab uses.
 
 use std::net::Ipv4Addr;
 

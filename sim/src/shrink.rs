@@ -1,12 +1,13 @@
 //! Searches for a smaller plan with the same kind of failure (delta debugging).
 //!
-//! The search removes events first: halves, quarters and finally single ones. Then it shortens
-//! times and removes hosts and clients, and repeats all of this until nothing gets smaller. The
-//! caller runs the plans and limits the time: see [`Trial`].
+//! The search first tries to remove half of the events at a time, then a quarter, and so on down to
+//! single events. Next, it shortens durations and removes hosts and clients. These steps repeat
+//! until the plan stops shrinking. The caller runs the plans and enforces the time limit (see
+//! [`Trial`]).
 //!
-//! A plan keeps its seed, because a run has independent random streams for its parts. The streams
-//! of the network and the scheduler still change with every removed event. When no event can be
-//! removed, the search therefore tries a few other seeds.
+//! A shrunk plan keeps the original seed, because each part of a run has an independent random
+//! stream. Even so, removing an event changes the random choices made by the network and the
+//! scheduler. When no event can be removed, the search therefore tries a few other seeds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Clients that write numbered rows and record the outcome reported for each.
 //!
-//! The table has no key, so a commit that the router repeated shows up as a duplicate. Each client
-//! stores its number in a session setting, so a session that loses its settings gets an error.
+//! The table has no primary key, so a duplicate row appears if the router repeats a commit. Each
+//! client stores its number in a session setting, so a session that loses its settings gets an
+//! error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Third-party software that some tests need. It is installed on first use, which needs the
-//! machine's network, so call these functions before a cluster enters its namespaces. They return
-//! `None` if the test has to be skipped.
+//! Third-party software that some tests need. The software is installed on first use, which
+//! requires network access. For that reason, call these functions before a cluster enters its
+//! namespaces. They return `None` if the test has to be skipped.
 
 use std::fs::File;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Waiting for a condition, so that no test has to guess how long to sleep.
+//! Helpers that wait for a condition, so that no test has to guess how long to sleep.
 
 use std::fmt::Display;
 use std::thread::sleep;

@@ -1,8 +1,9 @@
-//! A drill with binaries for another system. `ci/tests/other-systems` prepares them, and runs this
-//! test with these variables:
+//! Runs a drill using binaries that were built for another system. `ci/tests/other-systems`
+//! prepares them, and runs this test with these variables:
 //!
 //! * `FOREIGN_PROGRAM` and `FOREIGN_POSTGRES`: the `pg_replica` binary, and PostgreSQL's `bin`.
-//! * `FOREIGN_MEMBERS`: how many members use them, beginning with the first primary.
+//! * `FOREIGN_MEMBERS`: the number of members that use those binaries, starting with the first
+//!   primary.
 //! * `FOREIGN_LIBC`: the library that their processes must have loaded.
 
 use std::fs;

@@ -1,5 +1,5 @@
-//! A cluster that is configured in `postgresql.conf` alone, as in `docs/install/plugin-mode.md`,
-//! and the SQL functions of the extension.
+//! Tests the extension's SQL functions, and a cluster that is configured entirely in
+//! `postgresql.conf` (see `docs/install/plugin-mode.md`).
 
 use std::fs;
 use std::net::SocketAddr;

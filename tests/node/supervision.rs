@@ -1,7 +1,7 @@
 //! Supervision costs almost nothing, and no client can disturb it.
 //!
-//! The costs are counted in wake-ups and system calls, which a busy machine does not inflate.
-//! `measure::supervision` measures the time overhead.
+//! The cost is measured by counting wake-ups and system calls, because those counts do not increase
+//! on a busy machine. `measure::supervision` measures the time overhead.
 
 use std::fs;
 use std::thread::sleep;

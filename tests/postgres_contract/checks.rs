@@ -1,4 +1,4 @@
-//! Tests the checks that a server can serve clients, and the detection of blocked replay on a
+//! Tests how the node detects that a server cannot serve clients, or that replay is blocked on a
 //! standby.
 
 use std::fs;

@@ -1,5 +1,5 @@
-//! Cluster helpers beyond the operations in the contract, and setup steps shared by many test
-//! cases.
+//! Helpers for cluster operations that are not part of the contract, and setup steps shared by many
+//! test cases.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The commit fence on a real server that freezes past its lease: how many commits does it
-//! acknowledge after it thaws?
+//! Tests the commit fence by freezing a real server until its lease has expired, and counting the
+//! commits that the server acknowledges after it resumes.
 //!
 //! `FREEZES=300` sets the number of freezes. `ci/release-check` runs this on two PostgreSQL
 //! versions.

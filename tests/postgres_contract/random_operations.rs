@@ -1,8 +1,8 @@
-//! Random sequences of operations, which reach states that no other case does.
+//! Random sequences of operations, which reach states that the other tests do not cover.
 //!
 //! There are two hosts, and at most one primary. After each step, both servers must be in the
-//! expected state. At the end they form one cluster again, in which both have every row of the last
-//! primary.
+//! expected state. At the end, the servers are joined into one cluster again, and both must have
+//! all of the last primary's rows.
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;

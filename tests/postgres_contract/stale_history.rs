@@ -1,5 +1,5 @@
-//! Tests standbys that have the history of a newer timeline, but either none of its WAL or only
-//! part of its first segment.
+//! Tests standbys that have received a newer timeline's history file, but are missing all or part
+//! of that timeline's first WAL segment.
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;

@@ -1,9 +1,9 @@
 //! The last line of `cargo test`: what was simulated, and how many tests were skipped.
 //!
 //! Cargo stops at the first failing test binary. The simulator therefore runs early, so that a
-//! protocol bug is reported with a reproducible seed, but this means that its result scrolls out of
-//! view. To keep it visible, test binaries write notes to a file, which `last_line` prints at the
-//! end.
+//! protocol bug is reported with a reproducible seed. The drawback is that the simulator's result
+//! scrolls out of view. To keep that result visible, test binaries write notes to a file, which
+//! `last_line` prints at the end.
 #![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 
 use std::fs::{self, OpenOptions};

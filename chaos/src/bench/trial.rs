@@ -1,5 +1,5 @@
 //! A benchmark trial, which runs a single-fault scenario and produces measurements rather than a
-//! verdict. The fault is healed as soon as another server accepts writes, and the rows are counted
+//! verdict. The fault is cleared as soon as another server accepts writes, and the rows are counted
 //! once the cluster has recovered.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! Declarative definitions of actions, the things that a user, a program or the platform can do to
-//! a cluster.
+//! Declarative definitions of actions. An action is something that a user, a program or the
+//! platform can do to a cluster.
 //!
 //! See `docs/internals/real-servers.md` for how to write an action.
 

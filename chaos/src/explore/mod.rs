@@ -1,8 +1,8 @@
 //! Seeded random runs on real servers (`docs/internals/real-servers.md`).
 //!
 //! The simulator cannot find bugs that depend on behaviour missing from its PostgreSQL model. To
-//! cover that gap, each seed selects a layout, a mode, one to three actions and a primary failure,
-//! and a real cluster is then checked against the rules in `rules`.
+//! cover that gap, each seed selects a layout, a mode, one to three actions and a primary failure.
+//! A real cluster is then checked against the rules in `rules`.
 //!
 //! Reading order: `action` (what can happen), `plan` (what happens in one run), `run` (the run),
 //! `record` (what was observed), `rules` (the checks). This file turns a plan into an experiment

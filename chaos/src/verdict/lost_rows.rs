@@ -1,6 +1,6 @@
 //! A black-box check of I7. If an acknowledged row is missing at the end of a run, it must still be
-//! in the WAL on the host that acknowledged it. That WAL must either be in use, or have been
-//! retained after notifying the operator.
+//! in the WAL on the host that acknowledged it. That WAL must either be in use or have been
+//! retained. If it was retained, the operator must have been notified first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -1,8 +1,9 @@
 //! A real cluster in a lab: its hosts and their faults, its clients and its operator.
 //!
 //! [`run`] is the entry point for every kind of run. A run executes in real time, and its
-//! `evidence` is checked afterwards. In addition to the clients, there are two sources of evidence
-//! that no fault can cut off: a writer on each server's private socket, and the files on disk.
+//! `evidence` is checked afterwards. The clients provide part of the evidence. The rest comes from
+//! two sources that no fault can cut off: a writer on each server's private socket, and the files
+//! on disk.
 
 pub(crate) mod clients;
 pub(crate) mod evidence;

@@ -1,5 +1,5 @@
-//! Polls each member during a run, from inside its namespace, for its view of the cluster. Also
-//! tracks which standbys are streaming from the primary.
+//! Polls each member for its view of the cluster during a run. The requests are sent from inside
+//! the member's namespace. Also tracks which standbys are streaming from the primary.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

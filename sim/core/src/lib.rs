@@ -1,5 +1,5 @@
-//! The deterministic simulator. It runs the real code of `pg_replica` in a simulated world, injects
-//! faults, and checks the invariants I1 to I12.
+//! The deterministic simulator. It runs the production `pg_replica` code in a simulated world,
+//! injects faults, and checks the invariants I1 to I12.
 //!
 //! Suggested reading order:
 //!

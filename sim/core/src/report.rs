@@ -1,4 +1,4 @@
-//! The result of a run, and its comparison with the plan's expectations.
+//! Collects the result of a run and compares it with the plan's expectations.
 //!
 //! Invariants are not checked here. They must hold in every run regardless of the plan's
 //! expectations, and the oracle reports any violations.

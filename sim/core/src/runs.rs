@@ -1,4 +1,4 @@
-//! Sets up a run with a seed, a world that supports its plan, and a dedicated thread.
+//! Sets up a run with a seed, a world that supports the run's plan, and a dedicated thread.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{fmt, thread};

@@ -1,8 +1,8 @@
 //! Independent random streams, one for each purpose.
 //!
-//! All randomness in a simulation comes from here, except in madsim's scheduler. Separate streams
-//! ensure that an extra random draw in the production code does not change the faults, and that an
-//! extra fault does not change the workload.
+//! All randomness in a simulation comes from these streams, except for the choices made by madsim's
+//! scheduler. Separate streams ensure that an extra random draw in the production code does not
+//! change the faults, and that an extra fault does not change the workload.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -2,8 +2,8 @@
 //!
 //! The page is self-contained: it has no scripts and loads nothing. Important states differ in
 //! pattern and text, not only in colour, so that the page can be printed. Reading order: `overview`
-//! is the simple picture with explanations, `figure` the detailed one with a `lane` for each
-//! member.
+//! is the simple picture with explanations, and `figure` is the detailed picture with a `lane` for
+//! each member.
 
 mod activity;
 mod fault_spans;

@@ -1,15 +1,15 @@
-//! `compare`: runs plans in two worlds and compares the results: messages and sockets, or sockets
-//! and turmoil.
+//! `compare`: runs plans in two worlds and compares the results. The sockets world is compared with
+//! either the messages world or the turmoil world.
 //!
 //! The worlds consume random numbers differently, so their traces and exact figures never match. We
 //! compare only classes of outcome, such as whether any rows were lost. Even these can differ by
 //! chance, since async mode may lose a row in one world but not the other. Such a plan is rerun
 //! with more seeds until each class has matched at least once. If that never happens, either the
-//! real transport affects the outcome or one of the worlds has a bug, and a difference is reported.
-//! A violation that occurs in only one world is always reported. Expectations are checked only for
-//! the file's own seed.
+//! real transport affects the outcome or one of the worlds has a bug. The command then reports a
+//! difference. A violation that occurs in only one world is always reported. Expectations are
+//! checked only for the file's own seed.
 //!
-//! The command does not compare frequencies; sweeps do.
+//! This command does not compare how often each outcome occurs. Use sweeps for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,5 +1,5 @@
-//! Tracks the cluster states that a sweep has reached, so that it can stop when it finds nothing
-//! new, and mutate the plans that did find new states.
+//! Tracks the cluster states that a sweep has reached. This allows the sweep to mutate the plans
+//! that reached new states, and to stop when it no longer finds any.
 //!
 //! Seeds are divided into blocks. A block's states are merged in seed order once the whole block
 //! has finished, so the result does not depend on the number of jobs.

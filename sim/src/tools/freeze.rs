@@ -1,8 +1,8 @@
 //! `sim freeze`: saves format samples that every later release must remain compatible with.
 //!
 //! A message is saved if it contains a field or variant that has not been seen before. A run's Raft
-//! log is saved up to the last entry that adds coverage, meaning that it changes a field which no
-//! earlier command of the same kind changed.
+//! log is saved up to the last entry that adds coverage. An entry adds coverage if it is the first
+//! command of its kind to change a particular field.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

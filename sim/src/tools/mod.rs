@@ -3,7 +3,8 @@
 //! Only this module uses real clocks, threads and processes. Each run gets a fresh thread, so that
 //! thread-local state cannot leak into the next run.
 //!
-//! Exit codes: 0 without violations, 1 with violations, 2 for invalid input.
+//! The exit code is 0 if there are no violations, 1 if there are any, and 2 if the input is
+//! invalid.
 
 mod compare;
 mod coverage;

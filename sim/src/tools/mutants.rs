@@ -1,6 +1,6 @@
-//! `mutants`: tests the checks themselves. It breaks one safety rule of pg_replica at a time and
-//! counts the seeds until a check detects it. With `--shrink` it also shrinks and draws each
-//! failure, as for a real defect: see [`super::shrunk_failure`].
+//! `mutants`: tests the checks themselves. The command breaks one pg_replica safety rule at a time,
+//! and counts how many seeds it takes for a check to fail. With `--shrink`, each failure is also
+//! shrunk and drawn, just as a real bug would be. See [`super::shrunk_failure`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;

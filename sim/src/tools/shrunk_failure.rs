@@ -1,4 +1,4 @@
-//! The failure of a mutant, shrunk to a smaller plan and drawn as a timeline.
+//! Shrinks the plan that exposed a mutant, and draws the result as a timeline.
 //!
 //! This demonstrates that a real bug would be found, minimised and visualised automatically.
 //! Scenarios written specifically for a mutant are already small, so the table marks them as

@@ -1,5 +1,6 @@
-//! The frozen messages and Raft logs of every release, in `tests/formats`. If one of these tests
-//! fails, members of two releases would disagree: see `docs/internals/formats.md`.
+//! Tests compatibility with each release's frozen messages and Raft logs in `tests/formats`. A
+//! failure means that members running different releases would be incompatible. See
+//! `docs/internals/formats.md`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

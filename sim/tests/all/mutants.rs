@@ -1,5 +1,5 @@
-//! Tests the invariant checks. Each mutant has a scenario in which the expected check must be the
-//! first to detect it, within a few seeds. The same run must pass without the mutant.
+//! Tests the invariant checks. Each mutant has a scenario that must expose it within a few seeds,
+//! and the expected check must be the first to fail. The same run must pass without the mutant.
 
 use pg_replica_protocol::rules::Mutant;
 use sim::scenario::mutant_name;

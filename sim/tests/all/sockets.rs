@@ -1,4 +1,5 @@
-//! The sockets world is also deterministic, and exposes behaviour that the messages world cannot.
+//! The sockets world is also deterministic, and exposes behaviour that is not visible in the
+//! messages world.
 
 use sim::report::{RunOptions, TraceDetail, WorldKind};
 use sim::scenario::{files_of, read_file};

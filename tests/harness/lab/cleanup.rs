@@ -2,9 +2,9 @@
 //!
 //! Each lab has a reaper process that blocks on a pipe, which closes when the test process exits
 //! for any reason. The reaper then kills everything in the lab's namespaces, and removes the
-//! namespaces and the directory. It keeps checking for another second, to catch processes that were
-//! still being spawned. If the reaper is also killed, the next test run finds the abandoned lab by
-//! name.
+//! namespaces and the directory. The reaper keeps checking for another second, to catch processes
+//! that were still being spawned. If the reaper is also killed, the next test run finds the
+//! abandoned lab by name.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

@@ -2,7 +2,7 @@
 //! `status` must contain every row that the primary had acknowledged by then, and no later rows.
 //!
 //! * `BACKUP_SEEDS=1..31`: the seeds. Each one selects the replication mode, the encryption and the
-//!   faults. The timing is real, so a failure may need several attempts to reproduce.
+//!   faults. The tests run in real time, so it may take several attempts to reproduce a failure.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Backups to a real S3 server (SeaweedFS), on a cluster with a history.
+//! Tests backups to a real S3 server (SeaweedFS).
 
 use std::process::Command;
 use std::time::{Duration, Instant};

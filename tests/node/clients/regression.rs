@@ -1,5 +1,5 @@
-//! PostgreSQL's own regression suite, through the router. The suite comes from Debian's source
-//! package of the installed PostgreSQL.
+//! PostgreSQL's own regression suite, through the router. The suite comes from the Debian source
+//! package for the installed PostgreSQL version.
 
 use std::fs;
 use std::path::Path;

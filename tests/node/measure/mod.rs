@@ -1,7 +1,8 @@
 //! The measurements behind `docs/promises/numbers.md`. `ci/measure` runs them one at a time, with
-//! the release binary. They print their figures, and fail only if they cannot measure.
+//! the release binary. They print their figures, and fail only if a measurement cannot be taken.
 //!
-//! `MEASURE_ROUNDS=10` sets the number of samples, or of two-second periods, for each figure.
+//! `MEASURE_ROUNDS=10` sets the number of rounds for each figure. A round is either one sample or a
+//! two-second period.
 
 mod by_hand;
 mod overhead;

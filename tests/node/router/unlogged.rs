@@ -1,4 +1,5 @@
-//! A new primary's unlogged tables are empty, so a session that has used one must get an error.
+//! A new primary's unlogged tables are empty, so a session that has used such a table must get an
+//! error.
 
 use futures_util::future::join;
 use harness::{Cluster, Condition};

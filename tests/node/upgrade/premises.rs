@@ -1,5 +1,5 @@
-//! What an upgrade must not take for granted: that the standbys' files match the primary's, that
-//! the configuration files exist, and that the schema is harmless.
+//! Tests the assumptions that an upgrade has to verify: that the standbys' files match the
+//! primary's, that the configuration files exist, and that the schema is harmless.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

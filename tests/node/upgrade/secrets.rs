@@ -1,5 +1,5 @@
-//! Plants a marker in settings, files and names, provokes errors that quote it, and searches for it
-//! in everything that someone other than an admin can read.
+//! Plants a marker string in settings, files and names, and provokes errors that quote the marker.
+//! The test then searches for the marker in all output that non-admins can read.
 
 use std::fs;
 

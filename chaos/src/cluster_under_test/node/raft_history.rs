@@ -1,5 +1,5 @@
 //! Reconstructs the committed Raft history from the members' stores after all nodes have exited.
-//! The time at which each entry was applied comes from their log files.
+//! The nodes' log files provide the time at which each entry was applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;

@@ -1,6 +1,7 @@
 //! **R4 others do no harm.** An unprivileged role, an unauthenticated network client or another
-//! user on the host cannot cause or delay a kill or a failover. An action by a DBA or the platform
-//! may cause one only if the action declares that in `may`.
+//! user on the host cannot cause PostgreSQL to be killed, trigger a failover, or delay either of
+//! those. An action by a DBA or the platform is allowed to cause a kill or a failover only if the
+//! action lists that effect in `may`.
 
 use std::time::Duration;
 

@@ -1,9 +1,10 @@
-//! **R5 it stays flat.** The node's sessions, files, threads, memory and log stay flat, however
-//! long a fault lasts. Its guard stays almost idle.
+//! **R5 it stays flat.** The node's use of sessions, files, threads, memory and logging does not
+//! grow, however long a fault lasts. Its guard stays almost idle.
 //!
 //! A failover legitimately opens sessions and writes log lines, so growth is checked only when a
-//! fault or a series of rounds lasts at least a minute. A resource is considered to be leaking if
-//! its minimum in the last quarter of that period is well above its maximum in the first quarter.
+//! fault or a series of rounds lasts at least a minute. The check compares the first and last
+//! quarters of that period. It reports a leak if the lowest usage in the last quarter is well above
+//! the highest usage in the first.
 
 use std::time::Duration;
 

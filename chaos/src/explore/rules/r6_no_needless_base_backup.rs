@@ -1,7 +1,7 @@
 //! **R6 no needless base backup.** A member never takes a base backup when streaming or a rewind
-//! would be enough. The exceptions are actions or faults that destroy data and declare that in
-//! `may`, and a rewind that loses its source partway through, which leaves the data directory
-//! unusable.
+//! would be enough. There are two exceptions. An action or fault may destroy data if it declares
+//! that effect in `may`. A rewind may also lose its source partway through, which leaves the data
+//! directory unusable.
 
 use crate::explore::record::Record;
 

@@ -2,9 +2,9 @@
 //!
 //! Each round is checked from the start of the fault until the cluster has recovered. Every outage
 //! seen by clients must appear in the history, and vice versa. Recording an outage is optional if
-//! new connections fail while existing sessions can still commit. It is also optional if the
-//! primary keeps its role and a local client can still commit, because the cluster cannot
-//! distinguish a blocked port from a broken link between members.
+//! new connections fail while existing sessions can still commit. Recording is also optional if the
+//! primary keeps its role and a local client can still commit. In that situation, the cluster
+//! cannot distinguish a blocked port from a broken link between members.
 
 use std::time::Duration;
 

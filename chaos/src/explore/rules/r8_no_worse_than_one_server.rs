@@ -1,9 +1,9 @@
 //! **R8 no worse than one server.** If a standalone PostgreSQL server would remain available after
 //! the actions, the cluster must remain available too. Showing a warning in `status` is not enough.
 //!
-//! A standalone server is assumed to survive a reload, and any action that does not declare
-//! otherwise in `may`. An operator's switchover or restart may be refused, but must not leave the
-//! cluster unavailable.
+//! A standalone server is assumed to survive a reload. It is also assumed to survive every action,
+//! unless the action's `may` key says otherwise. An operator's switchover or restart may be
+//! refused, but must not leave the cluster unavailable.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Runs a clone of a member's host, with the same files but a different address, and a client that
-//! tries to write to it. The clone is not registered with the world, so it is neither monitored nor
-//! affected by faults.
+//! Runs a clone of a member's host, along with a client that tries to write to the clone. The clone
+//! has the same files as the member but a different address. It is not registered with the world,
+//! so it is neither monitored nor affected by faults.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Runs an action's scripts with the host, user and environment of its actor.
+//! Runs an action's scripts. The actor that performs the action determines the host, user and
+//! environment.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,4 +1,5 @@
-//! Applies an action or fault to its target members, verifies the effect, and reverts it.
+//! Applies an action or fault to its target members, verifies the effect, and later reverts the
+//! change.
 
 use std::fs;
 

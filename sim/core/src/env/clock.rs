@@ -1,8 +1,8 @@
 //! True time, and the clocks of the simulated hosts.
 //!
 //! True time is the engine's virtual time. A [`HostClock`] is a piecewise linear function of true
-//! time, with its own origin and drift. It stops while a hypervisor suspends the host together with
-//! its clock, but not when processes are merely paused.
+//! time, with its own origin and drift. The clock can be stopped to simulate a hypervisor
+//! suspending the host. It keeps running when only the processes are paused.
 
 use std::collections::BTreeMap;
 use std::fmt;

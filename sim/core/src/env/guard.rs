@@ -1,7 +1,7 @@
 //! The simulated guard, which survives a node crash but freezes along with its host.
 //!
 //! [`SimGuard::serve`] is the guard process, which holds a single deadline and kills PostgreSQL
-//! when it passes. The rest of this module is the node's end of the pipe to the guard.
+//! when that deadline passes. The rest of this module is the node's end of the pipe to the guard.
 
 use std::fmt;
 use std::future::{Future, poll_fn};

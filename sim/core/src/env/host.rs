@@ -1,7 +1,7 @@
 //! A simulated host, consisting of a disk and three processes: the node, PostgreSQL and the guard.
 //!
-//! Processes can be killed or paused individually or all at once. The code that starts a process
-//! also spawns its tasks.
+//! Processes can be killed or paused individually or all at once. Whichever code starts a process
+//! is responsible for spawning that process's tasks.
 
 use std::fmt;
 use std::future::Future;

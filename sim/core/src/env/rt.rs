@@ -2,7 +2,7 @@
 //!
 //! Openraft obtains the time and random numbers through static functions. A thread-local table
 //! therefore maps each madsim node to the clock and the random stream of its host. A task belongs
-//! to the madsim node that spawned it and is killed with it.
+//! to the madsim node that spawned it and is killed when that node is killed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 //!
 //! Messages are passed as values, without serialisation. Connection refusals also travel over the
 //! network, so a caller behind a broken link sees only a timeout. Requests are refused if the
-//! process is not listening, and time out if it is listening but not reading.
+//! process is not listening, and time out if the process is listening but not reading.
 
 use std::collections::BTreeMap;
 use std::fmt;

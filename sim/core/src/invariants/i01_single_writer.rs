@@ -1,17 +1,19 @@
-//! **I1 single writer.** At any time at most one PostgreSQL server can acknowledge commits, and
-//! after the first acknowledged commit of an epoch no commit of an earlier epoch is acknowledged.
+//! **I1 single writer.** At any time at most one PostgreSQL server can acknowledge commits. Once a
+//! commit has been acknowledged in one epoch, no further commit from an earlier epoch is
+//! acknowledged.
 //!
-//! **Check.** Every acknowledged commit must come from the only writer of its epoch, and no later
-//! epoch may have acknowledged a commit before it. In addition, at most one server may be able to
-//! acknowledge a commit. This is checked ten times a second, and whenever a server becomes primary
-//! or stops, a host is frozen or thawed, or a lease expires.
+//! **Check.** Every acknowledged commit must come from its epoch's only writer, and must precede
+//! all acknowledgements from later epochs. In addition, at most one server may be able to
+//! acknowledge a commit. This is checked ten times a second. It is also checked whenever a server
+//! becomes primary or stops, a host is frozen or thawed, or a lease expires.
 //!
-//! **One kind of late acknowledgement is allowed.** Enough standbys may have confirmed a commit
-//! before they detached for an election, while the old primary was frozen or the confirmations were
+//! **One kind of late acknowledgement is allowed.** Suppose that enough standbys confirm a commit
+//! and then detach for an election. Meanwhile, the old primary is frozen, or the confirmations are
 //! still in flight. The old primary then acknowledges the commit late. This is not a second writer,
-//! because every later primary started with the row, and to the client it just looks like a slow
-//! network. No protocol without clocks can prevent it. It is allowed only if the commit waited for
-//! standbys and *every* later primary started with the row, and it is counted as a rare state.
+//! because every later primary started with the row. To the client, the delay just looks like a
+//! slow network, and no protocol can prevent it without relying on clocks. A late acknowledgement
+//! is allowed only if the commit waited for standbys and *every* later primary started with the
+//! row. Each occurrence is recorded as a rare state.
 //!
 //! **Assumptions.** If the guarantee does not cover a fault (see `Exemption`), no violation is
 //! raised. Instead, we count the old primary's asynchronous commits, and measure how long two

@@ -1,12 +1,12 @@
 //! **I2 one primary per epoch.** Every epoch has at most one elected primary, every election
 //! increments the epoch, and every timeline is written by only one server.
 //!
-//! **Check.** All control states on all members must agree on each epoch's primary, and between two
-//! states the epoch must not advance by more than the number of elections. Only an epoch's elected
-//! primary may acknowledge commits in that epoch. Each timeline ID belongs to a single epoch, has a
-//! single creator, switch point and history, and is never recreated once it contains commits. No
-//! timeline may start before its parent, because PostgreSQL would then use and send WAL that is not
-//! part of that history.
+//! **Check.** All control states on all members must agree on each epoch's primary. From one state
+//! to another, the epoch must not advance by more than the number of elections. Only an epoch's
+//! elected primary may acknowledge commits in that epoch. Each timeline ID belongs to a single
+//! epoch, and has a single creator, switch point and history. A timeline is never recreated once it
+//! contains commits. No timeline may start before its parent, because PostgreSQL would then use and
+//! send WAL that is not part of that history.
 //!
 //! **Databases.** Once the cluster has recorded its system identifier, no server with a different
 //! identifier may become primary or acknowledge commits in any epoch. The recorded identifier

@@ -2,17 +2,17 @@
 //! later primary.
 //!
 //! **Check.** Whenever a server becomes primary, and at the end of the run, its history must
-//! contain every commit that was, or should have been, synchronous. The same applies to rows that
-//! clients have read from a primary while commits had to be synchronous. Every acknowledged commit
-//! must have waited for as many standbys as the mode and membership require. A clone of a member's
-//! host must never stream under that member's name, because elections would overlook the WAL that
-//! the clone had confirmed.
+//! contain every commit that was synchronous or should have been. The same applies to rows that
+//! clients have read from a primary while synchronous replication was required. Every acknowledged
+//! commit must have waited for as many standbys as the mode and membership require. A clone of a
+//! member's host must never stream under that member's name, because elections would overlook the
+//! WAL that the clone had confirmed.
 //!
 //! **The required number of standbys** is computed independently here, from the configured mode and
 //! the voting data members that are eligible to become primary. The synchronous standbys in the
-//! control state are used only to determine when a change has taken effect, which must happen by
-//! the end of the run. Until then, each witness may substitute for one standby, but at least one
-//! real standby is always required.
+//! control state are used only to determine when a change has taken effect. Every change must take
+//! effect by the end of the run. Until then, each witness may substitute for one standby, but at
+//! least one real standby is always required.
 //!
 //! **Assumptions.** Rows may be lost if an operator accepted the loss by forcing a failover or a
 //! quorum. After a switch to `async` mode, earlier commits are covered by I4 instead.

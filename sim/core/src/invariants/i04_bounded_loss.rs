@@ -1,14 +1,16 @@
 //! **I4 bounded loss.** In `async` mode a failover elects the most advanced standby that reported
-//! its position, and loses at most `max_lag_bytes` of the WAL that the old primary had reported.
+//! its position. The failover loses at most `max_lag_bytes` of the WAL that the old primary had
+//! reported.
 //!
-//! **Check.** No eligible member may have reported more WAL in an election than the winner. When a
-//! server becomes primary, any acknowledged commits missing from its history are measured from the
-//! point of divergence. If any of them was acknowledged in `async` mode, the control state must
-//! record the loss in `last_lossy_epoch`, because routers depend on that field.
+//! **Check.** The winner of an election must have reported at least as much WAL as every other
+//! eligible member. When a server becomes primary, acknowledged commits may be missing from its
+//! history. The amount of lost WAL is measured from the point of divergence. If any lost commit was
+//! acknowledged in `async` mode, the control state must record the loss in `last_lossy_epoch`,
+//! because routers depend on that field.
 //!
 //! **Assumptions.** The other members cannot tell what the old primary acknowledged after its last
-//! position report, which can amount to one lease period of writes. This part of the loss is
-//! measured, but is not a violation. A forced failover or a forced quorum may lose more.
+//! position report. Those commits can amount to one lease period of writes. This part of the loss
+//! is measured, but is not a violation. A forced failover or a forced quorum may lose more.
 //!
 //! **Tested by** the unit tests below and the mutants for I4 in `docs/internals/proof.md`.
 

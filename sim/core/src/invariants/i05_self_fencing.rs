@@ -1,15 +1,16 @@
 //! **I5 self-fencing.** A primary never acknowledges a commit after its lease has expired.
 //!
-//! **Check.** A server that acknowledges a commit, or is able to, must hold a lease for its epoch
-//! that is still valid in true time, with no tolerance. In addition to the regular checks, all
+//! **Check.** Any server that acknowledges a commit, or could do so, must hold a valid lease for
+//! its epoch. Expiry is checked strictly against true time. In addition to the regular checks, all
 //! servers are checked immediately after each lease expires.
 //!
 //! **How a lease is measured.** A lease starts when the simulator sees the renewal request leave
 //! the node, and lasts for the configured duration on that node's clock. The node's own calculation
 //! is ignored.
 //!
-//! **Assumptions.** Where the guarantee does not cover a fault (see `Exemption`), for example a
-//! frozen host without a commit fence, late commits are counted instead.
+//! **Assumptions.** The guarantee does not cover some faults, such as a frozen host without a
+//! commit fence (see `Exemption`). Under those faults, late commits are counted but are not
+//! violations.
 //!
 //! **Tested by** the unit tests below and the mutants for I5 in `docs/internals/proof.md`.
 

@@ -1,10 +1,10 @@
-//! **I7 nothing destroyed.** If a data directory contains commits that are missing from its
-//! replacement, it is retained rather than deleted, and the operator is first told which WAL is
-//! affected.
+//! **I7 nothing destroyed.** A data directory that is being replaced may contain commits that the
+//! new directory does not have. In that case, the old directory is retained rather than deleted,
+//! and the operator is first told which WAL is affected.
 //!
-//! **Check.** When replacing or removing a data directory loses rows, the old directory (or the WAL
-//! that a rewind removes) must have been retained. Before that, the node must have logged a WAL
-//! range that contains all of these rows.
+//! **Check.** If rows are lost when a data directory is replaced or removed, the old directory (or
+//! the WAL that a rewind removes) must have been retained. Before that, the node must have logged a
+//! WAL range that contains all of these rows.
 //!
 //! **Assumptions.** A directory that contains no unique rows may be deleted.
 //!

@@ -7,10 +7,10 @@
 //! from the properties of Raft: election safety, log matching, leader completeness and state
 //! machine safety.
 //!
-//! **Assumptions.** A member that loses its store also loses its votes and acknowledged entries, so
-//! it may restart from zero, but must never participate in Raft under its old ID. A member whose
-//! host was restored from a snapshot may revert, once, to that snapshot's term and control state.
-//! All other rules still apply to it.
+//! **Assumptions.** A member that loses its store also loses its votes and acknowledged entries.
+//! Such a member may start again from an empty state, but must never participate in Raft under its
+//! old ID. A member whose host was restored from a snapshot may revert to that snapshot's term and
+//! control state, but only once. All other rules still apply to it.
 //!
 //! **Tested by** the unit tests below and the mutants for I8 in `docs/internals/proof.md`.
 

@@ -1,13 +1,13 @@
-//! **I9 liveness.** After the faults have ended, the cluster recovers within a bounded time: one
+//! **I9 liveness.** After the faults have cleared, the cluster recovers within a bounded time: one
 //! primary accepts writes, all other members stream from it, and none of them lags behind.
 //!
-//! **Check.** The simulator reports which members are free of faults, since when, and how long
-//! recovery may take. By that deadline, exactly one of them must be able to acknowledge commits,
-//! and each must have applied everything that Raft had committed when the faults ended. The others
-//! must be streaming from the primary on its timeline, with the cluster's parameters. Each must
-//! have caught up completely at least once under this primary, even though clients keep writing.
-//! The Raft leader and the primary must be different members, so that the next host failure affects
-//! only one of them.
+//! **Check.** The simulator reports which members are free of faults, when their faults cleared,
+//! and how long recovery may take. By the deadline, exactly one of those members must be able to
+//! acknowledge commits. All of them must have applied everything that Raft had committed when the
+//! faults cleared. The standbys must be streaming the primary's timeline and using the cluster's
+//! parameters. Each standby must have caught up completely at least once under this primary, even
+//! though clients keep writing. The Raft leader and the primary must be different members, so that
+//! the next host failure affects only one of them.
 //!
 //! In addition, no member starts more than [`OPERATIONS_MAX`] PostgreSQL operations within a
 //! second, regardless of faults. This catches failed operations being retried in a tight loop.

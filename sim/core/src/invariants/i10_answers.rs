@@ -1,13 +1,13 @@
-//! **I10 answers.** An operator's request is carried out at most once, is never lost without an
-//! answer, and is reported as done only if it was done.
+//! **I10 answers.** An operator's request is carried out at most once, always receives a response,
+//! and is reported as done only if it took effect.
 //!
 //! **Check.** A final outcome in the control state never changes. A requested switchover starts at
 //! most once, and never after the request was refused. It is reported as done only if the target
-//! became primary or, when no target was given, if the primary changed. At the end of a run, no
+//! became primary. If no target was given, the primary must have changed. At the end of a run, no
 //! request is pending, and every request has received a response that matches the control state.
 //!
-//! **Assumptions.** A response of "unknown" is allowed, but if the operator kept retrying for
-//! [`RECORDED_WITHIN`] after all faults ended, the request must be in the control state. A forced
+//! **Assumptions.** A response of "unknown" is allowed. However, if the operator kept retrying for
+//! [`RECORDED_WITHIN`] after all faults cleared, the request must be in the control state. A forced
 //! quorum discards any progress that only the lost members had recorded, so an affected request may
 //! run again.
 //!

@@ -1,14 +1,14 @@
 //! **I11 event log.** Every event in the cluster's history appears in the primary's event log
-//! exactly once and in order, and the tables derived from the log match the cluster's decisions.
+//! exactly once and in order. The tables derived from the log match the cluster's decisions.
 //!
 //! **Check.** No server becomes primary with duplicate or out-of-order events. At the end of a run,
 //! the final primary has every event that was ever in any member's control state. The derived
 //! tables list the primary of every epoch, and show no ongoing outage.
 //!
 //! **Assumptions.** In `async` mode, a failover can lose the tail of the log, but the new primary
-//! rewrites it, so the final check still applies. Events that have not yet reached the log can be
-//! lost in two ways: a forced quorum discards those that only the lost members had, and a full
-//! history drops its oldest entries.
+//! writes those events again, so the final check still applies. Events that have not yet reached
+//! the log can be lost in two ways. A forced quorum discards events that only the lost members had,
+//! and the history drops its oldest entries when it is full.
 //!
 //! **Tested by** the unit tests below and the mutants for I11 in `docs/internals/proof.md`.
 

@@ -1,12 +1,12 @@
-//! **I12 routed commits.** What a router tells its client about a commit is true, and no request
-//! commits twice.
+//! **I12 routed commits.** A router never misreports the outcome of a commit to its client, and no
+//! request commits twice.
 //!
 //! **Check.** The final primary has no duplicate rows. It has every row that was reported to a
 //! client as committed, and none that was reported as not committed.
 //!
 //! **Assumptions.** A failover in `async` mode, or one with accepted data loss, may lose an
-//! acknowledged commit. The affected session must not continue in that case, so if one of its rows
-//! is lost, none of its later rows may exist.
+//! acknowledged commit. The affected session must not continue in that case. If one of a session's
+//! rows is lost, the database must therefore not contain any later row from that session.
 //!
 //! **Tested by** the unit tests below and the mutants for I12 in `docs/internals/proof.md`.
 

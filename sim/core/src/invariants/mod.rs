@@ -4,11 +4,11 @@
 //! the state of all servers about ten times a second, and whenever a server changes. Each check is
 //! a struct that keeps its own state, and adds a message to the [`Findings`] when its invariant is
 //! violated. Checks never stop a run or consume random numbers. They rely only on pg_replica's
-//! observable behaviour, never on its own conclusions.
+//! observable behaviour, never on conclusions that pg_replica has drawn.
 //!
-//! Some faults are outside of the guarantee (`docs/internals/proof.md`), for example a host that is
-//! frozen together with its clock in `async` mode. For these, the effect is measured instead of
-//! counted as a violation: see [`Promise`] and [`Exemption`].
+//! Some faults are not covered by the guarantee (`docs/internals/proof.md`), for example a host
+//! that is frozen together with its clock in `async` mode. The effect of such a fault is measured
+//! rather than treated as a violation. See [`Promise`] and [`Exemption`].
 
 mod i01_single_writer;
 mod i02_one_primary;

@@ -1,5 +1,5 @@
-//! The oracle's inputs other than facts: the current state of all servers, and the scope of the
-//! guarantee.
+//! Besides facts, the oracle takes two inputs, which are defined here: the current state of all
+//! servers, and the scope of the guarantee.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Which network directions a partition or a link fault affects.
+//! Determines which links are affected by a partition or link fault, and in which direction.
 
 use pg_replica_protocol::ids::NodeId;
 

@@ -1,8 +1,9 @@
-//! Executes a plan by injecting and healing its faults on schedule.
+//! Executes a plan by injecting and clearing its faults on schedule.
 //!
 //! The nemesis decides when a fault occurs and which members it affects. Each world implements the
 //! faults themselves, such as crashing a host or cutting a link, through [`FaultInjector`]. If
-//! overlapping faults break the same thing, it stays broken until the last of them ends.
+//! overlapping faults affect the same component, that component stays broken until all of them have
+//! cleared.
 
 mod cuts;
 pub mod operator;

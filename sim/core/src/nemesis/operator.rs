@@ -1,7 +1,7 @@
 //! The simulated operator, which submits a plan's requests, replaces lost members, and records each
 //! request's outcome.
 //!
-//! How a request reaches the cluster is up to the world, through [`RequestChannel`].
+//! Each world implements [`RequestChannel`] to deliver the requests to the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,9 +1,9 @@
 //! The contents of a data directory: the WAL, the timelines and the control file.
 //!
 //! The directory is a plain value, independent of time, processes and the network. This module
-//! contains all the rules for whether one WAL history can continue another. Like PostgreSQL, it
-//! compares timelines by ID and switch point. The epoch that created a timeline is stored only for
-//! the invariant checks, and never influences the model.
+//! contains all the rules that decide whether one WAL history is a valid continuation of another.
+//! Like PostgreSQL, it compares timelines by ID and switch point. The epoch that created a timeline
+//! is stored only for the invariant checks, and never influences the model.
 
 use std::collections::BTreeMap;
 

@@ -1,13 +1,13 @@
 //! The model's implementation of the `env::Postgres` trait, through which the node operates on
 //! PostgreSQL.
 //!
-//! An operation on the directory of a stopped server runs in the caller's task, so killing the node
-//! stops the tool. An operation on a running server sends a command to its process, which executes
-//! it even if the node has died.
+//! An operation on a stopped server's data directory runs in the caller's task, so killing the node
+//! stops the tool. An operation on a running server sends a command to the server process, which
+//! executes the command even if the node has died.
 //!
 //! Each operation first writes a small file next to the node's own store, as the real
-//! implementation does. A stalled disk therefore blocks both the operation and any stop that is
-//! meant to interrupt it.
+//! implementation does. A stalled disk therefore blocks both the operation and any stop request
+//! that is meant to interrupt it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

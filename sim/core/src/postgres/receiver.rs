@@ -1,4 +1,4 @@
-//! The WAL receiver of a standby, and promotion.
+//! Models a standby's WAL receiver and the promotion of a standby.
 
 use std::time::Duration;
 

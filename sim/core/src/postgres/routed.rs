@@ -1,9 +1,9 @@
 //! Models the extension's support for routed sessions: state reports, commit markers and draining.
 //!
 //! The model's connections carry typed messages rather than bytes, so a session's backend is split
-//! in two. [`RoutedBackend`] speaks the PostgreSQL wire protocol with the router, and delegates
-//! anything visible to other sessions to the server. It supports `begin`, `insert N`, `commit`,
-//! `rollback` and the router's commands.
+//! in two. [`RoutedBackend`] speaks the PostgreSQL wire protocol with the router, while the server
+//! handles everything that other sessions can see. The backend supports `begin`, `insert N`,
+//! `commit`, `rollback` and the router's commands.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `initdb`, `pg_basebackup` and `pg_rewind`: tools that work on the directory of a stopped server.
+//! `initdb`, `pg_basebackup` and `pg_rewind`: tools that work on a stopped server's data directory.
 //!
 //! A stop request or a node crash can interrupt a tool during any step that takes time. As the
 //! `env::Postgres` trait requires, the data directory is then either absent, unchanged or marked as

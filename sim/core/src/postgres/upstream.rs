@@ -1,9 +1,9 @@
 //! The handshake with an upstream before streaming: connection, TLS, password, and two queries
-//! about its WAL.
+//! about the upstream's WAL.
 //!
 //! The handshake runs as a separate task in the node process. An operation waits at most
-//! `OBSERVE_TIMEOUT` for it, and the next operation on the same upstream resumes waiting for the
-//! same handshake.
+//! `OBSERVE_TIMEOUT` for the handshake to finish. After a timeout, the next operation on the same
+//! upstream resumes waiting for the same handshake.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

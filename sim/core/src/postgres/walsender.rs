@@ -1,8 +1,9 @@
 //! The sending side of replication, on a primary or a cascading standby. It accepts standbys, sends
 //! them the flushed WAL and receives their confirmations.
 //!
-//! Each standby has one replication slot. While a walsender serves an old connection, the slot is
-//! active, and a new connection is refused until the primary has noticed that the old one is dead.
+//! Each standby has one replication slot. While a walsender serves an old connection, the slot
+//! remains active. New connections are refused until the primary detects that the old connection is
+//! dead.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Connections between clients, standbys and servers, and the messages on them.
 //!
 //! A connection has a channel in each direction. Messages that are sent while the link is blocked
-//! arrive when it reopens. If the receiver has exited by then, the sender gets a reset, as from a
-//! real operating system.
+//! arrive when it reopens. If the receiver has exited by then, the sender gets a reset, just as it
+//! would from a real operating system.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,9 +1,9 @@
 //! Assigns an ID to each distinct state that a cluster passes through.
 //!
 //! A cluster state consists of each member's role, lease and server state, and how far it lags
-//! behind the latest epoch and term. Member names, epoch numbers and times are left out, so that
-//! runs which differ only in the members affected reach the same states. A sweep counts the states
-//! to detect when it has stopped finding new ones.
+//! behind the latest epoch and term. Member names, epoch numbers and times are left out, so two
+//! runs reach the same states if they differ only in which members were affected. A sweep counts
+//! the states to detect when it has stopped finding new ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 

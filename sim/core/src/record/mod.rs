@@ -1,9 +1,9 @@
 //! The data recorded during a run.
 //!
-//! The invariant checks consume the [`facts`]. For debugging, there is the [`trace`], which shows
-//! the [`member_state`] next to each line, and a timeline drawn from a [`recording`]. [`coverage`]
-//! and [`sometimes`] count the states that a run reached. [`plan_time`] expresses times relative to
-//! the start of the plan.
+//! The invariant checks consume the [`facts`]. For debugging, the [`trace`] shows the
+//! [`member_state`] next to each line, and a timeline can be drawn from a [`recording`].
+//! [`coverage`] and [`sometimes`] count the states that a run reached. [`plan_time`] expresses
+//! times relative to the start of the plan.
 
 pub mod coverage;
 pub mod facts;

@@ -1,7 +1,8 @@
-//! The rare states that a sweep should reach. A sweep that never reached such a state has not
-//! tested how pg_replica behaves in it.
+//! The rare states that a sweep should reach. If a sweep never reaches one of these states,
+//! pg_replica's behaviour in that state is untested.
 //!
-//! The code that observes a state marks it; this file only names and counts them.
+//! Each state is reported by the code that detects it. This file only defines the states and counts
+//! their occurrences.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -1,7 +1,7 @@
 //! The trace of a run: a hash of everything that happened, and optionally the readable text.
 //!
-//! Every line is added to a running hash, so that two runs of one seed can be compared without
-//! storing them. The text is kept only on request.
+//! Every line is added to a running hash, so that two runs with the same seed can be compared
+//! without storing their traces. The text is kept only on request.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};

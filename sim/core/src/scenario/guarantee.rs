@@ -1,7 +1,7 @@
 //! The fault combinations that the guarantee table in `docs/internals/proof.md` excludes.
 //!
 //! The single-writer guarantee holds under almost every fault. Random plans never contain the few
-//! excluded combinations, and a scenario that uses one must declare it.
+//! excluded combinations, and a scenario that uses such a combination must say so explicitly.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Scenarios, profiles and plans: what happens in a run.
 //!
-//! A *scenario* is a file with timed events and the claim that it proves. A *profile* is a file
-//! with a `[swarm]`, from which random plans are generated. Both become a [`Plan`], which fixes
-//! everything except the choices made by the seed. A plan can be saved back to a scenario file; the
-//! corpus, `replay` and `shrink` use such files. `docs/internals/scenarios.md` is the reference for
-//! users.
+//! A *scenario* is a file that lists timed events and states the claim that the scenario proves. A
+//! *profile* is a file with a `[swarm]`, from which random plans are generated. Both become a
+//! [`Plan`], which specifies everything except the choices made by the seed. A plan can be saved
+//! back to a scenario file; the corpus, `replay` and `shrink` use such files.
+//! `docs/internals/scenarios.md` is the reference for users.
 //!
 //! Parsing is strict, because a fault that silently has no effect would prove nothing. Unknown,
 //! unused or impossible input is reported with its line and column.

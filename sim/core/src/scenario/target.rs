@@ -1,4 +1,4 @@
-//! Targets: the members that a fault hits. A target is resolved when the fault happens.
+//! Targets: the members that a fault affects. A target is resolved when the fault happens.
 
 use std::collections::BTreeSet;
 use std::fmt;

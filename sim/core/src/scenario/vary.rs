@@ -1,7 +1,7 @@
-//! Mutates an existing plan, so that a sweep can explore variations of an interesting one.
+//! Mutates a plan, so that a sweep can explore variations of plans that proved interesting.
 //!
-//! The new plan depends only on the original and on its own seed. Like every generated plan it can
-//! be written to a file, and the guarantee covers it.
+//! The new plan depends only on the original and on its own seed. Like every generated plan, it can
+//! be saved to a file, and contains only faults that the guarantee covers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

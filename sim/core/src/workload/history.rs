@@ -1,4 +1,4 @@
-//! The history of all writes as the clients observed them, with true times.
+//! The history of all writes as the clients observed them, timestamped in true time.
 //!
 //! The oracle sees the responses that servers sent, whereas this history contains those that
 //! clients received. Outages are measured here because they are defined from the client's point of

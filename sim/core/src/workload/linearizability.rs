@@ -1,15 +1,16 @@
-//! A black-box check of whether a single server that never fails could have produced the responses
-//! that the clients observed.
+//! A black-box check of the responses that the clients observed. It verifies that a single,
+//! fault-free server could have produced the same responses.
 //!
 //! All writers share one register. Each write is a swap, which stores a new row and returns the
 //! previous one. Since rows are unique, each acknowledged write identifies its predecessor, and the
 //! writes form chains. The history is linearizable if the writes have a total order that is
-//! consistent with the request and response times, and the chains let us decide that without a
-//! search.
+//! consistent with the request and response times. The chains let us determine whether such an
+//! order exists without searching for it.
 //!
-//! A new chain starts wherever a write returns a row whose writer never received a response. Each
-//! chain must be contiguous in any valid order. The check therefore only has to order the chains so
-//! that none precedes a chain that finished before it started.
+//! A write may return a row whose own write never received a response. That row's predecessor is
+//! unknown, so a new chain starts there. Each chain must be contiguous in any valid order. The
+//! check therefore only has to order the chains. If chain A finished before chain B started, A must
+//! come first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Simulated clients, and the record of what they did and observed.
 //!
 //! A client has its own host on the network and knows only the list of members. It searches for a
-//! server that accepts writes, starting with the last one that it used, and keeps the connection
-//! while it is open. A patient client keeps it even during a network partition, which shows whether
-//! a former primary still responds. Every row is written once. If a write gets no response, its
-//! outcome stays unknown.
+//! server that accepts writes, starting with the last one that it used, and then uses that
+//! connection until it closes. A *patient* client keeps its connection even during a network
+//! partition, to reveal whether a former primary is still responding. Every row is written once. If
+//! a write gets no response, its outcome stays unknown.
 //!
 //! The clients use two small traits, so that they can also work with servers other than the model.
 

@@ -2,7 +2,8 @@
 //! host fails, they resume within 5 s.
 //!
 //! **Check.** The forecast is made from the reports that the Raft leader has just before the
-//! failure. If it is positive, some server must be able to acknowledge commits in time.
+//! failure. If the forecast says that writes will continue, some server must be able to acknowledge
+//! commits in time.
 //!
 //! **Assumptions.** The forecast cannot account for Raft disk faults, packet loss or future faults.
 //! A run is therefore checked only if the plan's other events either occur later or satisfy

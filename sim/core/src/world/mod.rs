@@ -1,13 +1,13 @@
 //! Runs a cluster with its clients, faults and checks, from one plan and one seed.
 //!
 //! A run has five phases:
-//! 1. The cluster bootstraps and starts completely. With `before_bootstrap` the next phases start
-//!    immediately.
+//! 1. The cluster bootstraps, and all members start. With `before_bootstrap`, the run continues
+//!    without waiting for this phase.
 //! 2. The clients start.
 //! 3. The plan's faults are injected.
-//! 4. All faults heal. In quorum-sync mode a minority of the members crashes at the same instant
-//!    (or a moment later, if a host has booted) and stays down until clients can write, which
-//!    proves that a majority is enough.
+//! 4. All faults are cleared. In quorum-sync mode, a minority of the members crashes at the same
+//!    instant, or a moment later if a host has booted. Those members stay down until clients can
+//!    write, which proves that a majority is enough.
 //! 5. All members catch up, and every acknowledged row is looked up on the primary.
 //!
 //! Nothing here makes decisions for pg_replica, and pg_replica does not know that it is simulated.

@@ -1,4 +1,4 @@
-//! Keeps the state of each member up to date, for coverage and for a recording. It draws no random
+//! Tracks each member's state for use in coverage and recordings. The tracker draws no random
 //! numbers and never waits, so it cannot influence a run.
 
 use std::collections::BTreeMap;

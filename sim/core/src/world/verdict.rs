@@ -3,10 +3,10 @@
 //! never puts a row at risk.
 //!
 //! **Check.** Once a second, the health checks run on the reports of a Raft leader that has a
-//! majority, which is the view that `pg_replica status` looks for. If there is no such leader, they
-//! run on the stale view of each member. The verdict must never contradict the servers' actual
-//! state for as long as 10 s. R1 (`forecast`) checks that the failover which OK promises really
-//! succeeds.
+//! majority, because `pg_replica status` prefers that view. If there is no such leader, the checks
+//! run on each member's stale view. Any mismatch between the verdict and the servers' actual state
+//! must last less than 10 s. R1 (`forecast`) checks that a failover really succeeds when the
+//! verdict was OK.
 //!
 //! **Assumptions.** UNKNOWN is acceptable as long as a server is running as primary. `chaos
 //! explore` checks R10 on real servers, where it also runs the suggested commands.

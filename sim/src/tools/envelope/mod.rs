@@ -1,7 +1,7 @@
 //! `envelope`: measures the limits of the single-writer guarantee.
 //!
 //! In each mode, the command repeatedly partitions the same cluster with increasing clock drift and
-//! freeze duration, and reports when two writers first overlap and for how long. Each table cell
+//! freeze duration. It reports when two writers first overlap and for how long. Each table cell
 //! represents one combination of drift and freeze. It shows the worst of several runs, which start
 //! the freeze at different points in the lease period. The command fails if there is any overlap in
 //! a cell that the guarantee covers. The other cells are informational.

@@ -1,9 +1,10 @@
-//! After a move, a session behaves exactly as it would have on one server, or it gets an error.
+//! After the router moves a session, the session must either behave exactly as it would on a single
+//! server or receive an error.
 //!
 //! A generated session runs against a real server through the router's `ClientSession`, and loses
-//! its backend at a chosen message. The session is then replayed without the router, forcing an
-//! error wherever the router made a statement fail. Both runs must produce identical replies and
-//! rows.
+//! its backend at a chosen message. The session is then replayed without the router. During the
+//! replay, an error is injected wherever the router made a statement fail. Both runs must produce
+//! identical replies and rows.
 //!
 //! * `SESSIONS=0..10000`: the seeds.
 //! * `CHANGE_EVERY=50`: try only every 50th message of each session.

@@ -1,5 +1,5 @@
-//! A one-way link between two hosts, with its active blocks and fault, and the channels waiting for
-//! it to reopen.
+//! A one-way link between two hosts. The link tracks what is currently blocking it, any active
+//! fault, and the channels that are waiting for it to reopen.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! The simulated network, with faults for each link and direction.
 //!
 //! A single task delivers all packets in time order, breaking ties by send order. A datagram is
-//! dropped if its link is blocked either when it is sent or when it would arrive. A [`Channel`]
-//! models one direction of a TCP connection, so its data is held until the link reopens. Payloads
-//! are opaque to the network, because each delivery is just a closure that enqueues something.
+//! dropped if the link is blocked at either the send time or the arrival time. A [`Channel`] models
+//! one direction of a TCP connection, so its data is held until the link reopens. Payloads are
+//! opaque to the network, because each delivery is just a closure that enqueues something.
 
 mod channel;
 mod deliveries;

@@ -5,12 +5,13 @@
 //!   sibling keys: `fault = "crash"`, `process = "node"`.
 //! - A newtype variant becomes a key itself: `sides = [...]`.
 //! - A field that is renamed to `*` has no key. Its own fields are merged into the enclosing table.
-//! - Some variants have several names in a file, and one of their fields tells these names apart.
-//!   That field is renamed to the same key, and [`values::names_of`] lists the names.
+//! - Some variants have several names in a file, and one of the variant's fields records which name
+//!   was used. That field is renamed to the key that holds the variant name, and
+//!   [`values::names_of`] lists the names.
 //! - A duration is a string such as `"1.5s"`.
 //!
-//! serde's own `tag` and `flatten` would give the same files, but their errors do not name the key,
-//! and they ignore unknown keys.
+//! serde's own `tag` and `flatten` attributes would produce the same files. However, they ignore
+//! unknown keys, and their error messages do not identify the offending key.
 
 mod duration;
 mod error;

@@ -1,4 +1,4 @@
-//! Histories that a single server could have produced, and histories that it could not.
+//! Tests the check with both linearizable and non-linearizable histories.
 
 use super::*;
 use pg_replica_protocol::ids::NodeId;
