@@ -18,8 +18,8 @@ use super::lease::Lease;
 use super::report::Report;
 use super::role::Role;
 
-/// An operation on the local PostgreSQL. Operations run one at a time, except that a stop can
-/// interrupt any other operation.
+/// An operation on the local PostgreSQL server. Operations run one at a time, except that a stop
+/// can interrupt any other operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Create a database in the empty data directory.
@@ -97,10 +97,11 @@ pub enum Action {
     SendHeartbeat {
         /// The Raft leader, or another member.
         to: NodeId,
-        /// Whether to ask the recipient itself for a [`LeasePromise`](super::LeasePromise).
-        /// Otherwise, a recipient that is not the Raft leader forwards the heartbeat.
+        /// If true, the recipient is asked for its own [`LeasePromise`](super::LeasePromise). If
+        /// false, the heartbeat is meant for the Raft leader, and any other recipient forwards it
+        /// there.
         promise: bool,
-        /// The current time, from which any resulting lease is measured (L1).
+        /// The current time. If the heartbeat renews the lease, the lease starts at this time (L1).
         sent: Moment,
         /// This member's report.
         report: Box<Report>,
@@ -120,7 +121,7 @@ pub enum Action {
         /// The response, which may renew a lease.
         answer: HeartbeatReply,
     },
-    /// Respond to an operator's request concerning the local PostgreSQL.
+    /// Respond to an operator's request concerning the local PostgreSQL server.
     AnswerOperator {
         /// The request being answered.
         request: RequestId,
@@ -131,9 +132,10 @@ pub enum Action {
     Propose {
         /// Echoed in the completion event.
         id: ActionId,
-        /// Whether the command may be forwarded to the Raft leader on another member. An agent's
-        /// commands may, because they concern its own PostgreSQL. A coordinator's must not, because
-        /// a deposed leader may have based them on a partitioned view of the cluster.
+        /// Whether the command may be forwarded if another member is the Raft leader. An agent's
+        /// commands may be forwarded, because they concern only the local PostgreSQL server. A
+        /// coordinator's commands must never be forwarded, because a deposed leader may have made
+        /// its decision while cut off from the rest of the cluster.
         through_leader: bool,
         /// The command to append to the Raft log.
         command: Box<Command>,
@@ -143,7 +145,7 @@ pub enum Action {
         /// The new leader.
         to: NodeId,
     },
-    /// Make these members the Raft voters, and all others learners.
+    /// Make these members the Raft voters. All other members become learners.
     ChangeVoters {
         /// The complete new set of voters.
         voters: BTreeSet<NodeId>,
@@ -165,8 +167,8 @@ pub enum Action {
     AnnounceDivergence(Divergence),
 }
 
-/// WAL that may exist only in this member's data directory, which is about to be rewound or
-/// replaced.
+/// A range of WAL that may exist only on this member. The range is logged before the data directory
+/// is rewound or replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Divergence {
     /// The start of the diverged WAL.

@@ -1,4 +1,4 @@
-//! The inputs and outputs of a step that are common to the agent and the coordinator.
+//! The inputs and outputs that the agent and the coordinator share during a step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use super::action::Action;
 use super::event::RaftView;
 use super::timers::{Timer, Timers};
 
-/// Everything a step needs other than the state of the local PostgreSQL, plus the actions and
-/// timers it produces.
+/// Holds a step's inputs, and collects the actions and timers that the step produces. The state of
+/// the local PostgreSQL server is kept in the agent instead.
 #[derive(Debug, Default)]
 pub(crate) struct Context {
     pub(super) me: NodeId,
@@ -21,7 +21,7 @@ pub(crate) struct Context {
     pub(super) control: Arc<ControlState>,
     pub(super) raft: RaftView,
     pub(super) timers: Timers,
-    /// The actions of the step in progress, in the order in which they must start.
+    /// The actions produced by the current step, in execution order.
     pub(super) actions: Vec<Action>,
     pub(super) last_id: u64,
 }

@@ -61,7 +61,7 @@ impl Core {
         self.cx.timers.next()
     }
 
-    /// The role of this member's PostgreSQL.
+    /// The role of this member's PostgreSQL server.
     #[must_use]
     pub fn role(&self) -> Role {
         self.agent.role
@@ -103,15 +103,16 @@ impl Core {
         self.agent.why_killed(&self.cx)
     }
 
-    /// The last report of each member and its age. `None` if this member is not the Raft leader.
+    /// Each member's last report, together with the report's age. `None` if this member is not the
+    /// Raft leader.
     #[must_use]
     pub fn reports(&self, now: Moment) -> Option<BTreeMap<NodeId, (Report, Duration)>> {
         let reports = self.coordinator.as_ref()?.reports();
         Some(reports.map(|(node, report, at)| (node, (report.clone(), now.since(at)))).collect())
     }
 
-    /// What is blocking the election of a primary. `None` if nothing is, or if this member is not
-    /// the Raft leader.
+    /// What is blocking the election of a primary. Returns `None` if the election is not blocked,
+    /// or if this member is not the Raft leader.
     #[must_use]
     pub fn election_blocker(&self) -> Option<&ElectionBlocker> {
         self.coordinator.as_ref()?.blocker.as_ref()
@@ -133,20 +134,22 @@ impl Core {
         self.agent.findings(&self.cx)
     }
 
-    /// Whether there is local evidence of a working primary, for use when there is no Raft leader.
-    /// True if this member is the serving primary, is streaming from the primary, has been asked to
-    /// renew the primary's lease, or has only just started.
+    /// Whether this member has direct evidence of a working primary. This is used when there is no
+    /// Raft leader. The evidence can be that this member is serving as the primary, is streaming
+    /// from the primary, or was recently asked to renew the lease. A node that has only just
+    /// started also returns true.
     #[must_use]
     pub fn has_sign_of_primary(&self) -> bool {
         self.agent.has_sign_of_primary(&self.cx)
     }
 
-    /// Checks the invariants of the state and of the current step's actions. `unfinished` is the
+    /// Checks that the state and the current step's actions are consistent. `unfinished` is the
     /// operation that was in progress when the agent made its decision.
     #[cfg(feature = "sim")]
     pub(super) fn assert_consistent(&self, unfinished: Option<crate::ids::ActionId>) {
         self.coordinator.iter().for_each(|it| it.assert_consistent(self.cx.now));
-        // A mutant has to be caught by the invariant that it violates, not by an assertion.
+        // Skip the assertions for mutants, which must be caught by the simulator's invariant
+        // checks.
         if self.cx.rules.are_all_kept() {
             self.agent.assert_consistent(unfinished, &self.cx);
         }

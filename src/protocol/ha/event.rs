@@ -20,9 +20,9 @@ use super::report::Report;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// How many Raft log entries a member may be behind and still become a voter or the leader. This is
-/// roughly the number that a busy leader has in flight. A voter that is further behind would weaken
-/// the quorum.
+/// The maximum lag, in Raft log entries, at which a member can become a voter or the leader. A busy
+/// leader has roughly this many entries in flight. A voter that is further behind would weaken the
+/// quorum.
 pub const NEAR_ENTRIES_MAX: u64 = 10;
 
 /// This member's view of Raft.
@@ -38,27 +38,27 @@ pub struct RaftView {
     pub voters: BTreeSet<NodeId>,
     /// The members that receive the Raft log but do not vote.
     pub learners: BTreeSet<NodeId>,
-    /// On the leader, how many entries each other member is behind.
+    /// Each peer's lag in Raft log entries. Available only on the leader.
     pub behind: BTreeMap<NodeId, u64>,
-    /// Whether a change of the voters is in progress.
+    /// Whether a voter change is in progress.
     pub changing: bool,
-    /// On the leader, the members that are refusing connections, usually because their process has
-    /// exited.
+    /// The members that are refusing connections, usually because their process has exited.
+    /// Available only on the leader.
     pub refusing: BTreeSet<NodeId>,
 }
 
-/// Whether this process has established that it is the member it claims to be, rather than a clone
-/// or an outdated snapshot.
+/// Whether this process has verified its identity. Until it has, it could be running on a cloned
+/// host or from an outdated snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Other members reach this process at the member's address, and its epoch is at least as new
-    /// as any that the member saw before the restart.
+    /// The identity is verified. Other members can reach this process at the member's address, and
+    /// its epoch has not gone backwards since before the restart.
     Member,
-    /// No other member has reached this process yet. Carries a message once the wait is worth
-    /// reporting.
+    /// No other member has reached this process yet. If the wait drags on, the field holds a
+    /// message for the operator.
     Unproven(Option<String>),
-    /// The control state may be outdated, if the host was restored from a snapshot. Carries a
-    /// message once the wait is worth reporting.
+    /// The control state may be outdated, because the host could have been restored from a
+    /// snapshot. If the check drags on, the field holds a message for the operator.
     Recalling(Option<String>),
     /// This process is a clone, and another process is the real member. Carries a message for the
     /// operator.
@@ -171,7 +171,7 @@ pub enum Event {
         /// The term in which leadership was confirmed; `None` on failure.
         term: Option<Term>,
     },
-    /// An operator has sent a request concerning the local PostgreSQL.
+    /// An operator has sent a request concerning the local PostgreSQL server.
     MemberRequest {
         /// Identifies the request in the response.
         request: RequestId,
@@ -196,8 +196,8 @@ pub enum Ask {
     Nothing,
     /// A renewal of the lease for this epoch.
     Renewal(Epoch),
-    /// The current version of the control state, which a member must check before replacing its
-    /// data directory.
+    /// A request for the current control state version. A member must check this version before
+    /// replacing its data directory.
     IsCurrent,
 }
 
@@ -217,8 +217,9 @@ pub struct HeartbeatReply {
     pub current_version: Option<u64>,
     /// The voter's lease promise, if one was requested and given.
     pub promise: Option<LeasePromise>,
-    /// How long clients have been unable to commit; 0 if they can commit or the outage is already
-    /// in the history. A primary whose node has just restarted has no other way of finding out.
+    /// How long clients have been unable to commit. This is 0 if there is no outage, or if it has
+    /// already been recorded. A primary whose node has just restarted has no other way of finding
+    /// out.
     pub down_ms: u64,
 }
 

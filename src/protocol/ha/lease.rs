@@ -45,9 +45,9 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// L1: the lease starts when the renewal was requested. If it started when the response
-    /// arrived, a response delayed by five seconds would give the primary a fresh lease long after
-    /// the coordinator had considered it expired and elected a successor.
+    /// L1: the lease starts when the renewal was requested. Suppose that the lease started when the
+    /// response arrived, and that a response was delayed by five seconds. The primary would then
+    /// get a fresh lease long after the coordinator had elected a successor.
     #[must_use]
     pub fn granted(
         epoch: Epoch,
@@ -79,7 +79,8 @@ impl Lease {
     }
 }
 
-/// The Raft leader's bound on the leases that it and earlier leaders have granted.
+/// Tracks the latest possible expiry of the leases granted by this Raft leader and its
+/// predecessors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GrantedLeases {
     /// When this member became the Raft leader.
@@ -87,8 +88,8 @@ pub(super) struct GrantedLeases {
     /// The latest epoch that started under this leader. No earlier leader can have granted a lease
     /// for it.
     own_epoch: Option<Epoch>,
-    /// When the last lease that this leader granted in the current epoch expires; `None` if it has
-    /// not granted any.
+    /// The expiry time of the last lease that this leader granted. `None` if it has not granted a
+    /// lease in the current epoch.
     over_at: Option<Moment>,
 }
 
@@ -109,16 +110,16 @@ impl GrantedLeases {
         self.over_at = self.over_at.max(Some(over_at));
     }
 
-    /// L4: the time by which every lease that any Raft leader granted for `epoch` has definitely
-    /// expired. `longest` is the longest lease that an earlier leader could have granted, allowing
-    /// for clock drift.
+    /// L4: returns a time by which all leases for `epoch` will have expired, whichever Raft leader
+    /// granted them. `longest` is the longest lease that an earlier leader could have granted,
+    /// allowing for clock drift.
     ///
     /// Suppose that n3 takes over from n2 as Raft leader. n3 has no record of n2's last renewal.
     /// However, one quorum confirmed that renewal and another quorum elected n3, and the two have a
-    /// voter in common. That voter stopped confirming n2 when it voted for n3, so the renewal was
-    /// requested before n3 became leader. A lease starts at its request (L1), so it is enough for
-    /// n3 to wait `longest` from its own election. This wait is unnecessary if the epoch started
-    /// under n3, because n2 cannot have granted a lease for it.
+    /// voter in common. That voter stopped confirming n2's leadership when it voted for n3, so the
+    /// renewal was requested before n3 became leader. A lease starts when it is requested (L1), so
+    /// n3 only has to wait until `longest` has elapsed since it became leader. This wait is
+    /// unnecessary if the epoch started under n3, because n2 cannot have granted a lease for it.
     #[must_use]
     pub(super) fn expired_at(&self, epoch: Epoch, longest: Duration, rules: Rules) -> Moment {
         if !rules.wait_for_lease_end() {
@@ -133,14 +134,14 @@ impl GrantedLeases {
 /// majority of the voters has promised it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeasePromise {
-    /// The voter that made the promise, which may have been relayed by another member.
+    /// The voter that made the promise. This can differ from the sender if the promise was relayed.
     pub voter: NodeId,
-    /// The epoch of the lease.
+    /// The epoch that the lease is for.
     pub epoch: Epoch,
     /// The lease duration, measured from when the promise was requested.
     pub lease_ms: u64,
-    /// This voter's view of the Raft voters. A majority is valid only if all its promises agree on
-    /// this set.
+    /// This voter's view of the Raft voters. Promises can form a majority only if they all list the
+    /// same voters.
     pub voters: BTreeSet<NodeId>,
 }
 
@@ -152,9 +153,9 @@ impl ReceivedPromises {
     /// Records a promise. If a majority of the voters has now promised the lease, returns its start
     /// and duration.
     ///
-    /// The lease starts at the oldest request in the most recent majority. With five voters and
-    /// promises requested at 100, 200, 300 and 300 ms, the latest three form a majority, so the
-    /// lease runs from 200 ms.
+    /// The newest promises that form a majority are used, and the lease starts at the earliest of
+    /// their request times. Suppose that there are five voters, and that promises were requested at
+    /// 100, 200, 300 and 300 ms. The last three form a majority, so the lease starts at 200 ms.
     pub(super) fn add(
         &mut self,
         requested: Moment,
@@ -209,7 +210,7 @@ impl DecisiveEntry {
 pub struct PromisedLeases {
     /// When the last promised lease expires, on this member's clock.
     over_at: Moment,
-    /// The newest epoch whose election this member has received.
+    /// The epoch of the newest election entry that this member has received.
     newest_election: Epoch,
     /// Number of voter changes that have been received but may not be in the local log yet.
     voter_changes: u32,
@@ -234,7 +235,7 @@ impl PromisedLeases {
     }
 
     /// Registers an incoming Raft entry and returns the earliest time at which it may be appended.
-    /// From now on, this member makes no promise that the entry would have to wait for.
+    /// From then on, this member refuses any promise that would delay the entry further.
     pub fn receive(&mut self, entry: DecisiveEntry, rules: Rules) -> Moment {
         let waits = match entry {
             DecisiveEntry::Election { epoch, relies_on_lease } => {
@@ -258,12 +259,13 @@ impl PromisedLeases {
 /// The guard's deadline: when it kills PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuardDeadline {
-    /// The epoch of the lease.
+    /// The epoch that the lease is for.
     pub epoch: Epoch,
     /// When the guard kills all PostgreSQL processes on this host.
     pub deadline: Moment,
-    /// When the lease itself expires, slightly after the deadline. The guard only stores this value
-    /// and hands it back to a restarted node, which may be configured with a different margin.
+    /// When the lease itself expires, slightly after the deadline. The guard does not act on this
+    /// value, but returns it to the node after a restart. The node cannot derive it from the
+    /// deadline, because the configured margin may have changed.
     pub until: Moment,
 }
 

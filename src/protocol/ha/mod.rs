@@ -9,15 +9,16 @@
 //! *Leader*, *voter* and *term* refer to Raft, which replicates a small **control state**.
 //! *Primary*, *standby* and *timeline* refer to PostgreSQL, which replicates the data. The two are
 //! linked by the **elected primary**: the control state names at most one member that may run as
-//! primary. Elections are numbered consecutively, and that number is called the **epoch**.
+//! primary. Each election is given a sequential number, called the **epoch**.
 //!
 //! # Agent and coordinator
 //!
-//! The **agent** runs on every member, and decides whether that member's PostgreSQL should be a
-//! primary or a standby, and whether it may still accept writes. The **coordinator** runs only on
-//! the Raft leader, and chooses the primary and the synchronous standbys. They communicate through
-//! the control state and through heartbeats, which carry [`Report`]s and leases, so each can be
-//! read on its own. The only exceptions are two timing hints, which `step` passes between them.
+//! The **agent** runs on every member. It decides whether the local PostgreSQL server should be a
+//! primary or a standby, and whether that server may still accept writes. The **coordinator** runs
+//! only on the Raft leader, and chooses the primary and the synchronous standbys. They communicate
+//! through the control state and through heartbeats, which carry [`Report`]s and leases. You can
+//! therefore read the code for either one independently. The only direct link is in `step`, which
+//! passes two timing hints between them.
 //!
 //! # The protocol
 //!
@@ -28,26 +29,27 @@
 //!    (`lease`).
 //! 2. PostgreSQL is stopped before the lease expires (I5). This is normally done by the node, the
 //!    `pg_replica` process on that host (`agent::decide::fencing`). If the node is dead or frozen,
-//!    a separate **guard** process does it. The primary does not use a lease until the guard has
-//!    accepted its deadline.
+//!    a separate **guard** process stops the server. The primary does not use a lease until the
+//!    guard has accepted its deadline.
 //! 3. If the primary stops reporting and no standby can reach it either, the coordinator ends the
 //!    epoch, and the lease is no longer renewed (`coordinator::failure_detection`). The same
 //!    happens if the primary is running but cannot serve clients (`coordinator::cannot_serve`).
 //! 4. Each standby stops receiving WAL before it reports its WAL position (L3), so the reported
 //!    positions cannot change during the election (`agent::knowledge::observe`).
-//! 5. The next primary is elected once the former primary provably cannot acknowledge commits: its
-//!    PostgreSQL has stopped, its lease has expired (L4), or too few synchronous standbys are left
-//!    to confirm its commits (L5).
-//! 6. The member with the most WAL is elected, comparing first the epoch of its latest timeline and
-//!    then its flush LSN (I3, I4, `coordinator::election`). Disks can lose writes or be restored
-//!    from snapshots. A crashed primary therefore has to be re-elected, and the election waits for
-//!    missing members before it relies on one that has restarted (L6,
+//! 5. The next primary is elected once the former primary provably cannot acknowledge commits. That
+//!    is the case when its server has stopped, its lease has expired (L4), or too few synchronous
+//!    standbys are left to confirm its commits (L5).
+//! 6. The member with the most WAL is elected. Members are compared by the epoch of their latest
+//!    timeline, and then by flush LSN (I3, I4, `coordinator::election`). Disks can lose writes or
+//!    be restored from snapshots. A crashed primary therefore has to be re-elected. For the same
+//!    reason, the election waits for missing members before it trusts a restarted member (L6,
 //!    `agent::knowledge::continuity`).
 //! 7. The elected primary obtains a lease, sets its synchronous standbys and promotes PostgreSQL.
 //!    Its new timeline is then recorded in the control state (I2). A standby waits for that record
-//!    before following, unless the elected member already had all of that standby's WAL.
+//!    before it follows the new primary, unless the standby is known not to be ahead of it.
 //! 8. In quorum-sync mode, clients are admitted once enough synchronous standbys have the WAL that
-//!    the primary started with, so no client reads a row that the next failover could lose.
+//!    the primary started with. Clients therefore never see a row that could be lost in the next
+//!    failover.
 //! 9. While the synchronous standbys are changing, an election needs enough reports from both the
 //!    old and the new set, until the new set has all earlier WAL (`coordinator::sync_standbys`).
 //! 10. A former primary compares its timelines with the recorded history, and then follows the new
@@ -62,15 +64,15 @@
 //! request is executed once, refused, or reported as unknown.
 //!
 //! `docs/internals/proof.md` contains the proof and lemmas L1 to L6. For each invariant, it lists
-//! the simulator's check, the scenarios that exercise it, and the mutants that it catches. A mutant
-//! is a variant in which one of the [`crate::rules`] is deliberately broken.
+//! the simulator's check, the scenarios that exercise the check, and the mutants that the check
+//! catches. A mutant is a variant in which one of the [`crate::rules`] is deliberately broken.
 //!
 //! # Limits
 //!
 //! In quorum-sync mode, safety does not depend on clocks. In async mode, the lease is what prevents
 //! two primaries, so the hosts' clock rates must not differ by more than `clock_rate_ppm`. If a
-//! host is frozen along with its clock, two primaries can briefly coexist when it resumes. If both
-//! the node and its guard fail, only the commit fence inside PostgreSQL
+//! host is frozen along with its clock, two primaries can briefly coexist when the host resumes. If
+//! both the node and its guard fail, only the commit fence inside PostgreSQL
 //! (`extension/commit_fence.c`) stops the server from committing. A client that turns off
 //! `synchronous_commit` forfeits the durability guarantee for its own commits.
 

@@ -18,7 +18,8 @@ use crate::postgres::{
 
 /// Number of consecutive heartbeats that may be lost before a member is considered dead.
 const HEARTBEATS_LOST_MAX: u32 = 4;
-/// The minimum silence before a member is considered dead, however short the heartbeat interval is.
+/// A member must be silent for at least this long to be considered dead, regardless of the
+/// heartbeat interval.
 const REPORT_LIMIT_MIN: Duration = Duration::from_secs(1);
 
 /// How long a member is considered alive after its last report.
@@ -39,7 +40,7 @@ pub struct ReceiverReport {
     pub silent_ms: u64,
 }
 
-/// The operation that a node is currently performing on its PostgreSQL.
+/// The operation that a node is currently performing on its PostgreSQL server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
     /// A description, such as "taking a base backup".
@@ -58,12 +59,12 @@ pub struct FailedCheck {
     pub check: Check,
     /// Why the check failed.
     pub failure: CheckFailure,
-    /// Time since the check last got any sign of life.
+    /// Time since the check last got a response.
     pub silent_ms: u64,
 }
 
 impl FailedCheck {
-    /// Converts the failure of one of the member's local checks to a finding for `status`.
+    /// Converts a failed local check to a finding for `status`.
     #[must_use]
     pub fn finding(&self, member: NodeId) -> Finding {
         let code = match (&self.check, &self.failure) {
@@ -84,17 +85,18 @@ pub struct Report {
     /// The version of the control state that the member has applied. Versions never decrease, so a
     /// lower version identifies an outdated report.
     pub version: u64,
-    /// Whether the node has observed PostgreSQL since it started. Until then, the fields below may
-    /// describe an empty data directory even though it holds a database.
+    /// Whether the node has made its first observation of PostgreSQL. Until it has, the fields
+    /// below may wrongly describe the data directory as empty.
     pub observed: bool,
     /// The database's system identifier; `None` if the data directory is empty.
     pub system_id: Option<SystemId>,
-    /// The cluster whose node ran `initdb` for this database; `None` if it was created some other
-    /// way.
+    /// The cluster that created this database with `initdb`; `None` if the database was created
+    /// some other way.
     pub created_by: Option<ClusterId>,
-    /// Whether this copy of the database may become the first primary of a cluster that adopts it.
+    /// Whether this member can become the first primary when the cluster adopts an existing
+    /// database.
     pub may_be_first: bool,
-    /// The upgrade request whose pre-upgrade check this member has passed.
+    /// The upgrade request's ID, once this member has passed the pre-upgrade check.
     pub checked_upgrade: Option<CommandId>,
     /// The state of the PostgreSQL process.
     pub process: Process,
@@ -121,7 +123,8 @@ pub struct Report {
     pub waits_for_wal_disk: bool,
     /// Names of the user-created replication slots on this member.
     pub user_slots: BTreeSet<String>,
-    /// The checks that are currently failing. A member runs checks only while its PostgreSQL is up.
+    /// The checks that are currently failing. A member runs checks only while its PostgreSQL server
+    /// is up.
     pub failed_checks: Vec<FailedCheck>,
     /// The latest WAL position that the primary sent to this member while no Raft leader was
     /// responding. The next leader needs it to bound data loss (I4).
@@ -133,21 +136,21 @@ pub struct Report {
     pub detached: Option<Epoch>,
     /// The standbys that are connected to this primary.
     pub attached_standbys: Vec<AttachedStandby>,
-    /// The synchronous standbys that this primary's commits wait for. Empty if a different set
-    /// could still take effect.
+    /// The synchronous standbys that this primary's commits wait for. This is empty while a change
+    /// is in progress or its outcome is unknown.
     pub sync: SyncStandbys,
     /// Whether clients can connect.
     pub accepts_clients: bool,
     /// Time since this primary was last seen accepting connections; zero if it has not accepted any
     /// in this epoch.
     pub down_ms: u64,
-    /// An outage that a Raft leader reported to this primary but that is missing from the history.
-    /// The values are the outage's duration when it was reported and the time since then, in
-    /// milliseconds.
+    /// An outage that is missing from the history, although a Raft leader reported it to this
+    /// primary. The first value is the reported duration, and the second is the age of that report.
+    /// Both are in milliseconds.
     pub unrecorded_outage: Option<(u64, u64)>,
-    /// The last epoch in which this member committed while its lease was not being renewed, and how
-    /// many milliseconds ago it did so. The other members may have recorded that period as an
-    /// outage.
+    /// Set if this member kept committing while its lease renewals were failing. The values are the
+    /// epoch and the age of the last such commit in milliseconds. The other members may have
+    /// recorded that period as an outage.
     pub unheard_commit: Option<(Epoch, u64)>,
     /// Whether the member holds a lease for the current epoch.
     pub leased: bool,
@@ -160,8 +163,8 @@ pub struct Report {
     /// The host's wall-clock time when the report was sent. Used only by the health checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_clock: Option<UnixTime>,
-    /// The voters that this member has just spent `election_wait_ms` waiting for after its host
-    /// booted.
+    /// The voters that this member has already waited for after booting. That wait lasted the full
+    /// `election_wait_ms`, so the election does not repeat it.
     pub awaited_voters: BTreeSet<NodeId>,
     /// Members whose nodes are running, but whose TLS connections fail with a certificate error.
     pub untrusted: BTreeSet<NodeId>,
@@ -182,8 +185,8 @@ pub struct Report {
     pub details: Details,
     /// The URL of the member's HTTP API, such as `https://10.0.0.1:8008`.
     pub api: Option<String>,
-    /// The last epoch in which this member wrote history to the event log, and the number of the
-    /// last entry written.
+    /// How far this member has copied the history to the event log. The values are the epoch of the
+    /// last write and the number of the last entry.
     pub written_history: (Epoch, u64),
 }
 
@@ -204,14 +207,14 @@ impl Report {
         self.failed_checks.iter().filter(|failed| !matches!(failed.check, Check::Login(..)))
     }
 
-    /// The failure for a volume that is too full for tables to grow, if any.
+    /// Returns the check failure if a volume is so full that tables cannot grow.
     #[must_use]
     pub fn full_volume(&self) -> Option<&CheckFailure> {
         let mut failures = self.own_failures().map(|failed| &failed.failure);
         failures.find(|failure| matches!(failure, CheckFailure::Full { .. }))
     }
 
-    /// Why PostgreSQL is running without some of the cluster's parameters, if that is the case.
+    /// Returns the finding if PostgreSQL has rejected any of the cluster's parameters.
     #[must_use]
     pub fn rejected_parameters(&self) -> Option<&Finding> {
         self.findings.iter().find(|finding| finding.code == HealthCode::ParametersRejected)
@@ -235,7 +238,7 @@ impl Report {
         self.process == Process::Up && self.role == ServerRole::Primary
     }
 
-    /// The WAL receiver, if it is streaming from `upstream` and connected in `epoch`.
+    /// Returns the WAL receiver if its upstream and epoch match the arguments.
     #[must_use]
     pub fn receiver_from(&self, upstream: NodeId, epoch: Epoch) -> Option<ReceiverReport> {
         self.receiver.filter(|it| it.upstream == upstream && it.epoch == epoch)

@@ -33,9 +33,10 @@ impl Role {
     pub(super) fn may_become(self, next: Self) -> bool {
         match next {
             // A member normally goes through `Preparing`, where it obtains a lease, arms the guard
-            // and sets the synchronous standbys. It comes from `Idle` if the node restarted while
-            // PostgreSQL and the lease survived, and from `Fencing` if a hung PostgreSQL could not
-            // be stopped but started responding again in time.
+            // and sets the synchronous standbys. The transition from `Idle` happens when the node
+            // restarts while PostgreSQL is running and the lease is still valid. The transition
+            // from `Fencing` happens when a hung server could not be stopped and then recovers in
+            // time.
             Self::Primary => matches!(self, Self::Preparing | Self::Idle | Self::Fencing),
             Self::Witness => self == Self::Idle,
             // A primary must be fenced first.

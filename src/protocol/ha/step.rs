@@ -18,8 +18,8 @@ use super::timers::Timer;
 
 /// The time allowed for a follower to apply an entry that the Raft leader has already applied.
 const APPLY_DELAY: Duration = Duration::from_millis(10);
-/// How often the Raft leader polls its own replication stream just after the primary's node has
-/// died.
+/// When the primary's node has just died, the Raft leader polls its own replication stream at this
+/// interval.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Core {
@@ -161,7 +161,8 @@ impl Core {
 
     fn on_proposed(&mut self, id: ActionId, applied: Option<&Applied>) {
         let is_applied = applied == Some(&Applied::Done);
-        // After a successful proposal, the new control state has either arrived or is about to.
+        // After a successful proposal, the new control state will arrive shortly if it has not
+        // arrived already.
         let wait = if is_applied { APPLY_DELAY } else { RETRY_MIN };
         self.agent.on_proposed(id, self.cx.now + wait, &mut self.cx);
         if let Some(coordinator) = &mut self.coordinator {
@@ -173,7 +174,8 @@ impl Core {
         let Some(coordinator) = &mut self.coordinator else { return };
         let cx = &mut self.cx;
         if coordinator.note_refusal(cx.now, &cx.raft) {
-            // The local replication stream will show whether the primary's PostgreSQL has died too.
+            // The local replication stream will show whether the primary's PostgreSQL server has
+            // died too.
             self.agent.observe_again(cx);
         }
         if coordinator.is_newly_refused(cx.now) {

@@ -1,4 +1,4 @@
-//! The core's timers, of which there is at most one of each kind.
+//! The core's timers. There is at most one timer of each kind.
 
 use std::collections::BTreeMap;
 

@@ -5,8 +5,8 @@
 //! data. The guard then fences PostgreSQL when the lease expires, as after any other crash of the
 //! node.
 //!
-//! The bookkeeping assertions run only in the simulator, where they make a seed fail at the first
-//! wrong step rather than at some later consequence.
+//! The bookkeeping assertions run only in the simulator. They stop a run at the step that
+//! introduces an inconsistency, instead of much later when the symptoms appear.
 
 use super::Agent;
 use crate::ha::action::{Action, Operation};

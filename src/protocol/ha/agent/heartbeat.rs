@@ -14,18 +14,20 @@ use crate::ha::event::{Ask, HeartbeatReply};
 use crate::ha::lease::Lease;
 use crate::ha::timers::Timer;
 
-/// How long, on top of the restart limit, a primary keeps its lease while it tries to step down.
+/// Extra time for a primary to step down after the restart limit has expired. The primary keeps
+/// renewing its lease during this time.
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// The periodic work: send a report, observe PostgreSQL, and start any checks that are due.
     pub(crate) fn on_heartbeat_due(&mut self, cx: &mut Context) {
         let interval = cx.heartbeat_interval();
-        // A successful renewal postpones this timer. Otherwise the primary retries early.
+        // The primary sets a shorter timer so that it retries a failed renewal quickly. A
+        // successful renewal postpones the timer.
         let next = if cx.is_elected() { cx.now + interval / 2 } else { cx.now.next_tick(interval) };
         cx.timers.set(Timer::Heartbeat, next);
-        // A lease renewal cannot wait. Other members delay their report until the new observation
-        // arrives, for at most one interval.
+        // The primary sends its heartbeat immediately, because the lease depends on it. Other
+        // members wait up to one interval so that they can report the new observation.
         if cx.is_elected() || self.leader.awaits_observation {
             self.send_heartbeat(cx);
         }
@@ -35,7 +37,7 @@ impl Agent {
     }
 
     /// L1: the lease is measured from the moment before the request is sent. Any delay on the way,
-    /// including a relay through another member, can therefore only shorten it.
+    /// including a relay through another member, can therefore only shorten the lease.
     pub(crate) fn send_heartbeat(&mut self, cx: &mut Context) {
         self.leader.awaits_observation = false;
         let unheard_since = *self.leader.unheard_since.get_or_insert(cx.now);
@@ -59,10 +61,11 @@ impl Agent {
         }
     }
 
-    /// A primary whose PostgreSQL is down normally keeps renewing its lease, so that it can restart
-    /// or step down without delay. However, a stalled disk can block the start, the stop, and even
-    /// this member's Raft writes. As a last resort, the member lets its lease expire, so that the
-    /// guard kills PostgreSQL and another member can take over.
+    /// A primary normally keeps renewing its lease while PostgreSQL is down, so that it can restart
+    /// the server or step down without delay. However, a stalled disk can prevent PostgreSQL from
+    /// starting or stopping, and can even block this member's Raft writes. As a last resort, the
+    /// member lets its lease expire, so that the guard kills PostgreSQL and another member can take
+    /// over.
     fn wants_lease(&self, cx: &Context) -> bool {
         let Some(primary) = self.state.primary() else { return false };
         if self.postgres.why_unobservable(cx.now).is_some() {
@@ -72,8 +75,8 @@ impl Agent {
         if !self.is_down(cx) {
             return !primary.is_down_longer_than(limit, cx.now);
         }
-        // Until it is promoted, a primary keeps trying to start, and the Raft leader enforces the
-        // timeout.
+        // An elected member that has not been promoted yet keeps trying to start PostgreSQL. The
+        // Raft leader enforces the promotion timeout.
         let may_keep_trying = !cx.control.primary_is_promoted() && self.running.is_none();
         may_keep_trying || !primary.is_down_longer_than(limit + STEP_DOWN_LIMIT, cx.now)
     }
@@ -132,8 +135,8 @@ impl Agent {
         }
     }
 
-    /// Passes the lease to the commit fence of a server that has just become writable, so that the
-    /// first commit does not have to wait for the next renewal.
+    /// Passes the lease to the commit fence as soon as the server becomes writable. Otherwise the
+    /// first commit would have to wait for the next renewal.
     pub(super) fn rearm_guard(&self, epoch: Epoch, cx: &mut Context) {
         if let Some(lease) = self.lease.filter(|lease| lease.epoch == epoch) {
             arm_guard(lease, cx);

@@ -8,46 +8,46 @@ use crate::ids::{Moment, NodeId, WalPosition};
 use crate::ha::context::Context;
 use crate::ha::lease::ReceivedPromises;
 
-/// After this many consecutive unanswered heartbeats, further ones are relayed through other
-/// members.
+/// After this many consecutive unanswered heartbeats, the member relays its heartbeats through
+/// other members.
 const RELAY_AFTER: u32 = 2;
-/// How long the control state is considered current after a leader with a quorum has confirmed it.
-/// This covers one round trip, the resulting decision, and stopping a standby that is about to be
+/// How long the control state is considered current after the Raft leader has confirmed it. This
+/// allows time for one round trip and for stopping the standby before its data directory is
 /// replaced.
 const CURRENT_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(in crate::ha) struct LeaderContact {
-    /// When the first report that no leader has acknowledged was sent.
+    /// When the oldest unacknowledged report was sent.
     pub(in crate::ha) unheard_since: Option<Moment>,
     /// When this standby last received anything from its upstream. If this member becomes the
     /// leader, it uses this time to determine when an outage began.
     pub(in crate::ha) stream_heard_at: Moment,
-    /// When the primary last told this member that it was running under a lease. While there is no
-    /// leader, the primary reports to every voter.
+    /// When the primary last reported to this member that it was running and held a lease. While
+    /// there is no leader, the primary reports to every voter.
     pub(in crate::ha) primary_leased_at: Option<Moment>,
-    /// Consecutive heartbeats that got no reply, or did not get the requested renewal.
+    /// The number of consecutive heartbeats that went unanswered or failed to renew the lease.
     pub(super) unanswered: u32,
     /// The next heartbeat is waiting for the observation in progress.
     pub(super) awaits_observation: bool,
     /// Lease promises received directly from the voters.
     pub(super) promises: ReceivedPromises,
-    /// The latest WAL position that the primary has reported to this member while it was not the
-    /// leader.
+    /// The latest WAL position received from the primary. It is updated only while this member is
+    /// not the Raft leader.
     pub(in crate::ha) primary_position: Option<WalPosition>,
     /// Round-robin counter for choosing a relay.
     relay_turn: usize,
     /// The control state version that was last confirmed as current, and when the confirmation was
     /// requested.
     pub(super) confirmed_version: Option<(u64, Moment)>,
-    /// Set while the member is waiting for that confirmation in order to replace its data
-    /// directory.
+    /// Set while the member is waiting for its control state to be confirmed. The data directory
+    /// cannot be replaced until then.
     pub(super) asks_for_version: bool,
 }
 
 impl LeaderContact {
-    /// Heartbeats normally go to the leader. If it is not responding, they go to each of the other
-    /// members in turn, since one of them may still be able to reach it.
+    /// Heartbeats normally go to the leader. If the leader is not responding, each of the other
+    /// members is tried in turn as a relay.
     pub(super) fn next_target(&mut self, cx: &Context) -> Option<NodeId> {
         let me = cx.me;
         let control = &cx.control;

@@ -19,16 +19,18 @@ impl Agent {
     ) -> Result<String, Refusal> {
         let answer = self.check_request(request, cx)?;
         if matches!(request, MemberRequest::Backup | MemberRequest::FullBackup) {
-            // The host runs backups outside the protocol, so that a failover never waits for one.
+            // The host runs backups outside the protocol, so that a failover never waits for a
+            // backup.
             return Ok(answer);
         }
         self.retry.at = cx.now;
-        // A stopped server will be started anyway, and must not then be restarted a second time.
+        // If the server is stopped, it will be started anyway. Queuing the request would cause a
+        // needless restart afterwards.
         if request != MemberRequest::Restart || !self.has_nothing_to_restart(cx) {
             self.member_requests.insert(request);
         }
-        // Restart a base backup that is stuck. One that is making progress already satisfies the
-        // request.
+        // If a base backup is already running, it satisfies the request. Restart the backup only if
+        // it is stuck.
         if request == MemberRequest::Reinitialise && self.is_operation_stuck(cx) {
             self.member_requests.insert(MemberRequest::Restart);
         }
@@ -50,8 +52,8 @@ impl Agent {
         is_down && !matches!(self.operation(), Some(Operation::Start(_)))
     }
 
-    /// A primary can keep serving with a full volume. After a restart it would stay closed to
-    /// clients, because opening it means writing `hba.conf` and other files.
+    /// A primary can keep serving with a full volume. After a restart, however, it could not accept
+    /// clients again, because that requires writing `hba.conf` and other files.
     fn could_not_reopen(&self, cx: &Context) -> bool {
         let failure = self.checks.disk_failure();
         let is_unwritable =

@@ -1,4 +1,4 @@
-//! The agent runs on every member. It decides what the member's own PostgreSQL should be doing, and
+//! The agent runs on every member. It decides what the local PostgreSQL server should be doing, and
 //! whether that server may still accept writes. Start reading at [`decide`].
 //!
 //! This file holds the state that all roles share, and [`role_state`] holds the rest. [`knowledge`]
@@ -41,12 +41,12 @@ use leader_contact::LeaderContact;
 use operations::{Retry, RunningOperation};
 use role_state::RoleState;
 
-/// How long background work is postponed during a failover. Clients are waiting for every step of
-/// the failover, and checks and read replicas would compete with those steps for CPU and disk.
+/// How long background work is postponed during a failover. Health checks and read replicas would
+/// compete with the failover for CPU and disk, which would prolong the outage.
 const FAILOVER_POSTPONES: Duration = Duration::from_secs(2);
 
-/// How long a sign of life from the primary remains valid while there is no Raft leader. This must
-/// be longer than a Raft election takes.
+/// While there is no Raft leader, the primary is assumed to be alive for this long after the last
+/// contact. The value must exceed the duration of a Raft election.
 const SIGN_OF_PRIMARY_LASTS: Duration = Duration::from_secs(3);
 
 /// The agent's in-memory state. None of it needs to survive a restart of the node.
@@ -54,7 +54,7 @@ const SIGN_OF_PRIMARY_LASTS: Duration = Duration::from_secs(3);
 pub(crate) struct Agent {
     /// The role that the control state assigns, with the state specific to that role.
     pub(super) state: RoleState,
-    /// When this node learned of the latest election or end of an epoch.
+    /// When this node last learned that an epoch had started or ended.
     epoch_since: Moment,
 
     // Knowledge about PostgreSQL.
@@ -64,11 +64,11 @@ pub(crate) struct Agent {
     continuity: Continuity,
     instructions: Instructions,
 
-    // Work on PostgreSQL.
-    /// Operations run one at a time. Only a stop may preempt the running one.
+    // Operations on PostgreSQL.
+    /// Operations run one at a time. Only a stop may preempt a running operation.
     pub(super) running: Option<RunningOperation>,
     retry: Retry,
-    /// When the checkpoint that precedes a planned shutdown was requested.
+    /// When the agent requested a checkpoint in preparation for a planned shutdown.
     checkpoint_since: Option<Moment>,
     /// Operator requests that have been accepted but not yet carried out.
     pub(super) member_requests: BTreeSet<MemberRequest>,
@@ -84,13 +84,13 @@ pub(crate) struct Agent {
     pub(super) leader: LeaderContact,
     /// The agent's outstanding Raft proposal, and when it was made.
     proposal: Option<(ActionId, Moment)>,
-    /// The current lease, whose deadline the guard has confirmed. It is kept beyond the end of its
-    /// epoch, until an observation shows that PostgreSQL can no longer write.
+    /// The current lease. It is set only after the guard has confirmed the deadline. When the epoch
+    /// ends, the lease is kept until an observation shows that PostgreSQL can no longer write.
     pub(super) lease: Option<Lease>,
-    /// The last action issued before the guard was disarmed. A late confirmation of that action, or
-    /// of an earlier one, must not bring the lease back.
+    /// The last action issued before the guard was disarmed. Late confirmations up to and including
+    /// this ID are ignored, so that they cannot reinstate the lease.
     disarmed_at: ActionId,
-    /// Whether this process has reported its position in an election since it started.
+    /// Whether this member has taken part in an election since the node started.
     has_stood_for_election: bool,
     /// When an asynchronous primary last wrote WAL after missing a lease renewal. The Raft leader
     /// uses this to work out when the outage really began.
@@ -122,13 +122,14 @@ impl Agent {
         }
     }
 
-    /// Called when a primary is elected or an epoch ends, to discard everything that depended on
-    /// the previous primary.
+    /// Discards all state that depended on the previous primary. Called when a primary is elected
+    /// or an epoch ends.
     fn begin_epoch(&mut self, cx: &mut Context) {
         self.epoch_since = cx.now;
         self.state = RoleState::assigned(cx);
         self.checkpoint_since = None;
-        // An operation may be about to change what the last observation shows.
+        // Treat the last observation as stale, because an operation may be about to change the
+        // server's state.
         self.postgres.outdated_before = cx.now;
         if cx.is_elected() {
             // The other members are about to replicate from this data directory, so it must not be
@@ -165,8 +166,8 @@ impl Agent {
         is_serving || is_streaming || cx.now.since(last_sign) < SIGN_OF_PRIMARY_LASTS
     }
 
-    /// Whether no PostgreSQL process is running, according to the last observation or to a stop
-    /// that has completed since. A node that has just restarted may have no observation at all.
+    /// Whether PostgreSQL is known to be down, because it was either observed to be down or has
+    /// been stopped since. A node that has just restarted may have no observation at all.
     fn is_down(&self, cx: &Context) -> bool {
         (self.postgres.is_stopped && cx.rules.remember_stopped_postgres())
             || self.postgres.last().is_some_and(|seen| seen.process.is_down())
@@ -176,13 +177,13 @@ impl Agent {
         self.running.as_ref().map(|running| &running.operation)
     }
 
-    /// The epoch in which the newest timeline of the data directory was created.
+    /// The epoch in which the data directory's newest timeline was created.
     fn newest_epoch(&self) -> Option<Epoch> {
         self.postgres.last()?.history.last().map(|origin| origin.epoch)
     }
 
-    /// Whether the data directory's newest timeline is foreign to this cluster, meaning that it was
-    /// neither created in one of our epochs nor adopted.
+    /// Whether the data directory's newest timeline was created outside this cluster and has not
+    /// been adopted.
     fn is_unmanaged(&self) -> bool {
         self.newest_epoch() == Some(Epoch::default()) && !self.has_adopted_copy()
     }

@@ -18,8 +18,8 @@ use crate::ha::context::Context;
 use crate::ha::core::{PROPOSAL_LIMIT, RETRY_MIN};
 use crate::ha::event::{MemberRequest, OperationResult};
 
-/// After this many crashes within [`CRASH_WINDOW`], elections stop waiting for this member's
-/// PostgreSQL to recover.
+/// After this many crashes within [`CRASH_WINDOW`], elections stop waiting for this member's server
+/// to recover.
 const CRASHES_MAX: usize = 3;
 const CRASH_WINDOW: Duration = Duration::from_mins(1);
 
@@ -39,7 +39,7 @@ pub(crate) struct RunningOperation {
 pub(super) struct Retry {
     /// The number of consecutive failures.
     pub(super) failures: u32,
-    /// Failures of `pg_basebackup` since the data directory was last replaced.
+    /// How many times `pg_basebackup` has failed since the data directory was last replaced.
     failed_copies: u32,
     /// The earliest time for the next operation.
     pub(super) at: Moment,
@@ -177,13 +177,14 @@ impl Agent {
         }
     }
 
-    /// Called when a stop has completed, so that no PostgreSQL process is left.
+    /// Called after PostgreSQL has been stopped and all its processes have exited.
     fn note_stopped(&mut self, now: Moment) {
         if self.postgres.is(Process::Hung)
             && let RoleState::Primary(primary) = &mut self.state
             && primary.down_since.is_some()
         {
-            // A hung server had no chance to restart until now, so it gets the full restart limit.
+            // A hung server could not be restarted until it had been killed, so the restart timeout
+            // starts now.
             primary.down_since = Some(now);
         }
         self.postgres.note_stopped();
@@ -214,8 +215,7 @@ impl Agent {
         let is_standby =
             matches!(operation, Operation::Rewind(_) | Operation::Start(StartMode::Standby { .. }));
         if is_permanent && is_standby {
-            // For example, WAL that the directory needs in order to reach consistency has been
-            // removed.
+            // This happens, for example, if the WAL needed to reach consistency has been removed.
             self.directory.needs_base_backup = true;
         }
         if is_permanent && let Operation::Upgrade(UpgradeWork::Relink(_, new)) = operation {
@@ -242,7 +242,8 @@ impl Agent {
         cx.actions.push(Action::Propose { id, through_leader: true, command });
     }
 
-    /// Handles the result of a proposal, ignoring those made by the coordinator.
+    /// Handles the result of the agent's proposal. Results of the coordinator's proposals are
+    /// ignored.
     pub(crate) fn on_proposed(&mut self, id: ActionId, next_review: Moment, cx: &mut Context) {
         if self.proposal.take_if(|(known, _)| *known == id).is_some() {
             self.retry.at = next_review;
@@ -251,8 +252,8 @@ impl Agent {
     }
 }
 
-/// An error message without its numbers. Figures such as the free disk space change on every
-/// attempt, and do not make the error a new one.
+/// Strips the numbers from an error message, so that repeats can be recognized. Figures such as the
+/// free disk space change on every attempt.
 fn words(sentence: &Diagnostic) -> impl Iterator<Item = &str> {
     sentence.reveal().split(' ').filter(|word| word.parse::<u64>().is_err())
 }

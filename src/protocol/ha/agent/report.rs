@@ -22,21 +22,22 @@ const TRANSIENT_FAILURES_MAX: u32 = 3;
 const REPORT_STUCK_AFTER: Duration = Duration::from_mins(1);
 /// How long a standby may be stalled before it fails a health check.
 const REPORT_STALL_AFTER: Duration = Duration::from_secs(15);
-/// A stall that survives a restart is reported sooner, so that the restart does not hide it.
+/// The shorter limit that applies if the standby is still stalled after a restart. With the normal
+/// limit, each restart would hide the problem for a while.
 const REPORT_REPEATED_STALL_AFTER: Duration = Duration::from_secs(2);
 
 impl Agent {
     pub(crate) fn report(&self, cx: &Context) -> Report {
         let now = cx.now;
         let seen = self.postgres.last();
-        // A stale observation proves neither a WAL position nor that the upstream is alive.
-        // Omitting the position ensures that this member is not elected.
+        // A stale observation cannot be trusted for the WAL position, or as evidence that the
+        // upstream is alive. Omitting the position ensures that this member is not elected.
         let trusted = self.postgres.trusted(now);
         let counted = if self.has_former_version(cx) { None } else { trusted };
         let position = counted.and_then(Observation::position);
         let detached = if trusted.is_some() { self.state.detached() } else { None };
-        // Report the synchronous standbys only if they are in effect and no earlier change can
-        // still override them.
+        // Report the synchronous standbys only if they are definitely in effect. An unfinished
+        // change could otherwise replace them after the report.
         let sync = self.postgres.current().map(|seen| &seen.sync);
         let sync = sync.filter(|sync| self.instructions.sync_standbys.as_ref() == Some(sync));
         let receiver = trusted.and_then(|seen| seen.receiver).map(|receiver| ReceiverReport {
@@ -171,10 +172,10 @@ impl Agent {
         })
     }
 
-    /// L6: describes the problem if the data directory has less WAL than it is known to have had.
+    /// L6: returns a warning if the data directory is known to have lost WAL.
     pub(super) fn went_back(&self, cx: &Context) -> Option<String> {
-        // A running primary has advanced since its last observation, so its standbys can appear to
-        // be ahead of it.
+        // Skip a running primary. It keeps writing after it is observed, so its standbys can appear
+        // to be ahead.
         let position = self.postgres.last().filter(|seen| !seen.may_write())?.position()?;
         if self.has_other_system_id(cx) {
             return None;
@@ -211,7 +212,8 @@ impl Agent {
             _ if self.operation().is_some_and(Operation::replaces_data) => Role::Rejoining,
             _ if cx.is_elected() && is_promoted => Role::Primary,
             _ if cx.is_elected() => Role::Preparing,
-            // Keep the role between attempts, because each change runs the operator's hook.
+            // Stay in `Rejoining` between attempts, because every role change runs the operator's
+            // hook.
             _ if cx.should_stream() && self.directory.announced.is_some() => Role::Rejoining,
             _ if !cx.control.has_no_primary() => Role::Standby,
             _ if cx.epoch() == Epoch::default() => Role::Idle,

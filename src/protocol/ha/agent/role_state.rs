@@ -1,9 +1,9 @@
 //! The state that belongs to one role, and lasts only as long as the member holds that role.
 //!
 //! The control state assigns the role. Whenever a primary is elected or an epoch ends, the agent
-//! replaces its [`RoleState`] with a fresh one, so nothing that it recorded under one primary can
-//! leak into its decisions under the next. The [`Role`](crate::ha::Role) that users see is more
-//! detailed, because it also reflects the state of PostgreSQL.
+//! replaces its [`RoleState`] with a fresh one. Information about the previous primary therefore
+//! cannot affect later decisions. The [`Role`](crate::ha::Role) that users see is more detailed,
+//! because it also reflects the state of PostgreSQL.
 
 use std::time::Duration;
 
@@ -27,10 +27,11 @@ pub(crate) enum RoleState {
 pub(crate) struct PrimaryState {
     /// Why PostgreSQL cannot be promoted, if the failure is permanent.
     pub(super) refused_promotion: Option<String>,
-    /// Where the WAL ended when PostgreSQL left recovery. This is set while clients are being kept
-    /// out, which lasts until the synchronous standbys have confirmed that LSN (I3).
+    /// Where the WAL ended when PostgreSQL left recovery. Clients cannot connect until the
+    /// synchronous standbys have confirmed this LSN (I3). The field is cleared once clients are
+    /// admitted.
     pub(crate) recovered_wal_end: Option<Lsn>,
-    /// When PostgreSQL stopped being up.
+    /// When PostgreSQL became unavailable.
     pub(super) down_since: Option<Moment>,
     /// Whether the agent has killed PostgreSQL for taking too long to start.
     pub(super) start_was_too_slow: bool,
@@ -45,7 +46,7 @@ pub(crate) struct PrimaryState {
 pub(super) struct LeaderDowntime {
     pub(super) duration: Duration,
     pub(super) received_at: Moment,
-    /// The number of the latest history entry at that time.
+    /// The number of the latest history entry when the leader's reply arrived.
     pub(super) last_event: u64,
 }
 
@@ -117,8 +118,8 @@ impl RoleState {
 }
 
 impl PrimaryState {
-    /// Records the end of WAL when the server is first seen running as a primary that is still
-    /// closed to clients. The position of a stopped server is of no use here, because its data
+    /// Records the end of WAL after recovery, when the server is running as a primary but is not
+    /// yet accepting clients. The position of a stopped server is of no use here, because its data
     /// directory could be replaced before the next start.
     pub(super) fn note_recovered_wal(&mut self, seen: &Observation) {
         let is_closed_primary = seen.process == Process::Up
@@ -135,7 +136,7 @@ impl PrimaryState {
         self.down_since.is_some_and(|since| now.since(since) > limit)
     }
 
-    /// How long clients have been without service, for the outage history.
+    /// How long clients have been without service. The value is recorded in the outage history.
     pub(super) fn down_ms(&self, now: Moment) -> u64 {
         match (self.last_served, self.downtime_from_leader) {
             (Some(last_served), _) => millis(now.since(last_served)),

@@ -1,5 +1,5 @@
-//! Conclusions drawn from the combined reports of all live members. A single failed check cannot
-//! distinguish a dead server from a broken link, but the checks of all members together can.
+//! Conclusions drawn from the combined reports of all live members. One failed check could mean
+//! either a dead server or a broken link. Comparing the results from all members shows which it is.
 //!
 //! The election, `cannot_serve` and the forecast all share this logic.
 
@@ -15,9 +15,10 @@ use crate::postgres::{Check, CheckFailure, Process};
 
 use crate::ha::report::{FailedCheck, Report};
 
-/// The assumed replay rate, unless a standby is measured to be slower.
+/// The assumed replay rate. A standby's measured rate is used instead if it is lower.
 const REPLAY_BYTES_PER_SECOND: u64 = 32 << 20;
-/// A lower measured rate is attributed to a pause or an idle primary.
+/// The minimum rate used in estimates. A lower measurement probably reflects a pause or an idle
+/// primary.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// If the standbys' backlog would delay a failover by more than this, `status` does not promise
 /// that writes would continue.
@@ -33,7 +34,7 @@ pub(in crate::ha) struct Alive<'a> {
 /// Evidence that a server cannot serve clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Trouble {
-    /// The evidence, as a sentence about the member.
+    /// A sentence that describes the member's problem.
     pub(super) why: Diagnostic,
     /// The time since the last sign of life.
     pub(super) lasts: Duration,
@@ -76,7 +77,8 @@ impl<'a> Alive<'a> {
         self.standbys().filter(|report| cannot_report(report).is_none())
     }
 
-    /// The longest-lasting evidence that this member cannot serve clients.
+    /// Returns evidence that this member cannot serve clients. If it has several problems, the
+    /// oldest is returned.
     pub(super) fn trouble(&self, node: NodeId) -> Option<Trouble> {
         let report = self.get(node).filter(|report| report.process == Process::Up)?;
         let own = report.own_failures().filter(|failed| is_dead(failed)).map(|failed| Trouble {
@@ -86,9 +88,9 @@ impl<'a> Alive<'a> {
         own.chain(self.unreachable(node)).max_by_key(|trouble| trouble.lasts)
     }
 
-    /// How long logins to this server have been getting no response. Other members' failures are
-    /// ignored if this member cannot reach them either, because the fault may then be limited to
-    /// the links between members.
+    /// How long this server has not been responding to logins. If logins fail in both directions
+    /// between this member and the others, the fault may lie only in the links between them. In
+    /// that case, only local logins are considered.
     pub(super) fn no_login_for(&self, node: NodeId) -> Duration {
         let mut own = self.get(node).into_iter().flat_map(Report::own_failures);
         let own = own.find(|failed| failed.check == Check::OwnLogin && is_dead(failed));
@@ -97,14 +99,14 @@ impl<'a> Alive<'a> {
         own.max(others.map(|trouble| trouble.lasts)).unwrap_or_default()
     }
 
-    /// Whether this member has been failing its checks for so long that it would be replaced if it
-    /// were the primary. The election avoids such a member if possible.
+    /// Whether this member has been failing its checks for at least `unresponsive_ms`, the timeout
+    /// after which a primary is replaced. The election avoids such a member if possible.
     pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
         let limit = self.control.settings.timing.unresponsive_ms;
         self.trouble(node).is_some_and(|trouble| millis(trouble.lasts) >= limit)
     }
 
-    /// Whether this member's logins to all other servers are getting no response.
+    /// Whether none of the other servers responds to this member's login attempts.
     pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
         let Some(report) = self.get(node) else { return true };
         self.checkers_of(node).all(|other| failed_login(report, other.node).is_some_and(is_dead))
@@ -116,7 +118,7 @@ impl<'a> Alive<'a> {
         report.own_failures().next().is_none() && self.checkers_of(report.node).any(logs_in)
     }
 
-    /// Describes the other members' failed logins to this member's PostgreSQL.
+    /// Describes the other members' failed logins to this member's PostgreSQL server.
     pub(super) fn failed_logins_to(&self, node: NodeId) -> Vec<Diagnostic> {
         if let Some(unreachable) = self.unreachable(node) {
             return vec![unreachable.why];

@@ -15,16 +15,16 @@ use super::{Coordinator, note_since};
 use crate::ha::agent::CheckPace;
 use crate::ha::report::Report;
 
-/// Once a primary has served for this long, it is assumed not to share its predecessor's problem,
-/// and the backoff is reset.
+/// The failover backoff is reset once a primary has served for this long. By then, we assume that
+/// it does not have the same problem as its predecessor.
 const PROVEN_AFTER: Duration = Duration::from_mins(10);
-/// Maximum number of doublings of a failover timeout, which caps the default `unresponsive_ms` at
-/// 16 minutes.
+/// A failover timeout doubles at most this many times. With the default `unresponsive_ms`, the
+/// maximum is 16 minutes.
 pub(super) const DOUBLINGS_MAX: u32 = 6;
 
 impl Coordinator {
-    /// Ends the epoch if the primary has been unable to serve for too long and a standby could do
-    /// better.
+    /// Ends the epoch if the primary has been failing for too long and a healthy standby can take
+    /// over.
     pub(super) fn replace_primary(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let may_replace =
             !self.control.settings.paused && self.rules.replace_primary_that_cannot_serve();
@@ -32,8 +32,8 @@ impl Coordinator {
         note_since(&mut self.current.replaceable_since, trouble.is_some(), now);
         let (Trouble { why, lasts }, since) = trouble.zip(self.current.replaceable_since)?;
         let (limit, earlier_failovers) = self.timeout_with_backoff(now.before(lasts));
-        // A fault that affected every member may have just cleared, with a standby being the first
-        // to notice. Give the primary time to repeat its own checks.
+        // A cluster-wide fault may have just cleared, and the standby may simply have rerun its
+        // checks first. Give the primary time to repeat its own checks.
         let is_certain =
             now.since(since) >= CheckPace::of(&self.control.settings.timing).recovery();
         // As long as commits complete and other members can log in, clients are not affected.
@@ -53,8 +53,8 @@ impl Coordinator {
         })
     }
 
-    /// Returns the timeout for a problem that started at `began`, and the number of consecutive
-    /// primaries that have already been replaced for this reason.
+    /// Returns the failover timeout for a problem that started at `began`. Also returns how many
+    /// consecutive primaries have been replaced because they could not serve clients.
     ///
     /// A problem caused by the workload follows the clients to each new primary. The timeout
     /// therefore doubles each time (15 s, 30 s, 60 s, ...), so that the cluster does not keep
@@ -66,7 +66,8 @@ impl Coordinator {
         (Duration::from_millis(limit_ms), before)
     }
 
-    /// Evidence that the running primary cannot serve clients, but only if a failover would help.
+    /// Returns evidence that the running primary cannot serve clients. Returns `None` if a failover
+    /// would not help.
     fn trouble_of_primary(&self, now: Moment, primary: NodeId) -> Option<Trouble> {
         let outages = &self.current.outages;
         let mut longest = now.since(outages.runs_since?);
@@ -93,18 +94,17 @@ impl Coordinator {
         successors().next().map(|_| Trouble { why, lasts: lasts.min(longest) })
     }
 
-    /// Whether this standby passes the checks that the primary fails, and could be elected without
-    /// the primary's report.
+    /// Whether this standby is healthy and could be elected without a report from the primary.
     fn could_succeed(&self, standby: &Report, alive: &Alive<'_>) -> bool {
         let control = &self.control;
         let rules = Rules::ALL_KEPT;
-        // Lag is ignored during a change to quorum-sync, when commits are already waiting for the
-        // lagging standbys. Ending the epoch cannot make that worse, and it restarts the primary,
-        // which may be the cause.
+        // Ignore lag while the cluster is switching to quorum-sync mode. Commits are already
+        // waiting for the lagging standbys, so ending the epoch cannot make matters worse. It may
+        // even help, because the primary could be causing the lag and will be restarted.
         let lags = control.settings.mode == Mode::Async
             && excess_lag(control, self.current.primary_position, standby, rules).is_some();
-        // The standbys' final positions are not known yet, so assume that they all have all the
-        // WAL.
+        // The standbys' final positions are not known yet, so assume that every standby is fully
+        // caught up.
         let end = standby.position.map(|own| WalPosition { flush_lsn: Lsn(u64::MAX), ..own });
         let positions = alive.reporting_standbys().map(|it| (it.node, end)).collect();
         let proof = FencingProof::LeaseExpired;

@@ -1,5 +1,6 @@
-//! Cascading replication. In each zone other than the primary's, the `no_vote` members stream from
-//! one standby in the same zone, so that they do not each pull WAL across the link between sites.
+//! Cascading replication. Outside the primary's zone, `no_vote` members stream from a standby in
+//! their own zone. This avoids sending each of them a separate copy of the WAL over the link
+//! between sites.
 //!
 //! Electable members always stream directly from the primary, so L3 and L5 are unaffected. At the
 //! start of each epoch, every member first streams from the primary in order to reach the new
@@ -14,13 +15,13 @@ use crate::ids::{Moment, NodeId};
 use super::Coordinator;
 use crate::ha::report::{Report, report_limit};
 
-/// How long a cascade may be broken before the member falls back to the primary. This must happen
-/// before the upstream's refusal to stream would trigger a base backup.
+/// How long a cascade may be broken before the member falls back to the primary. The fallback must
+/// happen quickly, because the member takes a base backup if its upstream keeps refusing to stream.
 const RETURN_AFTER: Duration = Duration::from_secs(3);
-/// How long the member stays with the primary after falling back.
+/// How long the member keeps streaming from the primary after falling back.
 const STAY_FOR: Duration = Duration::from_mins(1);
-/// A member is assigned to a cascading standby only if their positions are this close. The standby
-/// then has all the WAL that the member needs, or will have it shortly.
+/// The maximum WAL distance between a member and a cascading standby at the time of assignment. The
+/// standby then has all the WAL that the member needs, or will have it shortly.
 const NEAR_BYTES: u64 = 16 << 20;
 
 /// The coordinator's per-epoch state for cascading replication.
@@ -33,7 +34,7 @@ pub(super) struct Cascades {
 }
 
 impl Coordinator {
-    /// The next change of a member's zone or of the cascading standbys, if one is due.
+    /// Returns a command if a member's zone or the cascade assignments need updating.
     pub(super) fn next_zone_change(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let control = &self.control;
         let limit = report_limit(&control.settings.timing);

@@ -1,12 +1,12 @@
 //! Failure detection: when to end the epoch of a primary that has not stepped down.
 //!
 //! Until the primary's lease has expired, two independent signals are required: its node has
-//! stopped reporting, and no standby can reach its PostgreSQL. Restarting the node therefore does
-//! not cause a failover. Neither does a broken link between two members, because heartbeats are
-//! then relayed through the others.
+//! stopped reporting, and no standby can reach its PostgreSQL server. Restarting the node therefore
+//! does not cause a failover. Neither does a broken link between two members, because heartbeats
+//! are then relayed through the others.
 //!
-//! If the processes have died but the host is still up, its kernel provides both signals
-//! immediately, by refusing connections to the node and closing the replication streams.
+//! If both processes have died but the host is still up, both signals arrive immediately. The
+//! kernel refuses connections to the node and closes the replication streams.
 //!
 //! These rules affect only availability (I9). Ending an epoch is always safe, because the election
 //! checks its own conditions.
@@ -21,8 +21,8 @@ use super::reports::LastReport;
 use super::{Coordinator, note_since};
 use crate::ha::event::RaftView;
 
-/// The minimum time that the first primary is given to start `initdb`, and again to start
-/// PostgreSQL.
+/// The minimum promotion timeout during bootstrap. It applies separately to starting `initdb` and
+/// to starting PostgreSQL.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(20);
 
 impl Coordinator {
@@ -59,13 +59,13 @@ impl Coordinator {
         }
         let suspect = Duration::from_millis(timing.suspect_ms);
         let long_wait = suspect + Duration::from_millis(control.lease_ms()) / 2;
-        // The second signal is meaningless until a standby has connected to this primary, so wait
-        // longer.
+        // The standbys cannot confirm a failure until one of them has connected to this primary, so
+        // use a longer timeout until then.
         let silence_limit =
             if is_promoted && self.current.is_unheard { long_wait } else { suspect };
         let silence = now.since(self.last_heard(primary));
         // With asynchronous commits there is no point in hurrying, because the election has to wait
-        // for the lease anyway.
+        // for the lease to expire anyway.
         let can_be_quick = is_promoted && control.sync.relies_on_standbys();
         if can_be_quick && self.has_died(primary) {
             return Some(EndReason::Silent);
@@ -97,7 +97,7 @@ impl Coordinator {
         millis(now.since(self.last_heard(primary))) > self.control.lease_ms()
     }
 
-    /// The most recent contact with the primary by any standby that is still streaming from it.
+    /// The last time that any streaming standby received a message from the primary.
     fn last_received(&self, primary: NodeId) -> Option<Moment> {
         let streams =
             |it: &&LastReport| it.report.receiver_from(primary, self.current.epoch).is_some();
@@ -113,8 +113,9 @@ impl Coordinator {
     }
 
     /// Whether both the node and PostgreSQL appear to have exited on the primary's host. The node
-    /// must be refusing Raft connections, and since that started, at least one standby must have
-    /// lost its replication stream and none may have received anything.
+    /// must be refusing Raft connections, and at least one standby must have lost its replication
+    /// stream. If any standby has received a message since the first refused connection, the result
+    /// is false.
     fn has_died(&self, primary: NodeId) -> bool {
         let Some(since) = self.current.refuses_since else { return false };
         if self.last_reports.get(&primary).is_some_and(|last| last.at > since) {
@@ -127,8 +128,8 @@ impl Coordinator {
         has_second_signal || !self.rules.require_second_failure_signal()
     }
 
-    /// Tracks whether the primary's node is refusing Raft connections. Returns `true` when it first
-    /// starts refusing them.
+    /// Tracks whether the primary's node is refusing Raft connections. Returns `true` only for the
+    /// first refusal.
     pub(in crate::ha) fn note_refusal(&mut self, now: Moment, raft: &RaftView) -> bool {
         let was_refused = self.is_refused();
         let refuses = self.control.elected.primary.is_some_and(|it| raft.refusing.contains(&it));
@@ -136,7 +137,8 @@ impl Coordinator {
         refuses && !was_refused
     }
 
-    /// Whether the primary's node died so recently that its PostgreSQL may be dying as well.
+    /// Whether the primary's node has only just died, in which case PostgreSQL may be about to exit
+    /// as well.
     pub(in crate::ha) fn is_newly_refused(&self, now: Moment) -> bool {
         let heartbeat = Duration::from_millis(self.control.settings.timing.heartbeat_ms);
         self.current.refuses_since.is_some_and(|since| now.since(since) < heartbeat)

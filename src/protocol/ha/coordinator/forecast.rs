@@ -1,9 +1,9 @@
 //! The forecast shown by `status`: would writes continue if the primary failed now?
 //!
 //! A dry run of the real election determines whether there would be a successor. This module adds
-//! the factors that an election does not consider: whether Raft would keep its majority, whether
-//! the standbys can log in to each other, how long replay, promotion and catch-up would take, and
-//! whether enough standbys would be left to confirm commits.
+//! the factors that an election does not consider. It checks that Raft would keep its majority,
+//! that the standbys can log in to each other, and that enough of them would be left to confirm
+//! commits. It also estimates the time needed for replay, promotion and catch-up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -89,7 +89,8 @@ impl<'a> Forecaster<'a> {
             };
             match report {
                 Some(report) if own.is_empty() => ready.push(report),
-                // Healthy standbys do not help if the election may prefer this one.
+                // The election may choose this standby, so its problems matter even if the others
+                // are healthy.
                 Some(report) if self.may_have_most_wal(report) => blockers.extend(own),
                 Some(_) | None => tolerated.extend(own),
             }
@@ -141,8 +142,8 @@ impl<'a> Forecaster<'a> {
         ))
     }
 
-    /// Prefers the primary's view, which samples all standbys at the same instant. The standbys'
-    /// own reports differ in age.
+    /// Returns a standby's flush LSN. The primary's report is preferred because it samples all
+    /// standbys at the same instant, whereas the standbys report at different times.
     fn flush_lsn_of(&self, standby: &Report) -> Lsn {
         let primary = self.control.elected.primary.and_then(|node| self.alive.get(node));
         let mut attached = primary.into_iter().flat_map(|primary| &primary.attached_standbys);
@@ -196,8 +197,8 @@ impl<'a> Forecaster<'a> {
         control.known_wal.clear();
         control.recorded_position = None;
         let others = self.alive.reports().filter(|report| Some(report.node) != primary);
-        // Pretend that the grace periods for reports have elapsed, but `election_wait_ms` has only
-        // just started.
+        // Pretend that the grace periods for reports have elapsed, but that the `election_wait_ms`
+        // timeout has only just started.
         let long_ago = Moment::default();
         let now = Moment::from_origin(Duration::from_mins(1));
         let election = Election {
@@ -253,7 +254,7 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// A broken link between two voters that would have to elect the next primary together.
+    /// Looks for a broken link between the voters that would remain if the primary failed.
     fn broken_link(&self) -> Option<String> {
         let mut voters = self.control.voters();
         voters.retain(|node| self.alive.contains(*node) && !self.is_primary(*node));
@@ -293,14 +294,15 @@ impl<'a> Forecaster<'a> {
         blockers
     }
 
-    /// Whether this standby could confirm commits. Being unfit as a primary does not prevent that.
+    /// Whether this standby could confirm commits. A standby can do so even if it is unfit to be
+    /// the primary.
     fn can_confirm(&self, report: &Report) -> bool {
         let harmless = [HealthCode::MemberUnfit, HealthCode::ParametersRejected];
         self.blockers_of(report).iter().all(|blocker| harmless.contains(&blocker.code))
     }
 
-    /// The switchover target for a primary that may be unable to start again. `None` unless enough
-    /// other standbys would be left to confirm the new primary's commits.
+    /// Chooses a switchover target, assuming that the old primary may not come back as a standby.
+    /// `None` unless enough other standbys would be left to confirm the new primary's commits.
     pub(super) fn self_sufficient_successor(&self) -> Option<NodeId> {
         let successor = self.successor_for_shutdown()?;
         let others = self.alive.standbys().filter(|it| it.node != successor && !it.leaving);
@@ -308,7 +310,7 @@ impl<'a> Forecaster<'a> {
         (confirming >= self.control.confirmations() as usize).then_some(successor)
     }
 
-    /// Describes the other members' failed logins to this member's PostgreSQL.
+    /// Describes the other members' failed logins to this member's PostgreSQL server.
     #[must_use]
     pub fn failed_logins_to(&self, node: NodeId) -> Vec<Diagnostic> {
         self.alive.failed_logins_to(node)
@@ -401,14 +403,15 @@ impl<'a> Forecaster<'a> {
         self.alive.standbys().count()
     }
 
-    /// Describes a check that is getting no response although this member's PostgreSQL is running.
+    /// Describes the problem if this member's PostgreSQL server is running but one of its checks is
+    /// getting no response.
     #[must_use]
     pub fn why_unresponsive(&self, node: NodeId) -> Option<Diagnostic> {
         self.alive.trouble(node).map(|trouble| trouble.why)
     }
 
-    /// Why clients cannot connect to the elected primary and commit, if the latest reports show
-    /// that they cannot.
+    /// Why clients cannot connect to the elected primary and commit. Returns `None` if the latest
+    /// reports show no problem.
     #[must_use]
     pub fn why_no_commits(&self, primary: &Report) -> Option<String> {
         if let Some(cause) = why_closed(primary, self.control) {
@@ -467,7 +470,8 @@ impl<'a> Forecaster<'a> {
     }
 }
 
-/// How much longer than usual a promotion may take, and why. Any ready standby may be elected.
+/// How much longer than usual a promotion may take, and why. This uses the slowest of the ready
+/// standbys, because any of them could be elected.
 fn slowest_promotion(ready: &[&Report]) -> Option<(Duration, String)> {
     let (ms, node) = ready.iter().map(|it| (it.details.promotion_ms, it.node)).max()?;
     let why = format!(

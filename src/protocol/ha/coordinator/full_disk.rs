@@ -1,8 +1,9 @@
-//! Switches over from a primary that is out of disk space to a standby that has free space.
+//! Starts a switchover when the primary is out of disk space and a standby has free space.
 //!
 //! Such a primary still serves reads and lets a DBA drop a table, but once stopped, it may be
-//! unable to start again. It is therefore left running unless the standbys can manage without it.
-//! In particular, nothing happens when the database has outgrown the disks of all members.
+//! unable to start again. The primary is therefore left running unless the remaining members could
+//! accept writes on their own. In particular, nothing happens when the database has outgrown the
+//! disks of all members.
 
 use std::time::Duration;
 
@@ -13,11 +14,12 @@ use super::{Coordinator, Forecaster, note_since};
 
 /// The requester shown in the history.
 const AUTHOR: &str = "the disk space check";
-/// Long enough for a query that filled the disk with temporary files to fail and release them. The
-/// delay also lets every standby recheck its own disks, which may have filled up at the same time.
+/// The delay before the first switchover. If a query has filled the disk with temporary files, this
+/// gives it time to fail and release the space. The delay also lets every standby recheck its own
+/// disks, which may have filled up at the same time.
 const FIRST_WAIT: Duration = Duration::from_secs(6);
-/// A client can fill the disk of one primary after another, for example with temporary tables.
-/// Each attempt within the last hour therefore quadruples the wait, up to about 25 minutes.
+/// A client can fill the disk of one primary after another, for example with temporary tables. Each
+/// switchover attempt within the last hour therefore quadruples the wait, up to about 25 minutes.
 const BACKOFF_FACTOR: u32 = 4;
 const BACKOFF_STEPS_MAX: usize = 4;
 const BACKOFF_MEMORY_MS: u64 = 3_600_000;
@@ -28,14 +30,15 @@ impl Coordinator {
         let successor = self.successor_with_room(now, primary);
         note_since(&mut self.current.full_disk_since, successor.is_some(), now);
         let since = self.current.full_disk_since?;
-        // The protocol has no wall clock, but the history has just recorded this outage.
+        // The protocol has no wall clock, so use the latest timestamp in the history. That
+        // timestamp is recent, because this outage has just been recorded.
         let time = self.control.latest_time(UnixTime::default());
         if now.since(since) < wait(&self.control, time) {
             return None;
         }
         self.current.full_disk_since = None;
         Some(Command::Operate {
-            // `fresh` keeps only the high bits of its second argument, hence the reversal.
+            // Reverse the bits, because `fresh` keeps only the high bits of its second argument.
             id: CommandId::fresh(time.0, self.control.version.reverse_bits()),
             request: ClusterRequest::Switchover { to: successor },
             by: Some(Credential::Node(AUTHOR.into()).into()),
@@ -54,8 +57,8 @@ impl Coordinator {
     }
 }
 
-/// Earlier attempts are looked up in the control state, because a switchover often causes a Raft
-/// leader change.
+/// Returns the delay before the next switchover. Earlier attempts are read from the control state,
+/// because a switchover often changes the Raft leader and so discards the coordinator's state.
 fn wait(control: &ControlState, time: UnixTime) -> Duration {
     let attempts = control.requests.iter().filter(|request| {
         request.by.as_deref() == Some(AUTHOR)

@@ -48,8 +48,8 @@ pub(in crate::ha) use election::LostEpoch;
 pub use forecast::{Forecast, Forecaster, ZoneLoss};
 pub(in crate::ha) use sync_standbys::SyncProgress;
 
-/// How long a primary that failed through its own fault ranks last among otherwise equal
-/// candidates. This is longer than most transient failures last.
+/// How long a former primary loses election ties after a local failure. Most transient failures
+/// clear within this time.
 const FAILURE_REMEMBERED: Duration = Duration::from_mins(1);
 
 /// The coordinator's in-memory state, which is valid for a single Raft term.
@@ -66,15 +66,15 @@ pub(super) struct Coordinator {
     unconfirmed: BTreeMap<RequestId, (NodeId, Ask)>,
     last_reports: BTreeMap<NodeId, LastReport>,
     current: CurrentEpoch,
-    /// The time and control state version at which this leader first saw that the epoch had ended.
-    /// `None` while an epoch is active, and before the first election.
+    /// When this leader first saw that the epoch had ended, and the control state version at that
+    /// time. `None` while an epoch is active, and before the first election.
     electing_since: Option<(Moment, u64)>,
-    /// When the cluster last had a promoted primary. This can span several failed elections.
+    /// When the cluster last had a promoted primary. Failed elections do not reset this time.
     unpromoted_since: Option<Moment>,
-    /// Primaries that recently lost their epoch through their own fault.
+    /// Former primaries that were recently deposed because of a local failure.
     failed: BTreeMap<NodeId, LostEpoch>,
-    /// When the pending switchover or manual failover started, or when the primary last made
-    /// progress on it.
+    /// The start of the timeout for a pending switchover or manual failover. It is reset whenever
+    /// the primary makes progress.
     switchover_since: Option<Moment>,
     /// When this leader first saw the upgrade in progress.
     upgrade_since: Option<Moment>,
@@ -86,15 +86,14 @@ pub(super) struct Coordinator {
     proposal: Option<ActionId>,
     /// The earliest time for the next proposal.
     propose_after: Moment,
-    /// The Raft voters.
     pub(super) voters: BTreeSet<NodeId>,
     /// When the Raft voters or the Raft leader were last changed.
     raft_changed_at: Option<Moment>,
-    /// The last sign of life of each other voter and learner, including removed members.
+    /// When each Raft peer was last known to be alive. This includes removed members.
     answered_at: BTreeMap<NodeId, Moment>,
 }
 
-/// The coordinator's state for the current epoch, which is reset by each election.
+/// The coordinator's state for the current epoch. Each election resets this state.
 #[derive(Debug, Default)]
 struct CurrentEpoch {
     epoch: Epoch,
@@ -116,13 +115,14 @@ struct CurrentEpoch {
     no_lease_since: Option<Moment>,
     /// When the primary's node started refusing Raft connections.
     refuses_since: Option<Moment>,
-    /// When the primary was first found unable to serve clients while a standby was able to.
+    /// When the primary became replaceable, meaning that it cannot serve clients but a standby can.
     replaceable_since: Option<Moment>,
-    /// When the primary was first found out of disk space while a switchover was possible.
+    /// When the coordinator first saw that the primary's disk was full and that a standby could
+    /// take over.
     full_disk_since: Option<Moment>,
-    /// The progress of a change of synchronous standbys.
+    /// Tracks an ongoing change to the synchronous standbys.
     sync: SyncProgress,
-    /// The most recent pending removal, and when its wait started.
+    /// The most recent pending removal, and when the coordinator started waiting for it.
     removal_since: Option<(CommandId, Moment)>,
     cascades: Cascades,
     /// When this coordinator last proposed `NoteKnownWal`.
@@ -213,13 +213,14 @@ impl Coordinator {
             // Record WAL positions for the next election (`election::known_wal`).
             .or_else(|| self.note_primary_position())
             .or_else(|| self.note_known_wal(now, primary))
-            // A member has moved to another zone, or needs another cascading standby (`cascades`).
+            // A member has moved to another zone, or needs a different cascading standby
+            // (`cascades`).
             .or_else(|| self.next_zone_change(now, primary))
             .map(Decision::from)
     }
 
-    /// Proposes the next command unless one is still in flight. Changes to Raft's voters or leader
-    /// are made regardless.
+    /// Proposes the next command unless one is still in flight. Voter changes and leadership
+    /// transfers do not wait for that proposal.
     pub(super) fn review(
         &mut self,
         me: NodeId,
@@ -296,7 +297,7 @@ impl Coordinator {
     }
 
     /// Panics if the coordinator's state contradicts itself or the control state. The check is
-    /// skipped for mutants, which must be caught by the simulator invariant that they violate.
+    /// skipped for mutants, because their purpose is to test the simulator's own invariant checks.
     #[cfg(feature = "sim")]
     pub(super) fn assert_consistent(&self, now: Moment) {
         if !self.rules.are_all_kept() {

@@ -1,7 +1,7 @@
 //! Measures outages, the periods during which clients cannot connect and commit.
 //!
 //! This module supplies every `down_ms` and `up_ms` that the Raft leader records in the history. It
-//! never ends an epoch itself, but `cannot_serve` uses its measurements to do so.
+//! never ends an epoch itself, but `cannot_serve` bases that decision on these measurements.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,21 +17,21 @@ use super::{Coordinator, note_since};
 use crate::ha::agent::CheckPace;
 use crate::ha::report::{Report, report_limit};
 
-/// Commits that make no progress for this long are treated as an outage.
+/// If commits make no progress for this long, the stall is treated as an outage.
 const STALL_MIN: Duration = Duration::from_secs(1);
-/// The delay before an ongoing outage is recorded. Most failovers finish sooner, in which case the
-/// end of the epoch records the outage with a more specific reason.
+/// The delay before an ongoing outage is recorded. Most failovers finish within this time. The
+/// outage is then recorded when the epoch ends, which gives it a more specific reason.
 const RECORD_AFTER: Duration = Duration::from_secs(2);
-/// The shortest outage that is recorded if it resolves on its own. Reports are too infrequent to
-/// measure anything shorter.
+/// Outages that resolve on their own in less than this time are not recorded. Reports are too
+/// infrequent to measure them.
 const OUTAGE_MIN: Duration = Duration::from_millis(250);
-/// If the WAL advances this many times within `unresponsive_ms`, clients must be committing,
-/// however slowly. An idle server writes WAL only every 15 s and at checkpoints.
+/// If the WAL advances this many times within `unresponsive_ms`, we assume that clients are
+/// committing. An idle server writes WAL only every 15 s and at checkpoints.
 const ADVANCES_OF_CLIENTS: usize = 3;
 /// The time that the primary needs to copy a new history entry to the event log.
 const EVENT_LOG_DELAY: Duration = Duration::from_secs(2);
-/// If a confirmation takes this long, the verdict is NO WRITES even if the standbys are making
-/// progress.
+/// If the standbys take this long to confirm WAL, `status` reports NO WRITES even if they are
+/// making progress.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(7);
 /// Enough samples for several minutes of reports.
 const BACKLOG_SAMPLES_MAX: usize = 1_000;
@@ -41,11 +41,11 @@ const BACKLOG_SAMPLES_MAX: usize = 1_000;
 pub(super) struct OutageMeter {
     /// When a Raft leader last received a report from the primary.
     heard_at: Moment,
-    /// When a standby last had contact with the primary's PostgreSQL.
+    /// When a standby last had contact with the primary's PostgreSQL server.
     received_at: Moment,
-    /// When PostgreSQL started running as the primary; `None` if it is not.
+    /// When PostgreSQL started running as the primary; `None` if it is not currently doing so.
     pub(super) runs_since: Option<Moment>,
-    /// When PostgreSQL started accepting connections; `None` if it is not.
+    /// When PostgreSQL started accepting connections; `None` if it is not currently accepting them.
     pub(super) accepts_since: Option<Moment>,
     /// The LSN up to which WAL is flushed and confirmed by enough standbys.
     committed: Lsn,
@@ -58,13 +58,14 @@ pub(super) struct OutageMeter {
     advances: [Option<Moment>; ADVANCES_OF_CLIENTS],
     /// The number of the latest history entry, and when that entry appeared.
     last_event: (u64, Moment),
-    /// The last time that commits were either not waiting or making progress.
+    /// The last time that commits were known not to be stalled.
     pub(super) unblocked_at: Moment,
-    /// When clients became able to commit; `None` if they cannot, or before the first report.
+    /// When clients became able to commit. This is `None` during an outage and before the first
+    /// report.
     open_since: Option<Moment>,
     /// The ongoing outage, or a finished one that has not been recorded yet.
     outage: Option<Outage>,
-    /// When `outage` ended, if it was observed only by the previous Raft leader.
+    /// The end time of an outage that was inherited from the previous Raft leader.
     inherited_end: Option<Moment>,
     backlog: UnconfirmedWal,
 }
@@ -73,7 +74,7 @@ pub(super) struct OutageMeter {
 ///
 /// If one transaction writes 30 MB and the standbys receive 1 MB a second, all commits wait for
 /// half a minute, although the confirmed position keeps advancing. A failover would not help, so
-/// only the verdict uses this.
+/// this backlog affects only the verdict in `status`.
 #[derive(Debug, Default)]
 struct UnconfirmedWal(VecDeque<(Lsn, Moment)>);
 
@@ -126,8 +127,8 @@ pub(super) enum OutageCause {
 impl Coordinator {
     /// Records the start or end of an outage, if either is due.
     pub(super) fn record_outage(&mut self, now: Moment) -> Option<Command> {
-        // Only the standbys' reports show that logins still fail, so a leader that has inherited
-        // this epoch waits for them before it ends an outage.
+        // A new Raft leader waits for the standbys' reports before it declares an outage over. Only
+        // those reports would show that logins to the primary are still failing.
         let is_new = self.current.since == self.leads_since
             && now.since(self.leads_since) < report_limit(&self.control.settings.timing);
         if is_new && matches!(self.control.writes, Writes::Stopped { .. }) {
@@ -150,7 +151,8 @@ impl Coordinator {
     }
 
     /// The voters that are down or have restarted since a switchover stopped writes. This leader
-    /// may be one of them, so the result is derived from the reports rather than from local state.
+    /// may itself have restarted, so the result is derived from the reports rather than from local
+    /// state.
     fn absent_during_switchover(&self, now: Moment) -> BTreeSet<NodeId> {
         let Some(began_at) = self.control.switchover_pause_began_at() else {
             return BTreeSet::new();
@@ -160,8 +162,8 @@ impl Coordinator {
         voters
     }
 
-    /// A partitioned primary may have kept committing after its last report. Corrects the start of
-    /// the outage once that member is back and has reported its last commit.
+    /// A partitioned primary may have kept committing after its last report. Once that member
+    /// reconnects and reports its last commit, this function corrects the outage's start time.
     pub(super) fn correct_outage(&self, now: Moment) -> Option<Command> {
         let (epoch, _) = self.control.estimated_outage?;
         // Skip older reports, which may have been delayed for as long as the link was down.
@@ -175,7 +177,7 @@ impl Coordinator {
 
     /// Seeds the outage measurement after a period without a Raft leader. `leased` is when the
     /// primary was last known to hold a lease, and `received` is the last contact with its
-    /// PostgreSQL.
+    /// PostgreSQL server.
     pub(in crate::ha) fn after_time_without_leader(&mut self, leased: Moment, received: Moment) {
         let outages = &mut self.current.outages;
         outages.heard_at = leased;
@@ -195,12 +197,13 @@ impl OutageMeter {
         }
     }
 
-    /// Records that a standby had contact with the primary's PostgreSQL.
+    /// Records that a standby had contact with the primary's PostgreSQL server.
     pub(super) fn on_stream_heard(&mut self, at: Moment) {
         self.received_at = self.received_at.max(at);
     }
 
-    /// Processes a report from the primary. `no_login` is how long logins to it have been failing.
+    /// Processes a report from the primary. `no_login` is how long logins to the primary have been
+    /// failing.
     pub(super) fn on_report(
         &mut self,
         report: &Report,
@@ -275,7 +278,8 @@ impl OutageMeter {
     ///
     /// Suppose that a firewall blocks the primary's port. The history records the outage, and the
     /// primary's node copies that entry to the event log through its Unix socket. If that commit
-    /// were taken for client activity, recording the outage would end it.
+    /// were mistaken for client activity, the outage would appear to end as soon as it was
+    /// recorded.
     fn may_be_logging_outage(&self, now: Moment) -> bool {
         let (_, recorded_at) = self.last_event;
         let logins_fail = self.ongoing().is_some_and(|outage| outage.why == OutageCause::NoLogin);
@@ -303,8 +307,8 @@ impl OutageMeter {
             return None;
         }
         let lasted = no_login.min(now.since(self.busy_at));
-        // A new Raft leader has not been observing for that long, but must not declare a recorded
-        // outage over.
+        // A new Raft leader has not been watching for the full timeout yet. If an outage is already
+        // recorded, assume that it is continuing.
         let has_seen_clients = self.advances.iter().all(Option::is_some);
         let continues = !has_seen_clients && matches!(control.writes, Writes::Stopped { .. });
         let since = now.before(self.down_for(lasted, now, control));
@@ -344,8 +348,8 @@ impl OutageMeter {
         Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms, absent })
     }
 
-    /// Handles a primary that has been unresponsive for longer than its lease while failover is
-    /// paused. Returns the command that records the outage, unless it is already in the history.
+    /// Called when failover is paused and the primary has been unresponsive for longer than its
+    /// lease. Returns the command that records the outage, unless it is already in the history.
     pub(super) fn record_silence(
         &mut self,
         now: Moment,
@@ -365,8 +369,8 @@ impl OutageMeter {
         self.outage
     }
 
-    /// The duration of the ongoing outage, or zero if there is none or it is already in the
-    /// history.
+    /// The duration of the ongoing outage. Returns zero if there is no outage, or if it has already
+    /// been recorded.
     pub(super) fn unrecorded_for(&self, now: Moment, control: &ControlState) -> Duration {
         if control.writes != Writes::Possible {
             return Duration::ZERO;
@@ -384,8 +388,8 @@ impl OutageMeter {
         now.since(since).max(self.unrecorded_for(now, control))
     }
 
-    /// Estimates the duration of the outage, given how long a running primary's symptoms have
-    /// `lasted`.
+    /// Estimates the duration of an outage on a primary that is still running. `lasted` is how long
+    /// the symptoms have been present.
     pub(super) fn down_for(
         &self,
         lasted: Duration,
@@ -398,8 +402,8 @@ impl OutageMeter {
         now.since(served).clamp(least, lasted).max(self.unrecorded_for(now, control))
     }
 
-    /// Estimates when an unresponsive primary stopped serving. Even without its node, PostgreSQL
-    /// keeps running until the lease expires.
+    /// Estimates when an unresponsive primary stopped serving. If only the node has died,
+    /// PostgreSQL keeps running until the lease expires.
     pub(super) fn served_until(&self, control: &ControlState) -> Moment {
         self.received_at.clamp(self.heard_at, self.lease_end(control))
     }
@@ -426,7 +430,8 @@ fn writes_stopped(control: &ControlState, why: OutageCause, down: Duration) -> C
     Command::WritesStopped { epoch, why: why.to_string(), down_ms: millis(down) }
 }
 
-/// Why the primary could not acknowledge a commit right now, however fast its disk and network are.
+/// Why the primary cannot acknowledge any commits right now. Delays caused by a slow disk or
+/// network are not considered.
 pub(super) fn why_closed(report: &Report, control: &ControlState) -> Option<OutageCause> {
     let committed = committed_lsn(report, control);
     match report.role {

@@ -15,17 +15,18 @@ use crate::ha::report::report_limit;
 
 /// The minimum interval between two changes.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval for a leader that has been removed from the cluster. Such a leader cannot renew
-/// leases, so it must transfer leadership quickly.
+/// The shorter interval that applies if the leader has been removed from the cluster. Such a leader
+/// cannot renew leases, so it must transfer leadership quickly.
 const REMOVED_LEADER_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a new primary must have been serving clients before Raft leadership is moved off it.
+/// A new primary must serve clients for this long before it transfers Raft leadership to another
+/// member.
 const SETTLED_FOR: Duration = Duration::from_secs(1);
-/// The target of a leadership transfer must have reported within this time or two and a half
-/// heartbeats, whichever is longer.
+/// Leadership is transferred only to a member that has reported recently. The limit is 2.5
+/// heartbeat intervals, but never less than this value.
 const HEARD_WITHIN_MIN: Duration = Duration::from_millis(500);
 
 impl Coordinator {
-    /// The next change of the Raft voters or the Raft leader, if one is due.
+    /// Returns the next voter change or leadership transfer, if one is due.
     pub(in crate::ha) fn next_raft_change(
         &mut self,
         me: NodeId,
@@ -51,8 +52,9 @@ impl Coordinator {
         Some(change)
     }
 
-    /// Tracks which nodes are alive. A removed member's reports are ignored, and a removed leader
-    /// receives none, so in those cases a node is considered alive if its Raft log is up to date.
+    /// Tracks which nodes are alive. Reports are unavailable if either the node or this leader has
+    /// been removed from the cluster. In that case, a node is considered alive if its Raft log is
+    /// up to date.
     fn note_answers(&mut self, me: NodeId, now: Moment, raft: &RaftView) {
         let members = &self.control.members;
         self.answered_at.retain(|node, _| raft.behind.contains_key(node));
@@ -68,10 +70,9 @@ impl Coordinator {
 
     /// The voter set after the next single-member change.
     ///
-    /// Suppose that n4 is replacing n3 in {n1, n2, n3}. If n3 is dead, it is removed first, because
-    /// {n1, n2, n3, n4} would raise the majority to three and require all three live members. If n3
-    /// is still responding, n4 is added first, so that the cluster can tolerate a failure
-    /// throughout.
+    /// Suppose that n4 is replacing n3 in {n1, n2, n3}. If n3 is dead, it is removed first. Adding
+    /// n4 first would raise the majority to three, so every live member would be needed. If n3 is
+    /// still responding, n4 is added first, so that the cluster can tolerate a failure throughout.
     fn next_voters(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<BTreeSet<NodeId>> {
         let wanted = self.control.voters();
         let limit = report_limit(&self.control.settings.timing);
@@ -91,8 +92,8 @@ impl Coordinator {
         let surplus = || raft.voters.difference(&wanted).filter(|node| **node != me);
         let changed = surplus().find(|it| !answers(it)).or(new).or_else(|| surplus().next())?;
         let voters = &raft.voters ^ &BTreeSet::from([*changed]);
-        // I9: as soon as the change starts, Raft needs a majority of the new voters, even to undo
-        // it.
+        // I9: once the change has started, Raft cannot complete or undo it without a majority of
+        // the new voters.
         let answering = voters.iter().filter(|it| answers(it)).count();
         (answering * 2 > voters.len()).then_some(voters)
     }
@@ -100,12 +101,11 @@ impl Coordinator {
     fn next_leader(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<Action> {
         let control = &self.control;
         let voters = control.voters();
-        // Members do not send reports to a leader that has been removed, so it can no longer make
-        // decisions.
+        // A removed leader no longer receives reports, so it cannot make decisions.
         let is_removed = !control.members.contains_key(&me);
         let should_move = control.elected.primary == Some(me) || !voters.contains(&me);
-        // If the target has just died, the transfer results in a Raft election, so let any
-        // promotion finish first.
+        // Let any promotion finish first, because the transfer triggers a Raft election if its
+        // target has just died.
         let is_settled = control.primary_is_promoted()
             && (self.current.outages.accepts_since).is_some_and(|at| now.since(at) >= SETTLED_FOR);
         let may_move = should_move && is_settled && control.switchover.is_none();
@@ -135,7 +135,8 @@ fn is_near(raft: &RaftView, node: &NodeId) -> bool {
     raft.behind.get(node).is_some_and(|missing| *missing <= NEAR_ENTRIES_MAX)
 }
 
-/// Whether a new member has yet to become a learner, or a removed member still is one.
+/// Whether a new member needs to be added to Raft's learners, or a removed member needs to be
+/// dropped from them.
 fn learners_differ(control: &ControlState, raft: &RaftView) -> bool {
     let is_new = |node: &NodeId| !raft.voters.contains(node) && !raft.learners.contains(node);
     let has_new = control.members.keys().any(is_new);

@@ -16,8 +16,8 @@ use crate::ha::report::{Report, report_limit};
 pub(super) struct LastReport {
     pub(super) report: Report,
     pub(super) at: Moment,
-    /// Set to the epoch if the member was streaming from that epoch's primary and has lost the
-    /// stream.
+    /// The epoch in which the member lost its replication stream from the primary, if it has lost
+    /// the stream.
     pub(super) lost_stream: Option<Epoch>,
     pub(super) recovery: CrashRecovery,
 }
@@ -30,8 +30,9 @@ impl LastReport {
 }
 
 impl Coordinator {
-    /// Handles a heartbeat. If it requests anything, the response is deferred until a Raft quorum
-    /// has confirmed this leader. `nothing` is the empty response that a non-leader would send.
+    /// Handles a heartbeat. If the heartbeat requests anything, the response is deferred until a
+    /// Raft quorum has confirmed this leader. `nothing` is the empty response that a non-leader
+    /// would send.
     pub(in crate::ha) fn on_heartbeat(
         &mut self,
         (request, ask): (RequestId, Ask),
@@ -42,8 +43,9 @@ impl Coordinator {
         let node = report.node;
         self.on_report(report, now);
         if ask == Ask::Nothing {
-            // If the primary has failed, this leader may be unable to record the outage. The next
-            // leader then derives the start of the outage from this response.
+            // If the primary has failed, this leader may be unable to record the outage. Leave the
+            // report unacknowledged in that case, so that the next leader can work out when the
+            // outage began.
             let failed = self.control.elected.primary.and_then(|it| self.end_failed_epoch(now, it));
             let heard = failed.is_none();
             let answer = HeartbeatReply { heard, down_ms: self.down_ms(now), ..nothing };
@@ -82,8 +84,8 @@ impl Coordinator {
         }
     }
 
-    /// The duration of the ongoing outage, or zero if there is none or it is already in the
-    /// history.
+    /// The duration of the ongoing outage. Returns zero if there is no outage, or if it has already
+    /// been recorded.
     pub(in crate::ha) fn down_ms(&self, now: Moment) -> u64 {
         millis(self.current.outages.unrecorded_for(now, &self.control))
     }
@@ -136,8 +138,8 @@ impl Coordinator {
             !report.has_data() && report.activity.is_some() && report.blocker().is_none();
         let progress = |report: &Report| report.activity.as_ref()?.progress;
         let before = self.last_reports.get(&report.node).and_then(|last| progress(&last.report));
-        // After replay, a promotion resets every unlogged table. The byte count is no use here,
-        // because the checkpointer keeps writing even if the promotion is stuck.
+        // After replay, a promotion resets every unlogged table. The I/O byte count cannot measure
+        // that progress, because the checkpointer keeps writing even if the promotion is stuck.
         let resets_tables = report.process == Process::Up
             && progress(report).zip(before).is_some_and(|(a, b)| a.open_tables != b.open_tables)
             && self.rules.await_advancing_promotion();
@@ -149,9 +151,9 @@ impl Coordinator {
         }
     }
 
-    /// Records the member's contact with the primary's PostgreSQL, or returns the epoch if it has
-    /// lost its stream. A member that streams from a cascading standby provides no evidence about
-    /// the primary.
+    /// Records when the member last received a message from the primary's server. Returns the epoch
+    /// if the member has lost its replication stream. A member that streams from a cascading
+    /// standby provides no evidence about the primary.
     fn note_stream(&mut self, report: &Report, now: Moment) -> Option<Epoch> {
         let primary = self.control.elected.last_primary?;
         let epoch = self.current.epoch;

@@ -1,8 +1,8 @@
 //! Resolves two kinds of pending request: finalizing a release, and removing a member.
 //!
-//! A removed member can never report to an election again. Removing a synchronous standby, or
-//! tagging it `no_vote`, therefore stays pending until a change of synchronous standbys has
-//! established that the remaining ones have every commit (I9).
+//! A removed member can never report to an election again. Before a synchronous standby is removed
+//! or tagged `no_vote`, the remaining standbys must therefore have every commit (I9). The request
+//! stays pending until the member has safely left the synchronous set.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::postgres::Process;
 use super::Coordinator;
 use crate::ha::report::report_limit;
 
-/// How long the other standbys have to catch up, on top of the time allowed for their reports. The
-/// limit is short because commits wait for those standbys in the meantime.
+/// How long to wait for the other standbys to catch up. The time allowed for their reports is added
+/// to this limit. The limit is short because commits wait for those standbys in the meantime.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(4);
 
 impl Coordinator {

@@ -9,7 +9,7 @@ use crate::postgres::Process;
 
 use super::Coordinator;
 
-/// How long, on top of `stop_ms`, a switchover may go without the primary making progress.
+/// A switchover times out if the primary makes no progress for `stop_ms` plus this duration.
 const SWITCHOVER_LIMIT: Duration = Duration::from_secs(8);
 /// How long a manual failover may wait for the evidence that an election needs.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
@@ -35,8 +35,8 @@ impl Coordinator {
     fn switchover_limit(&self, switchover: &PendingSwitchover) -> Duration {
         let stop = Duration::from_millis(self.control.settings.timing.stop_ms);
         match switchover.kind {
-            // Refusing the request cannot undo a shutdown, and the primary's agent has its own
-            // timeout for it.
+            // Allow more time once the shutdown has begun, because refusing the request would not
+            // undo it. The primary's agent enforces its own shutdown timeout.
             SwitchoverKind::Planned if !switchover.begun && self.is_primary_stopping() => {
                 stop + FAILOVER_LIMIT
             }

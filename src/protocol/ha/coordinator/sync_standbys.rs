@@ -1,16 +1,16 @@
 //! Chooses the synchronous standbys in quorum-sync mode, and changes them safely.
 //!
 //! The set cannot simply be overwritten. Suppose that the primary n1 changes from `ANY 1 (n2)` to
-//! `ANY 1 (n3)` and then crashes. Going by the new set alone, n3's report would be enough to elect
-//! n3, although the latest commits may have been confirmed only by n2. Going by the old set alone
-//! has the opposite problem. A change therefore takes three steps, much like Raft's joint
-//! consensus:
+//! `ANY 1 (n3)` and then crashes. If the election considered only the new set, n3's report would be
+//! enough to elect n3. However, the latest commits may have reached only n2. Considering only the
+//! old set would likewise miss commits that reached only n3. A change therefore takes three steps,
+//! much like Raft's joint consensus:
 //!
 //! 1. `ProposeSync` records the new set alongside the old one. From now on, an election needs
 //!    enough reports from both sets, in this case from n2 and n3.
 //!
-//! 2. n1 applies the new set and reports that it is in effect, with its WAL ending at, say, 0/5000.
-//!    Every commit acknowledged under the old set precedes that LSN.
+//! 2. n1 applies the new set and reports its WAL position, say 0/5000. Every commit acknowledged
+//!    under the old set precedes that LSN.
 //!
 //! 3. Once n3 has flushed up to 0/5000, `SettleSync` drops the old set.
 //!
@@ -28,25 +28,26 @@ use crate::rules::Rules;
 use super::Coordinator;
 use crate::ha::report::{Report, report_limit};
 
-/// How long a synchronous standby may be disconnected before it is replaced. This is longer than a
-/// restart takes, so that routine maintenance does not change the set twice.
+/// How long a synchronous standby may be disconnected before it is replaced. This allows enough
+/// time for a restart, so that routine maintenance does not remove the standby and then add it
+/// back.
 const DROP_AFTER: Duration = Duration::from_secs(3);
 /// The maximum lag at which a standby can become synchronous. A standby that is far behind could
-/// stall commits and keep the change from settling.
+/// stall commits and keep the change from completing.
 const JOIN_WITHIN_BYTES: u64 = 1 << 20;
 
-/// The state carried over from one report of the primary to the next.
+/// The state that is kept between the primary's reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::ha) struct SyncProgress {
-    /// When each disconnected member of the current set was first found missing.
+    /// When each synchronous standby was first seen to be disconnected.
     missing_since: BTreeMap<NodeId, Moment>,
-    /// The version of the pending change, and the primary's flush LSN when it first reported the
-    /// new set in effect. The change is settled once the new standbys reach that LSN.
+    /// The version of the pending change, and the LSN that the new standbys must reach to complete
+    /// it. This is the primary's flush LSN from the first report that showed the new set in effect.
     pending: Option<(u64, Lsn)>,
 }
 
 impl Coordinator {
-    /// The next step of a change, if one is due.
+    /// Returns the next step in changing the synchronous standbys, if one is due.
     pub(super) fn change_sync_standbys(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let control = &self.control;
         // A new leader must give every member time to report before treating it as unresponsive.
@@ -87,12 +88,13 @@ impl SyncProgress {
         }
         let target = self.best_set(now, control, current, report, silent, rules);
         // Replace the target even if a change is pending, because that change may be stuck on a
-        // standby that has stopped confirming.
+        // standby that has stopped confirming commits.
         (target != *current).then_some(Command::ProposeSync { epoch, version, target })
     }
 
-    /// I3: whether the new standbys have every commit that was acknowledged under the old set. They
-    /// do once enough of them have flushed all the WAL that existed when the new set took effect.
+    /// I3: whether the new standbys have every commit that was acknowledged under the old set. This
+    /// is the case once enough of them have flushed all the WAL that existed when the new set took
+    /// effect.
     fn is_settled(
         &mut self,
         control: &ControlState,
@@ -100,8 +102,8 @@ impl SyncProgress {
         report: &Report,
         rules: Rules,
     ) -> bool {
-        // The same set may have been the target once before, so a delayed report from that time
-        // proves nothing. (Both numbers are control state versions, unlike `sync.version`.)
+        // The same set may have been used earlier, so ignore delayed reports from before this
+        // change. (Both numbers are control state versions, unlike `sync.version`.)
         let is_outdated = report.version < control.sync.target_since;
         if is_outdated && rules.ignore_outdated_reports() {
             return false;
@@ -126,9 +128,10 @@ impl SyncProgress {
         confirmed.count() >= new.confirmations as usize
     }
 
-    /// The desired set: the current standbys that are streaming or only briefly disconnected, plus
-    /// any others that have caught up. If these are fewer than the required confirmations, the set
-    /// is padded with other members, and commits wait until enough of them connect.
+    /// Computes the desired set. Current standbys stay if they are streaming or only briefly
+    /// disconnected, and other standbys are added once they have caught up. If the set is too small
+    /// to provide the required confirmations, it is padded with other members. Commits then wait
+    /// until enough of those members connect.
     fn best_set(
         &self,
         now: Moment,

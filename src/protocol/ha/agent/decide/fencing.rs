@@ -1,7 +1,7 @@
-//! I5: decides whether this member's PostgreSQL may still accept writes. If it may not, it is
-//! killed immediately, regardless of any operation in progress.
+//! I5: decides whether the local PostgreSQL server may still accept writes. If not, the server is
+//! killed immediately, even if an operation is in progress.
 //!
-//! The decision is based on the last observation, however old that is. Suppose that n1 was last
+//! The decision is based on the last observation, regardless of its age. Suppose that n1 was last
 //! seen as a writable primary, and that its observations and heartbeats then both start to time
 //! out. Waiting for a fresh observation would leave n1 writable while n2 is being promoted, so we
 //! assume the worst. The guard enforces the same lease in case the node itself fails.
@@ -18,7 +18,8 @@ use crate::ha::context::Context;
 /// Why PostgreSQL must no longer accept writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum FenceReason {
-    /// The server was promoted in the first epoch, but the cluster is in the second.
+    /// The server was promoted in a different epoch. The fields are the server's epoch and the
+    /// cluster's current epoch.
     #[display("it was the primary of epoch {}, but the current epoch is {}", _0.0, _1.0)]
     OtherEpoch(Epoch, Epoch),
     /// The epoch has ended, and no successor has been elected yet.
@@ -30,7 +31,7 @@ pub enum FenceReason {
     /// The lease is about to expire, and the remaining time is needed to stop the server.
     #[display("its lease expires in {} ms and was not renewed", _0.as_millis())]
     LeaseEnds(Duration),
-    /// The lease expired this long ago.
+    /// The lease has expired. The field is the time elapsed since then.
     #[display("its lease expired {} ms ago and was not renewed", _0.as_millis())]
     LeaseEnded(Duration),
     /// The node holds no lease for this epoch.
@@ -57,8 +58,8 @@ impl Agent {
         })
     }
 
-    /// The epoch in which PostgreSQL is accepting writes or is about to. Returns `None` if the
-    /// server is not writable, or is already being killed.
+    /// Returns the epoch in which PostgreSQL is writable or is about to become writable. Returns
+    /// `None` if the server is not writable, or is already being killed.
     pub(crate) fn writable_epoch(&self, cx: &Context) -> Option<Epoch> {
         if self.operation() == Some(&Operation::Stop(StopMode::Immediate)) {
             return None;
@@ -71,13 +72,13 @@ impl Agent {
         writes.then(|| seen.promoting.or_else(|| self.newest_epoch()).unwrap_or_default())
     }
 
-    /// Whether the data directory belongs to another cluster, in which case we neither use nor stop
-    /// it.
+    /// Whether the data directory belongs to another cluster. We never use such a directory or stop
+    /// a server that is running on it.
     ///
     /// The control state records the cluster's system identifier at the first promotion, or at
     /// bootstrap if an existing database is adopted. A database created by this cluster's own
-    /// `initdb` is ours even if its identifier differs. It is then left over from a failed first
-    /// start, and may be replaced.
+    /// `initdb` is ours even if its identifier differs. Such a database is left over from a failed
+    /// bootstrap, and may be replaced.
     pub(crate) fn is_of_other_cluster(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.last() else { return false };
         let control = &cx.control;

@@ -10,22 +10,23 @@ use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::context::Context;
 
-/// How long PostgreSQL may fail to respond. This is long enough to ride out a load spike, and short
-/// enough to fail over within seconds.
+/// How long to wait for PostgreSQL to respond. This is long enough to ride out a load spike, and
+/// short enough to fail over within seconds.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 /// How long a single fsync may take on a busy host.
 pub(super) const SLOW_FSYNC: Duration = Duration::from_secs(5);
-/// After this many failures of `pg_basebackup`, further attempts are [`COPY_BACKOFF`] apart.
+/// Once `pg_basebackup` has failed this many times, each retry is delayed by [`COPY_BACKOFF`].
 pub(crate) const QUICK_COPIES_MAX: u32 = 6;
-/// Each attempt forces a checkpoint on the primary, so the normal backoff would be too short. Like
-/// any backoff, this one is cut short by an election or by an operator's request.
+/// The delay between retries of a base backup that keeps failing. The normal backoff would be too
+/// short, because each attempt forces a checkpoint on the primary. An election or an operator's
+/// request cancels the delay.
 pub(crate) const COPY_BACKOFF: Duration = Duration::from_secs(30);
 
 /// How long an operation may go without observable progress.
 fn progress_limit(operation: &Operation, timing: &Timing) -> Duration {
     match operation {
         Operation::Stop(StopMode::Fast) => Duration::from_millis(timing.stop_ms),
-        // A kill only has to wait for the operating system.
+        // A kill completes as soon as the operating system has terminated the processes.
         Operation::Stop(StopMode::Immediate) => Duration::from_secs(10),
         Operation::Initdb(_)
         | Operation::SetSyncStandbys(_)
@@ -36,8 +37,8 @@ fn progress_limit(operation: &Operation, timing: &Timing) -> Duration {
         | Operation::AcceptClients
         | Operation::SetParameters(_)
         | Operation::Purge => Duration::from_mins(1),
-        // These may replay a busy day's WAL on a slow disk. `pg_rewind` starts with crash recovery,
-        // and interrupting it would force a base backup.
+        // These operations may have to replay a full day of WAL on a slow disk. `pg_rewind` starts
+        // with crash recovery, and interrupting it would force a base backup.
         Operation::Start(_) | Operation::Promote(_) | Operation::Rewind(_) => {
             Duration::from_hours(12)
         }
@@ -45,12 +46,12 @@ fn progress_limit(operation: &Operation, timing: &Timing) -> Duration {
         Operation::BaseBackup(_) | Operation::Upgrade(UpgradeWork::Relink(..)) => {
             Duration::from_hours(1)
         }
-        // The Raft leader enforces the real time limit of an upgrade.
+        // This limit is only a backstop, because the Raft leader enforces the upgrade timeout.
         Operation::Upgrade(_) => Duration::from_hours(24),
     }
 }
 
-/// The cap on the exponential backoff of a failed operation.
+/// The maximum delay before a failed operation is retried.
 pub(crate) fn max_backoff(operation: &Operation) -> Duration {
     match operation {
         // The server may still be accepting writes, so wait just long enough to handle other
@@ -69,7 +70,7 @@ pub(crate) fn max_backoff(operation: &Operation) -> Duration {
         | Operation::Rewind(_)
         | Operation::BaseBackup(_)
         | Operation::Upgrade(UpgradeWork::Relink(..)) => Duration::from_secs(3),
-        // Commits may be waiting for these.
+        // Retry these operations quickly, because they may be holding up commits.
         Operation::SetSyncStandbys(_) | Operation::Upgrade(_) => Duration::from_secs(1),
     }
 }
@@ -87,13 +88,14 @@ impl Agent {
         if self.is_waiting_for_disk() { limit.max(SLOW_FSYNC * 2) } else { limit }
     }
 
-    /// How long the primary's PostgreSQL may be down before another member should take over.
+    /// How long PostgreSQL may be down on the primary before another member should take over.
     pub(crate) fn restart_limit(&self, cx: &Context) -> Duration {
         self.extend_for_slow_fsync(self.extend_for_upgrade(cx.control.restart_limit(), cx))
     }
 
-    /// Opening a session requires disk access. If the node has just lost its sessions, a single
-    /// slow fsync therefore looks like a hang.
+    /// Extends a timeout if the server appears hung but is waiting for its disk. Opening a session
+    /// requires disk access, so a single slow fsync looks like a hang when the node has to
+    /// reconnect.
     pub(super) fn extend_for_slow_fsync(&self, limit: Duration) -> Duration {
         if self.postgres.is(Process::Hung) && self.is_waiting_for_disk() {
             limit.max(SLOW_FSYNC)

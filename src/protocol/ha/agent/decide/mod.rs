@@ -1,13 +1,15 @@
-//! Decides what a member does next with its PostgreSQL. The entry point is [`Agent::review`].
+//! Decides what a member does next with its PostgreSQL server. The entry point is
+//! [`Agent::review`].
 //!
 //! # When is PostgreSQL killed?
 //!
 //! The agent kills PostgreSQL when the server must no longer accept writes ([`fencing`]), and when
-//! it has hung or stalled ([`remedies`]). Both go through [`stop`], which logs the reason.
+//! it has hung or stalled ([`remedies`]). Both cases go through [`stop`], which logs the reason.
 //!
-//! The host carries out every kill in `src/host/postgres/process/kill.rs`, which also lists the
-//! host's own reasons, such as a data directory that has vanished. If the node fails to fence the
-//! server in time, the guard kills it (`src/host/guard/process.rs`).
+//! The kill itself is implemented in `src/host/postgres/process/kill.rs`. That file also lists the
+//! cases in which the host layer kills the server on its own initiative, for example when the data
+//! directory has vanished. If the node fails to fence the server in time, the guard kills it
+//! (`src/host/guard/process.rs`).
 
 pub(super) mod fencing;
 pub(super) mod limits;
@@ -37,18 +39,20 @@ impl Agent {
             // I5: fencing preempts everything else.
             self.kill(StopReason::Fenced(why), cx);
         } else if let Some(due) = self.due_remedy(cx) {
-            // I9, liveness: PostgreSQL has had a problem for longer than its limit.
+            // I9 (liveness): a problem with PostgreSQL has not cleared within its timeout.
             self.apply(due, cx);
         } else if let Some(step) = self.reconcile(cx) {
             // Take one step towards the role that the control state assigns.
             self.take(step, cx);
         } else if cx.now < self.retry.at {
-            // The timer keeps only its earliest deadline, so it may have fired during the backoff.
+            // Set the timer again. It stores only its earliest deadline, so it may have fired
+            // before the backoff expired.
             cx.review_agent_at(self.retry.at);
         }
     }
 
-    /// Whether no operation is running and no retry backoff is in effect.
+    /// Whether a new operation can start, which requires that none is running and that any backoff
+    /// has expired.
     fn is_free(&self, cx: &Context) -> bool {
         self.running.is_none() && cx.now >= self.retry.at
     }

@@ -1,5 +1,5 @@
-//! The elected primary's steps. Whatever state PostgreSQL is in, they lead either to a primary that
-//! accepts clients or to the end of the epoch.
+//! Chooses the next step for the elected primary. From any initial state, the member eventually
+//! either accepts clients or steps down.
 
 use crate::control::{Command, EndReason, UpgradeStep};
 use crate::diagnostic::Audience;
@@ -17,7 +17,7 @@ use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
 
-/// What happened to the elected primary's PostgreSQL in this epoch before it went down.
+/// The history of the elected primary's server in this epoch, up to the point where it stopped.
 enum LastRun {
     /// The server has not been promoted and has not crashed.
     NeverPromoted,
@@ -30,11 +30,12 @@ enum LastRun {
 }
 
 impl Situation<'_> {
-    /// I1, I5: every step towards a writable server requires a lease. Until the member has one, all
-    /// it may do is detach its standby.
+    /// I1, I5: every step towards a writable server requires a lease. Without a lease, the member
+    /// may only disconnect PostgreSQL from its upstream.
     pub(super) fn as_elected_primary(&self, state: &PrimaryState) -> NextStep {
         let Self { agent, cx, seen } = *self;
-        // A member that has given up stops renewing its lease, and does not need one to step down.
+        // A member that has given up on restarting PostgreSQL no longer renews its lease, so it
+        // must be able to step down without a lease.
         let has_given_up = self.is_down_too_long(state) && seen.process.is_down();
         if !agent.has_lease(cx) && !has_given_up && cx.rules.require_lease_to_write() {
             return self.detach_if_attached();
@@ -53,8 +54,8 @@ impl Situation<'_> {
         if agent.has_other_system_id(cx) {
             return self.step_down("its data directory belongs to another cluster");
         }
-        // I1: the other members may have forced a quorum while this host was off, and only a new
-        // election checks for that.
+        // I1: a quorum may have been forced on other members while this host was powered off. Only
+        // an election checks for a forced quorum, so step down to trigger a new election.
         let awaits_promotion = cx.control.has_had_primary() && !cx.control.primary_is_promoted();
         if cx.control.settings.wait_for_all && awaits_promotion && !agent.has_stood_for_election {
             return self.step_down("pg_replica has restarted since the election");
@@ -70,12 +71,11 @@ impl Situation<'_> {
         }
     }
 
-    /// L6: a primary may restart within its epoch only after a clean shutdown that this node has
-    /// observed.
+    /// L6: a primary may restart without a new election only if this node saw it shut down cleanly.
     ///
-    /// Suppose that n1 streams WAL up to LSN 200 to n2, crashes, and comes back with a disk that
-    /// has lost everything after 150. If n1 resumed, it would write different commits between 150
-    /// and 200, and n2's flush position of 200 would appear to confirm them. An election avoids
+    /// Suppose that n1 streams WAL up to LSN 200 to n2 and then crashes. When n1 comes back, its
+    /// disk has lost everything after LSN 150. If n1 resumed, it would write different commits at
+    /// the same LSNs, and n2's old flush position would appear to confirm them. An election avoids
     /// this by comparing positions and starting a new timeline.
     fn start_primary(&self, state: &PrimaryState) -> NextStep {
         if let Some(step) = self.step_down_for_switchover() {
@@ -99,8 +99,8 @@ impl Situation<'_> {
             LastRun::StoppedCleanly => self.sync_standbys().map_or(NextStep::Nothing, |sync| {
                 NextStep::Run(Operation::Start(StartMode::Primary { epoch: sync.epoch, sync }))
             }),
-            // After an ordinary crash the election waits for this member, but it must not wait
-            // through a second slow start.
+            // After an ordinary crash, the election waits for this member to restart. Here the last
+            // start was already too slow, so report a failure to skip that wait.
             LastRun::Crashed if state.start_was_too_slow => {
                 self.step_down("PostgreSQL did not start in time")
             }
@@ -116,8 +116,9 @@ impl Situation<'_> {
         }
     }
 
-    /// A restarted node has to learn from the Raft leader when the outage began. The voters may
-    /// have granted it a lease before the leader has replied.
+    /// Whether a restarted node is still waiting for the Raft leader to tell it when the outage
+    /// began. The node can hold a lease before the leader replies, because the voters can grant
+    /// leases directly.
     fn awaits_start_of_outage(&self, state: &PrimaryState) -> bool {
         state.last_served.is_none()
             && state.downtime_from_leader.is_none()
@@ -202,11 +203,13 @@ impl Situation<'_> {
     }
 
     /// The next step of a planned shutdown. Clients cannot write during the shutdown checkpoint, so
-    /// a primary first runs a regular checkpoint, and waits for it as long as it makes progress.
+    /// a primary shortens it by running a regular checkpoint first. The shutdown is postponed for
+    /// as long as the regular checkpoint is making progress.
     pub(super) fn shut_down_after_checkpoint(&self, why: StopReason) -> NextStep {
         let Self { agent, cx, seen } = *self;
         // On a full disk, a checkpoint can crash the server while clients are still committing. A
-        // shutdown ends their sessions first, which gives their WAL time to reach the standbys.
+        // shutdown disconnects the clients first, which leaves time for the last commits to reach
+        // the standbys.
         let is_full = matches!(agent.checks.disk_failure(), Some(CheckFailure::Full { .. }));
         if seen.role != ServerRole::Primary || is_full || !cx.rules.checkpoint_before_shutdown() {
             return NextStep::ShutDown(why);
@@ -222,7 +225,7 @@ impl Situation<'_> {
         }
     }
 
-    /// I3: no client may read a row that the next failover could lose.
+    /// I3: clients must never see a row that could be lost in the next failover.
     ///
     /// Suppose that n2 is promoted with a commit that only n2 had received. Recovery makes that
     /// commit visible without waiting for any standby. If a client read it and n2 then failed, the
@@ -260,7 +263,7 @@ impl Situation<'_> {
 }
 
 impl Agent {
-    /// Times how long the primary's PostgreSQL has been down. The clock keeps running during
+    /// Tracks how long PostgreSQL has been down on the primary. The clock keeps running during
     /// attempts to bring the server back, but not during a planned shutdown, which has its own
     /// timeout.
     pub(super) fn note_primary_down(&mut self, cx: &Context) {
@@ -277,7 +280,8 @@ impl Agent {
         }
     }
 
-    /// If a planned shutdown is called off, the next one needs a new checkpoint.
+    /// Discards the checkpoint time if the planned shutdown was cancelled, so that a later shutdown
+    /// runs its own checkpoint.
     pub(super) fn forget_unneeded_checkpoint(&mut self, cx: &Context) {
         let is_shutdown_planned = cx.control.planned_switchover().is_some()
             || cx.control.upgrade.is_some()

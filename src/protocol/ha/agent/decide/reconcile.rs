@@ -2,7 +2,7 @@
 //! control state, the agent's state and the last observation. The role-specific steps are in
 //! [`super::primary`] and [`super::standby`].
 //!
-//! These steps never kill PostgreSQL. Wherever they wait, [`super::remedies`] enforces a timeout.
+//! These steps never kill PostgreSQL. Every wait is subject to a timeout in [`super::remedies`].
 
 use std::time::Duration;
 
@@ -22,11 +22,12 @@ use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
 
-/// Polls for the last step of a failover, which usually takes a few milliseconds.
+/// The polling interval for the last step of a failover. That step usually takes a few
+/// milliseconds.
 pub(super) const OBSERVE_AT_ONCE: NextStep = NextStep::Observe(Duration::from_millis(4));
-/// Polls for something that clients or an operator are waiting for.
+/// The polling interval when clients or an operator are waiting.
 pub(super) const OBSERVE_SOON: NextStep = NextStep::Observe(Duration::from_millis(20));
-/// Polls for something that is not urgent.
+/// The polling interval when nothing is urgent.
 pub(super) const OBSERVE_LATER: NextStep = NextStep::Observe(Duration::from_millis(100));
 /// Start a standby without an upstream.
 pub(super) const START_DETACHED: NextStep =
@@ -43,9 +44,9 @@ pub(super) enum NextStep {
     Run(Operation),
     /// Shut PostgreSQL down cleanly.
     ShutDown(StopReason),
-    /// Propose a change of the control state.
+    /// Propose a change to the control state.
     Propose(Command),
-    /// Ask a Raft leader with a quorum whether this member's control state is current.
+    /// Ask the Raft leader to confirm that this member's control state is current.
     ConfirmControlState,
     /// Nothing can be done until an operator solves this problem.
     NeedsOperator(Diagnostic),
@@ -85,7 +86,7 @@ impl Agent {
         (!self.gives_way_to_failover(operation, cx)).then_some(step)
     }
 
-    /// Whether PostgreSQL is up, and the next step would only be to wait.
+    /// Whether PostgreSQL is up and the agent has nothing to do but wait.
     pub(super) fn is_idle(&self, cx: &Context) -> bool {
         self.postgres.is(Process::Up) && self.reconcile(cx).is_some_and(|step| step.only_waits())
     }
@@ -100,14 +101,14 @@ impl Agent {
             NextStep::ShutDown(why) => self.stop(StopMode::Fast, why, cx),
             NextStep::Propose(command) => self.propose(command, cx),
             NextStep::NeedsOperator(what) => self.problem = Some(what),
-            // Ask immediately the first time, and with the regular heartbeats after that.
+            // Send the first request immediately. The regular heartbeats will repeat it.
             NextStep::ConfirmControlState if has_asked => {}
             NextStep::ConfirmControlState => self.send_heartbeat(cx),
         }
     }
 
-    /// Purge and reinit must work even when PostgreSQL cannot be observed. A remedy stops the
-    /// server if necessary.
+    /// Purge and reinit must work even when PostgreSQL cannot be observed. If the server has to be
+    /// stopped first, the `remedies` module takes care of that.
     fn step_without_observation(&self, cx: &Context) -> Option<NextStep> {
         if self.is_requested(MemberRequest::Purge) {
             return Some(NextStep::Run(Operation::Purge));
@@ -122,8 +123,9 @@ impl Agent {
         self.postgres.is_stopped.then(|| NextStep::Run(base_backup(primary, cx)))
     }
 
-    /// Every new connection slows down the new primary. A member that is not needed for the first
-    /// commit therefore holds back until clients can write again, or until a timeout expires.
+    /// Whether to postpone this operation during a failover, when every extra connection slows down
+    /// the new primary. If the primary can commit without this member, the member waits until
+    /// writes resume or a timeout expires.
     fn gives_way_to_failover(&self, operation: &Operation, cx: &Context) -> bool {
         let limit = if matches!(operation, Operation::Follow(_)) && cx.control.has_no_vote(cx.me) {
             FAILOVER_POSTPONES
@@ -140,7 +142,8 @@ impl Agent {
 impl Situation<'_> {
     fn next_step(&self) -> NextStep {
         if self.agent.is_requested(MemberRequest::Purge) {
-            // The deletion runs in the background, and the next base backup may need the space.
+            // Purge first, because the next base backup may need the space. The deletion runs in
+            // the background, so it does not delay other steps.
             return NextStep::Run(Operation::Purge);
         }
         let next = self.step_for_role();
@@ -152,8 +155,8 @@ impl Situation<'_> {
         {
             return step;
         }
-        // Parameter changes and restarts have the lowest priority, except that they precede a
-        // start, so that the server comes up with the new parameters.
+        // Parameter changes and restarts normally have the lowest priority. However, if the server
+        // is about to start, apply the parameters first so that it comes up with the new values.
         let gives_way = next.only_waits() || matches!(next, NextStep::Run(Operation::Start(_)));
         if gives_way { self.maintenance().unwrap_or(next) } else { next }
     }
@@ -183,7 +186,8 @@ impl Situation<'_> {
         }
     }
 
-    /// The steps of a node that has been removed from the cluster, or has not been added yet.
+    /// The next step for a node that is not a member, because it has been removed or has not been
+    /// added yet.
     fn as_non_member(&self) -> NextStep {
         let was_removed = self.cx.control.removed_members.contains(&self.cx.me);
         let is_running = !self.seen.process.is_down();
@@ -193,7 +197,7 @@ impl Situation<'_> {
             (true, false) => {
                 NextStep::NeedsOperator("this member was removed from the cluster".into())
             }
-            // An operator who is about to add this member should see the problem first.
+            // Report any problem with the data directory now, before an operator adds this member.
             (false, _) => self.before_bootstrap(),
         }
     }
@@ -211,8 +215,8 @@ impl Situation<'_> {
                     .into(),
             );
         }
-        // The first election compares the adopted copies, and a standby must be running to report
-        // where its WAL ends.
+        // The first election compares the WAL positions of the adopted data directories. A standby
+        // can report its position only while it is running.
         let is_compared = self.agent.has_adopted_copy() && self.cx.control.keeps_data(self.cx.me);
         if is_compared { self.detach_or_recover() } else { NextStep::Nothing }
     }
@@ -251,23 +255,25 @@ impl Situation<'_> {
         self.agent.may_receive(self.seen, self.cx)
     }
 
-    /// Whether the server must be started to find the end of its WAL, and can start without an
-    /// upstream. An unmanaged directory will be replaced, so its position does not matter.
+    /// Whether to start the server in order to find the end of its WAL. This works only if the
+    /// server can start without an upstream. An unmanaged directory is skipped, because it will be
+    /// replaced anyway.
     fn needs_crash_recovery(&self) -> bool {
         let will_be_kept = !self.agent.is_unmanaged();
         will_be_kept && self.seen.is_usable() && self.seen.flush_lsn.is_none() && self.seen.complete
     }
 
-    /// PostgreSQL must replay all local WAL before it starts a WAL receiver or, after a restart,
-    /// can report where its WAL ends. Paused replay, an apply delay or a conflicting query can
-    /// block that indefinitely. On a failover candidate we override all three, because commits and
-    /// elections may be waiting for this member.
+    /// Whether to unblock WAL replay. PostgreSQL does not start a WAL receiver until it has
+    /// replayed all local WAL. After a restart, it cannot report its WAL position until then
+    /// either. Replay can be blocked indefinitely by a pause, an apply delay or a conflicting
+    /// query. On a failover candidate we override all three, because commits and elections may be
+    /// waiting for this member.
     fn must_release_replay(&self) -> bool {
         let is_held = self.seen.replay_hold.is_some() && self.seen.receiver.is_none();
         let has_upstream =
             matches!(self.agent.instructions.upstream, ConfiguredUpstream::Primary(..));
-        // Replay may be waiting for a catalog lock, which would also block the queries that a
-        // promotion runs.
+        // Replay may be waiting for a catalog lock, and the same lock would block our queries
+        // during a promotion.
         let is_query = self.seen.replay_hold == Some(ReplayHold::Query);
         let is_asked = self.cx.control.has_no_primary() || self.must_prove_wal();
         let election_waits = is_asked && (self.seen.flush_lsn.is_none() || is_query);

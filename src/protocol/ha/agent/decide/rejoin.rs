@@ -1,13 +1,13 @@
-//! Compares a data directory with the cluster's timeline history, to decide whether it can follow
-//! the primary or must first be rewound or replaced.
+//! Compares a data directory with the cluster's timeline history, to decide whether the server can
+//! follow the primary or must first be rewound or replaced.
 //!
 //! For example, suppose that n2 was promoted at LSN 100. A standby whose WAL ends at 90 can follow
 //! it. The old primary, whose WAL ends at 130, has diverged at 100 and must be rewound.
 //!
 //! Two timelines are identical only if they were created in the same epoch and at the same LSN.
-//! Each epoch gets its own timeline ID, but a manually promoted server can pick the same one.
+//! Each epoch gets its own timeline ID, but a manually promoted server can pick a duplicate ID.
 //! PostgreSQL's tools compare only the IDs (docs/internals/postgres.md), so we avoid those tools
-//! where they would be misled.
+//! when an ID is ambiguous.
 
 use crate::control::ControlState;
 use crate::ids::{Lsn, SystemId};
@@ -24,17 +24,17 @@ pub(super) enum Relation {
     CanFollow,
     /// The directory contains WAL that is not part of the cluster's history.
     Diverged {
-        /// Where that WAL starts.
+        /// The start of the diverged WAL.
         from: Lsn,
         repair: Repair,
     },
-    /// The two have no timeline in common, at least within the recorded history.
+    /// The directory has no timeline in common with the cluster's recorded history.
     Unrelated,
     /// Only crash recovery can tell where the directory's WAL ends.
     Unknown,
 }
 
-/// How a diverged data directory can follow the primary again.
+/// How to repair a diverged data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Repair {
     /// `pg_rewind` will find the same point of divergence as [`compare`].
@@ -45,8 +45,8 @@ pub(super) enum Repair {
     BaseBackup,
 }
 
-/// Compares the `history` of a directory, whose WAL ends at `flush_lsn`, with the cluster's
-/// history.
+/// Compares a data directory's `history` with the cluster's history. `flush_lsn` is the end of the
+/// directory's WAL.
 #[must_use]
 pub(super) fn compare(
     history: &[TimelineOrigin],
@@ -72,18 +72,18 @@ pub(super) fn compare(
     }
 }
 
-/// Returns the end of the timeline that precedes `later`, which is the lowest start LSN in `later`.
-/// The lowest is not always the first, because a standby can be promoted before it has reached the
-/// newest timeline in its history files. Its new timeline then lists that timeline as its parent,
-/// yet starts before it (docs/internals/postgres.md).
+/// Returns the LSN at which the `later` timelines leave the common history. This is their lowest
+/// start LSN, which is not always the first in the list. A standby can be promoted before its
+/// replay has reached the newest timeline in its history files. The resulting timeline then starts
+/// before its own parent (docs/internals/postgres.md).
 fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
     later.iter().map(|origin| origin.start_lsn).min()
 }
 
 impl Agent {
-    /// I7: logs which WAL is about to be removed from service and retained. This is done up front
-    /// because the node could crash during the operation. A retry logs again only if something has
-    /// changed.
+    /// I7: logs the range of WAL that a rewind or base backup is about to move out of the data
+    /// directory. This is done up front because the node could crash during the operation. A retry
+    /// logs again only if something has changed.
     pub(crate) fn announce_replacement(&mut self, is_base_backup: bool, cx: &mut Context) {
         let announcement = self.announcement(is_base_backup, cx);
         if self.directory.announced.as_ref() != Some(&announcement) {
@@ -120,8 +120,8 @@ impl Agent {
     }
 }
 
-/// I7: the range of WAL that exists only in this directory. We err on the side of reporting too
-/// much, so a directory whose end is unknown is assumed to extend beyond the common history.
+/// I7: the range of WAL that exists only in this directory. If the end of the WAL is unknown, we
+/// conservatively assume that it lies beyond the common history.
 fn divergence(seen: &Observation, control: &ControlState) -> Option<Divergence> {
     seen.system_id?;
     if control.system_id.is_some() && seen.system_id != control.system_id {
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn a_timeline_that_starts_before_its_parent_ends_every_earlier_one_there() {
-        // The primary of timeline 3 had the history file of timeline 2, but had only reached LSN 60
-        // on timeline 1.
+        // The standby that created timeline 3 had already fetched the history file for timeline 2.
+        // When it was promoted, however, it was still at LSN 60 on timeline 1.
         let cluster = [origin(1, 1, 0), origin(2, 2, 100), origin(3, 3, 60)];
         assert_eq!(relation(&cluster[..1], 60, &cluster), Relation::CanFollow);
         assert_eq!(relation(&cluster[..1], 61, &cluster), diverged(60, Repair::BaseBackup));

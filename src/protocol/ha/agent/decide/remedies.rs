@@ -1,6 +1,6 @@
 //! I9: what the agent does when PostgreSQL hangs or stalls.
 //!
-//! Each role has a short list of rules, and the first rule that fires decides. Most rules kill the
+//! Each role has a short list of rules, and the first matching rule is applied. Most rules kill the
 //! server, after which `reconcile` starts it again or steps down.
 //! `docs/reference/failure-detection.md` describes the same rules for operators.
 
@@ -56,14 +56,14 @@ const ELECTING: &[Rule] = &[
     kill_start_with_stale_upstream,
 ];
 
-/// How long a standby may be stalled before it is reconnected. This is longer than a restart of the
-/// primary takes.
+/// How long a standby may be stalled before it is reconnected. This allows enough time for the
+/// primary to restart.
 const RECONNECT_AFTER: Duration = Duration::from_secs(15);
-/// The initial restart backoff of a standby that may still be serving reads or confirming commits.
+/// The initial restart backoff for a standby that may still be serving reads or confirming commits.
 const SLOW_BACKOFF: Duration = Duration::from_secs(45);
-/// The initial restart backoff of a standby that is certainly not confirming commits.
+/// The initial restart backoff for a standby that is known not to be confirming commits.
 const FAST_BACKOFF: Duration = Duration::from_secs(3);
-/// Maximum number of doublings of the restart backoff, which caps it at 48 minutes.
+/// The restart backoff doubles at most this many times, reaching 48 minutes.
 const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Debug)]
@@ -71,11 +71,11 @@ pub(super) enum Remedy {
     Kill(Overdue),
     /// Stop PostgreSQL, and double the backoff before the next restart.
     Restart(StopMode, Overdue),
-    /// Configure the upstream again. This recreates a lost replication slot, or else fails with an
-    /// error that explains why the primary is unreachable.
+    /// Configure the upstream again. This recreates the replication slot if it was lost. If the
+    /// primary is unreachable, the attempt fails with an error that explains why.
     Reconnect,
-    /// Replace the data directory. If the fault is really the primary's, the base backup fails as
-    /// well, and nothing is replaced.
+    /// Replace the data directory. If the fault actually lies with the primary, the base backup
+    /// fails as well, and nothing is replaced.
     BaseBackup,
     StepDown(Overdue),
 }
@@ -87,7 +87,7 @@ fn interrupt_stuck_operation(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.overdue(Symptom::NoProgress, since, limit, cx).map(Remedy::Kill)
 }
 
-/// An operation can take hours, so we do not wait for one whose result is no longer wanted.
+/// Interrupts an operation that is no longer needed, since it could otherwise run for hours.
 fn interrupt_obsolete_operation(agent: &Agent, cx: &Context) -> Option<Remedy> {
     let symptom = if agent.is_overruled(cx) {
         Symptom::Overruled
@@ -101,9 +101,9 @@ fn interrupt_obsolete_operation(agent: &Agent, cx: &Context) -> Option<Remedy> {
     Some(agent.kill_now(symptom, cx))
 }
 
-/// The election may need the WAL position of the old data directory, which an interrupted base
-/// backup leaves intact. A member with no usable directory has nothing to report, so its base
-/// backup can continue.
+/// Interrupts a base backup, because the election may need this member's WAL position. The old data
+/// directory is still intact at this point. A member with no usable directory has nothing to
+/// report, so its base backup can continue.
 fn interrupt_base_backup_for_election(agent: &Agent, cx: &Context) -> Option<Remedy> {
     let is_copying = matches!(agent.operation(), Some(Operation::BaseBackup(_)));
     if is_copying && agent.postgres.last().is_none_or(Observation::is_usable) {
@@ -120,8 +120,8 @@ fn interrupt_slow_primary_start(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.primary_overdue(cx).map(Remedy::Kill)
 }
 
-/// Covers a start or shutdown of the primary that is not one of our operations, for example because
-/// the node has restarted in the middle of it.
+/// Handles a slow startup or shutdown that the agent is not tracking as an operation. This can
+/// happen if the node restarted while the primary was starting or stopping.
 fn kill_slow_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
     let is_in_transition =
         agent.postgres.is(Process::Starting) || agent.postgres.is(Process::Stopping);
@@ -131,8 +131,8 @@ fn kill_slow_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.primary_overdue(cx).map(Remedy::Kill)
 }
 
-/// I5: a primary that cannot be observed may be dead, or may still be writing. Killing it removes
-/// the doubt.
+/// I5: a primary that cannot be observed may be dead, or may still be writing. Killing the server
+/// ensures that it has stopped.
 fn kill_unobservable_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if agent.running.is_some() || agent.is_down(cx) {
         return None;
@@ -140,7 +140,8 @@ fn kill_unobservable_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.unobservable_for(ANSWER_LIMIT, cx).map(Remedy::Kill)
 }
 
-/// If observations still fail after the kill, even the server's files are unreadable.
+/// Steps down if observations still fail after the server has been killed, which means that its
+/// files are unreadable.
 fn step_down_if_unobservable(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.is_free(cx) {
         return None;
@@ -148,8 +149,8 @@ fn step_down_if_unobservable(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.unobservable_for(ANSWER_LIMIT, cx).map(Remedy::StepDown)
 }
 
-/// Stopping the server lets the node inspect its files, which will either reveal damage or allow a
-/// fresh start.
+/// Once the server has stopped, the node can inspect its files. If they are undamaged, the server
+/// is started again.
 fn restart_unobservable_standby(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.may_intervene(cx) || agent.postgres.is_stopped {
         return None;
@@ -189,8 +190,8 @@ fn kill_if_logins_hang(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.overdue(Symptom::NoLogin, since, limit, cx).map(Remedy::Kill)
 }
 
-/// I3: a cloned host must not confirm commits. If its server is up, `reconcile` detaches it
-/// instead.
+/// I3: a cloned host must not confirm commits. This rule handles a server that is not accepting
+/// connections. Otherwise `reconcile` simply detaches the server.
 fn kill_clone_with_upstream(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if agent.is_free(cx) && agent.receives_as_clone(cx) && !agent.postgres.is(Process::Up) {
         return Some(agent.kill_now(Symptom::CloneHasUpstream, cx));
@@ -198,8 +199,8 @@ fn kill_clone_with_upstream(agent: &Agent, cx: &Context) -> Option<Remedy> {
     None
 }
 
-/// Kills a server that has stopped responding, or that is stuck in a shutdown which is not one of
-/// our operations.
+/// Kills a server that has stopped responding. Also kills a server that is stuck shutting down, if
+/// the agent is not tracking that shutdown as an operation.
 fn kill_hung_server(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.is_supervising(cx) {
         return None;
@@ -213,9 +214,9 @@ fn kill_hung_server(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.overdue(Symptom::StuckShutdown, since, limit, cx).map(Remedy::Kill)
 }
 
-/// A standby that needs WAL in order to finish starting accepts no sessions until its upstream
-/// delivers that WAL. If the upstream is a former primary, the only way to change it is to kill the
-/// server.
+/// A standby may need WAL from its upstream to finish starting, and it rejects connections until
+/// that WAL arrives. If the upstream is no longer the primary, we have to kill the standby in order
+/// to reconfigure it.
 fn kill_start_with_stale_upstream(agent: &Agent, cx: &Context) -> Option<Remedy> {
     let seen = agent.postgres.last()?;
     if seen.process != Process::Starting || !agent.is_supervising(cx) {
@@ -230,8 +231,8 @@ fn kill_start_with_stale_upstream(agent: &Agent, cx: &Context) -> Option<Remedy>
         && (cx.control.has_no_primary() || cx.control.primary_is_promoted())
         && seen.role == ServerRole::Standby
         && cx.rules.restart_standby_of_former_primary();
-    // If WAL is missing while no `Start` is running, the upstream was chosen some time ago and may
-    // be wrong by now.
+    // If the server still needs WAL but no `Start` operation is running, its upstream was chosen
+    // some time ago and may be stale.
     if is_stale || !seen.complete {
         return Some(agent.kill_now(Symptom::OldUpstream, cx));
     }
@@ -242,8 +243,9 @@ fn kill_start_with_stale_upstream(agent: &Agent, cx: &Context) -> Option<Remedy>
 /// reconnected after 15 s and restarted after 45 s. If it is still not streaming 90 s after the
 /// restart, it takes a base backup.
 ///
-/// A standby that cannot reach the primary never gets past the first step, because it keeps
-/// retrying the connection and so is never idle. It continues to serve reads in the meantime.
+/// A standby that cannot reach the primary never gets past the first step. It keeps retrying the
+/// connection, and this rule applies only while the agent is idle. The standby continues to serve
+/// reads in the meantime.
 fn restore_streaming(agent: &Agent, cx: &Context) -> Option<Remedy> {
     let watch = &agent.state.standby()?.stream;
     let stall = watch.stall?;
@@ -306,7 +308,7 @@ impl Agent {
         }
     }
 
-    /// Describes the symptom if it has outlasted its limit.
+    /// Returns the details of the symptom if it has lasted longer than `limit`.
     fn overdue(
         &self,
         symptom: Symptom,
@@ -320,7 +322,7 @@ impl Agent {
         Some(Overdue { symptom, limit, details: self.details_of(symptom, cx) })
     }
 
-    /// The remedy for a symptom that will not go away with time.
+    /// Kills the server without a grace period, for cases where waiting cannot help.
     fn kill_now(&self, symptom: Symptom, cx: &Context) -> Remedy {
         let details = self.details_of(symptom, cx);
         Remedy::Kill(Overdue { symptom, limit: Duration::ZERO, details })
@@ -335,7 +337,8 @@ impl Agent {
         self.overdue(Symptom::PrimaryDown, since, self.restart_limit(cx), cx)
     }
 
-    /// The error behind a symptom, or else the operation that the remedy interrupts.
+    /// Describes the underlying error if the symptom has one. Otherwise, describes the operation
+    /// that will be interrupted.
     fn details_of(&self, symptom: Symptom, cx: &Context) -> Option<String> {
         if symptom == Symptom::Unobservable {
             self.postgres.why_unobservable(cx.now).map(ToString::to_string)
@@ -354,13 +357,14 @@ impl Agent {
         matches!(self.operation(), Some(Operation::Start(StartMode::Primary { .. })))
     }
 
-    /// A requested purge goes first, because the next base backup may need the disk space.
+    /// A pending purge takes priority over remedies, because the next base backup may need the disk
+    /// space.
     fn may_intervene(&self, cx: &Context) -> bool {
         self.is_free(cx) && !self.is_requested(MemberRequest::Purge)
     }
 
-    /// Whether the agent is free to act, and a current observation shows a server that it is
-    /// responsible for running.
+    /// Whether the agent can intervene now. This requires a current observation, and the observed
+    /// server must be under this agent's management.
     fn is_supervising(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.current() else { return false };
         if !self.may_intervene(cx) || self.postgres.trusted(cx.now).is_none() {
@@ -373,7 +377,8 @@ impl Agent {
         cx.control.keeps_data(cx.me) && cx.epoch().0 > 0 && !self.is_of_other_cluster(cx)
     }
 
-    /// A new member's data directory may hold an unrelated database, which we must never stop.
+    /// A new member's data directory may hold an unrelated database, and we must never stop that
+    /// database's server.
     fn may_restart_unobserved(&self, cx: &Context) -> bool {
         (self.postgres.last().is_some() || !cx.control.joining.contains(&cx.me))
             && cx.control.keeps_data(cx.me)
@@ -382,7 +387,8 @@ impl Agent {
             && cx.rules.stop_unobservable_standby()
     }
 
-    /// Whether this may be an undamaged standby of the current primary.
+    /// Whether this standby could be confirming commits. That is possible if it shows no damage and
+    /// may be following the current primary.
     fn may_confirm_commits(&self, cx: &Context) -> bool {
         let Some(standby) = self.state.standby() else { return false };
         let may_follow = match &self.instructions.upstream {
@@ -405,8 +411,8 @@ impl Agent {
             || (yields_to_restart && self.is_requested(MemberRequest::Restart))
     }
 
-    /// Whether the running start needs WAL from an upstream that is no longer the primary, or that
-    /// refuses to send it.
+    /// Whether a standby is starting up but can no longer get the WAL that it needs. Either its
+    /// upstream is no longer the primary, or the upstream is refusing to stream.
     fn has_lost_upstream(&self, cx: &Context) -> bool {
         let Some(running) = &self.running else { return false };
         let has_changed = cx.control.has_no_primary() || cx.epoch() != running.epoch;

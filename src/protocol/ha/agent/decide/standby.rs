@@ -1,5 +1,5 @@
-//! A standby's steps. Whatever state the data directory is in, they lead to a server that streams
-//! from the primary, using a rewind or a base backup if necessary.
+//! Chooses the next step for a standby. The goal is to stream from the primary, which may first
+//! require a rewind or a base backup.
 
 use crate::diagnostic;
 use crate::diagnostic::Diagnostic;
@@ -32,16 +32,16 @@ impl Situation<'_> {
             return NextStep::Run(base_backup(primary, cx));
         }
         // An unmanaged directory's WAL cannot be compared with ours, so the directory is replaced.
-        // Directories of other clusters never get this far, so a different system identifier can
-        // only be left over from a failed first start.
+        // A directory that belongs to another cluster has already been rejected, so a different
+        // system identifier here indicates a failed bootstrap.
         let needs_base_backup = agent.has_other_system_id(cx)
             || seen.damage().is_some()
             || agent.directory.needs_base_backup
             || agent.is_requested(MemberRequest::Reinitialise)
             || agent.is_unmanaged();
         // If the last shutdown hung and was killed, we rewind without knowing where the WAL ends.
-        // Starting the server would tell us, but the rewind would then need another clean shutdown,
-        // which could hang again. `pg_rewind` runs crash recovery itself.
+        // We could find out by starting the server, but we would then have to shut it down for the
+        // rewind, and that shutdown could hang too. `pg_rewind` runs crash recovery itself.
         let rewinds_unseen =
             agent.directory.shutdown_interrupted || seen.unusable == Some(Unusable::AwaitsRewind);
         let repair = match self.relation() {
@@ -62,12 +62,12 @@ impl Situation<'_> {
         self.replace_directory(state, repair, primary)
     }
 
-    /// The elected member's WAL does not change until it is promoted. If it has all of this
-    /// standby's WAL, the standby connects early, so that it can confirm commits as soon as the
-    /// promotion completes.
+    /// The elected member's WAL does not change until it is promoted. A standby that is not ahead
+    /// of the elected member can therefore connect early, and is then ready to confirm commits as
+    /// soon as the promotion completes.
     ///
     /// I3: the standby must detach first. Otherwise it could still receive WAL from the former
-    /// primary, and would report that position to the new one.
+    /// primary, and would report the resulting position to the new primary.
     fn before_promotion(&self, upstream: Upstream) -> NextStep {
         if self.is_configured(&upstream) {
             return NextStep::Nothing;
@@ -83,8 +83,9 @@ impl Situation<'_> {
         self.detach_or_recover()
     }
 
-    /// How the data directory relates to the cluster's timeline history. If the end of its WAL is
-    /// unknown, the last known end may be enough to prove that it has diverged.
+    /// How the data directory relates to the cluster's timeline history. If the current WAL
+    /// position is unknown, the last known position may be enough to prove that the directory has
+    /// diverged.
     fn relation(&self) -> Relation {
         let compare_up_to =
             |end| compare(&self.seen.history, end, &self.cx.control.timeline_history);
@@ -94,9 +95,9 @@ impl Situation<'_> {
         if relation == Relation::Unknown && has_diverged { at_least } else { relation }
     }
 
-    /// A directory with enough WAL to reach consistency (`complete`) starts without an upstream,
-    /// and is attached later. Any other directory needs WAL from the primary in order to start at
-    /// all.
+    /// If the directory has enough WAL to reach consistency (`complete`), the server starts without
+    /// an upstream and connects later. Otherwise, the server needs WAL from the primary in order to
+    /// start.
     fn start_standby(&self, upstream: Upstream) -> NextStep {
         let upstream = (!self.seen.complete).then_some(upstream);
         NextStep::Run(Operation::Start(StartMode::Standby { upstream }))
@@ -116,8 +117,8 @@ impl Situation<'_> {
     }
 
     /// I7: we rely on the control state to tell which WAL exists only in this directory. The local
-    /// copy of that state could be stale, and name a primary whose history has since changed. A
-    /// Raft leader with a quorum must therefore confirm it before anything is replaced.
+    /// copy of that state could be stale, and so could its record of the primary's history. The
+    /// Raft leader must therefore confirm that our copy is current before anything is replaced.
     fn replace_directory(
         &self,
         state: &StandbyState,
@@ -154,14 +155,14 @@ pub(super) fn primary_as_upstream(cx: &Context) -> Option<Upstream> {
     upstream(cx.control.elected.primary?, cx)
 }
 
-/// This member's cascading source if it has one, and otherwise the primary.
+/// Returns the cascading standby assigned to this member, or the primary if none is assigned.
 pub(super) fn upstream_to_follow(cx: &Context) -> Option<Upstream> {
     let primary = primary_as_upstream(cx)?;
     cx.control.cascade_source(cx.me).and_then(|via| upstream(via, cx)).or(Some(primary))
 }
 
-/// Lists the sources for a base backup in order of preference. Standbys come first to spare the
-/// primary, but a primary in the same zone is better than a standby in another zone.
+/// Lists the sources for a base backup in order of preference. Standbys come first to reduce the
+/// load on the primary, but a primary in the same zone is better than a standby in another zone.
 pub(super) fn base_backup(primary: Upstream, cx: &Context) -> Operation {
     let control = &cx.control;
     let me = cx.me;

@@ -2,12 +2,13 @@
 //! snapshot.
 //!
 //! I3: only the real member may connect to a primary. A clone of n2's host would take over n2's
-//! replication slot and confirm commits in its name, but an election would consult only the real
-//! n2, which does not have those commits.
+//! replication slot and confirm commits in n2's name. An election, however, would consult only the
+//! real n2, which does not have those commits.
 //!
-//! I2: a host restored from a snapshot may find itself elected but not yet promoted, even though it
-//! has since served as the primary of that epoch. Promoting it again would give the epoch two
-//! histories, so the node first compares its state with that of the other members.
+//! I2: suppose that a snapshot is taken between a member's election and its promotion, and is
+//! restored later. The member then appears to be awaiting promotion, although it has already served
+//! as the primary in that epoch. Promoting it again would give the epoch two histories, so the node
+//! first compares its state with that of the other members.
 
 use crate::postgres::ServerRole;
 
@@ -24,7 +25,7 @@ impl Agent {
         self.standing = standing;
     }
 
-    /// Whether the node's identity is certain enough for it to run this operation.
+    /// Whether the node has passed the identity checks required for this operation.
     pub(super) fn standing_allows(&self, operation: &Operation, cx: &Context) -> bool {
         if operation.makes_primary() || matches!(operation, Operation::Initdb(_)) {
             let is_recalling = matches!(self.standing, Standing::Recalling(_));
@@ -34,7 +35,7 @@ impl Agent {
         is_member || !operation.connects()
     }
 
-    /// Whether this host is known to be a clone and its standby may be receiving WAL. While the
+    /// Whether PostgreSQL may be receiving WAL on a host that is known to be a clone. While the
     /// identity is merely unverified, an existing stream is left alone, because the node has
     /// probably just restarted.
     pub(super) fn receives_as_clone(&self, cx: &Context) -> bool {

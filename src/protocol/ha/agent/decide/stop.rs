@@ -11,7 +11,7 @@ use crate::ha::agent::Agent;
 use crate::ha::agent::role_state::RoleState;
 use crate::ha::context::Context;
 
-/// Why the node stops its PostgreSQL.
+/// Why the node is stopping PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum StopReason {
     /// The server must no longer accept writes.
@@ -67,7 +67,7 @@ pub(crate) enum Symptom {
     NoStream,
 }
 
-/// A symptom that has lasted longer than its limit.
+/// A symptom that did not clear within its timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overdue {
     pub(super) symptom: Symptom,
@@ -87,8 +87,8 @@ impl fmt::Display for Overdue {
 }
 
 impl Agent {
-    /// Kills PostgreSQL, unless a stop has only just failed. In that case the reason will still
-    /// apply at the next review, which tries again.
+    /// Kills PostgreSQL. If an attempt to stop the server has just failed, this does nothing, and
+    /// the next call to `review` tries again.
     pub(super) fn kill(&mut self, why: StopReason, cx: &mut Context) {
         if cx.now >= self.retry.stop_at {
             self.stop(StopMode::Immediate, why, cx);
@@ -114,7 +114,8 @@ impl Agent {
         self.begin(Operation::Stop(how), Some(why), cx);
     }
 
-    /// Why PostgreSQL is being killed, or still needs to be fenced after a failed stop.
+    /// Why PostgreSQL is being killed. Also returns a reason if an attempt to fence the server has
+    /// failed and must be retried.
     pub(crate) fn why_killed(&self, cx: &Context) -> Option<StopReason> {
         let kill = Operation::Stop(StopMode::Immediate);
         let running = self.running.as_ref().filter(|running| running.operation == kill);

@@ -18,7 +18,7 @@ use crate::ha::context::Context;
 pub(super) const RESTART_POSTPONED: Duration = Duration::from_millis(400);
 
 impl Situation<'_> {
-    /// The next step while PostgreSQL is still serving, if a switchover is pending. Clients can
+    /// Returns the next step of a pending switchover while PostgreSQL is still running. Clients can
     /// keep writing until a successor has nearly caught up, so a lagging standby causes no outage.
     pub(super) fn shut_down_for_switchover(&self) -> Option<NextStep> {
         let switchover = self.cx.control.planned_switchover()?;
@@ -28,7 +28,7 @@ impl Situation<'_> {
         Some(self.shut_down_after_checkpoint(StopReason::Switchover))
     }
 
-    /// Ends the epoch once PostgreSQL is down, if a switchover is pending.
+    /// Ends the epoch for a pending switchover, after PostgreSQL has stopped.
     ///
     /// A switchover must not lose commits in either mode. In async mode, that requires a clean
     /// shutdown, which sends all WAL to the connected standbys. If the server was killed instead,
@@ -42,8 +42,8 @@ impl Situation<'_> {
         Some(self.end_epoch(EndReason::Operator))
     }
 
-    /// Whether the requested standby, or any candidate if none was named, is within
-    /// `max_lag_bytes`.
+    /// Whether the switchover target is within `max_lag_bytes` of the primary. If the operator did
+    /// not name a target, any candidate qualifies.
     fn is_successor_ready(&self, requested: Option<NodeId>) -> bool {
         let Some(end) = self.seen.flush_lsn else { return false };
         let max_lag = self.cx.control.settings.max_lag_bytes;
@@ -57,7 +57,8 @@ impl Situation<'_> {
 }
 
 impl Agent {
-    /// Whether this member has just switched over to a primary that can commit without it.
+    /// Whether this member has just stepped down in a switchover, and the new primary has enough
+    /// other standbys to confirm commits.
     pub(super) fn is_spare_old_primary(&self, cx: &Context) -> bool {
         let has_enough = cx.control.sync.target().is_some_and(|sync| {
             let others = sync.standbys.iter().filter(|standby| **standby != cx.me);

@@ -2,8 +2,8 @@
 //! state and the two data directories, so the node can safely crash at any point.
 //!
 //! The old and new directories share their relation files through hard links, so writing to one
-//! corrupts the other. While a member has both, it neither takes part in elections nor connects to
-//! an upstream.
+//! corrupts the other. While a member has both directories, it neither takes part in elections nor
+//! connects to an upstream.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn run(work: UpgradeWork) -> NextStep {
 }
 
 impl Situation<'_> {
-    /// These steps take precedence over those of the member's role.
+    /// Upgrade steps take priority over the normal steps for the member's role.
     pub(super) fn step_for_upgrade(&self) -> Option<NextStep> {
         let Self { agent, cx, seen } = *self;
         let pausing = if cx.control.has_no_primary() { cx.control.upgrade.as_ref() } else { None };
@@ -46,8 +46,8 @@ impl Situation<'_> {
             Some(UpgradeStep::Relinking { system_id, .. }) => {
                 self.relink(cx.control.version_to_replace()?, system_id)
             }
-            // A restartpoint now shortens the coming shutdown, and clients can keep reading
-            // meanwhile.
+            // Run a restartpoint now to shorten the upcoming shutdown. Clients can keep reading
+            // while it runs.
             Some(_) if seen.process == Process::Up && agent.checkpoint_since.is_none() => {
                 Some(NextStep::Run(Operation::Checkpoint))
             }
@@ -60,7 +60,8 @@ impl Situation<'_> {
         }
     }
 
-    /// The steps that can wait until there is nothing else to do.
+    /// Runs the pre-upgrade check or removes a leftover directory. Both tasks wait until the agent
+    /// is idle.
     pub(super) fn check_or_clean_up(&self) -> Option<NextStep> {
         let Self { cx, seen, .. } = *self;
         let second = seen.second_directory.as_ref();
@@ -95,8 +96,8 @@ impl Situation<'_> {
         self.abort(upgrade.id, agent.problem.as_ref().unwrap_or(&"pg_replica has restarted".into()))
     }
 
-    /// I3: a standby's relation files match the primary's only if it has replayed the shutdown
-    /// checkpoint. Returns `None` if this standby needs a base backup instead.
+    /// I3: a standby's relation files match the primary's only if the standby has replayed the
+    /// shutdown checkpoint. Returns `None` if this standby needs a base backup instead.
     fn relink(&self, old: FormerVersion, new: SystemId) -> Option<NextStep> {
         let Self { agent, cx, seen } = *self;
         let wants_copy = old.keep == Some(cx.me)
@@ -136,8 +137,8 @@ impl Situation<'_> {
     fn keep_one(&self) -> Option<NextStep> {
         let Self { agent, cx, seen } = *self;
         if seen.system_id == cx.control.system_id {
-            // Apply the parameters first, because nothing may reach the old WAL archive, not even a
-            // timeline history file.
+            // Apply the parameters first, because the new version must not write anything to the
+            // old WAL archive. That includes timeline history files.
             let step = self.maintenance().unwrap_or(run(UpgradeWork::KeepNew));
             return cx.rules.use_one_linked_directory().then_some(step);
         }
@@ -158,14 +159,14 @@ impl Situation<'_> {
 }
 
 impl Agent {
-    /// The upgrade request, if any, whose preflight check this member has passed.
+    /// Returns the upgrade request's ID if this member has passed the pre-upgrade check.
     pub(crate) fn checked_upgrade(&self) -> Option<CommandId> {
         let second = self.postgres.last()?.second_directory.as_ref()?;
         if let SecondDirectory::Empty(id, Some(Ok(()))) = second { Some(*id) } else { None }
     }
 
-    /// L3: whether the data directory may yet be swapped, in which case its WAL position is not
-    /// final.
+    /// L3: whether an upgrade could still swap the data directory. If so, the member's WAL position
+    /// is not final.
     pub(crate) fn is_between_versions(&self, cx: &Context) -> bool {
         let has_both = self.postgres.last().is_some_and(|seen| {
             seen.second_directory == Some(SecondDirectory::Old)
@@ -180,8 +181,8 @@ impl Agent {
             && cx.rules.discount_former_version()
     }
 
-    /// Extends a timeout while the primary is shutting down for an upgrade. That shutdown waits for
-    /// the archiver, because no later server could complete the old version's archive.
+    /// Extends a timeout while the primary is shutting down for an upgrade. The shutdown waits for
+    /// the archiver, because this is the last chance to archive the old version's WAL.
     pub(super) fn extend_for_upgrade(&self, limit: Duration, cx: &Context) -> Duration {
         let shuts_down =
             self.operation() == Some(&Operation::Stop(StopMode::Fast)) && cx.is_elected();

@@ -1,5 +1,5 @@
-//! While its PostgreSQL is up, each member regularly tests what clients and a failover would need.
-//! It writes and syncs a file, and logs in to its own server and to the other members' servers.
+//! Periodic disk and login checks, which each member runs while PostgreSQL is up. The member writes
+//! and syncs a file, and logs in to both its own server and the other members' servers.
 //!
 //! The agent only reports failures. The coordinator interprets them (`coordinator::alive`), because
 //! it takes reports from several members to distinguish a dead server from a broken network link.
@@ -17,13 +17,14 @@ use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::report::FailedCheck;
 
-/// The timing of the checks. All three values scale down with `unresponsive_ms`, so that several
-/// attempts fit within it.
+/// The timing of the checks. All three values shrink when `unresponsive_ms` is lowered, so that
+/// several attempts fit within that timeout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CheckPace {
     /// The normal interval. It is fairly long because every login forks a backend.
     pub(crate) interval: Duration,
-    /// The interval after a first rejection, and after any attempt that got no response.
+    /// The shorter interval that is used when a check is first rejected, and whenever it gets no
+    /// response.
     retry: Duration,
     /// How long one attempt may take.
     limit: Duration,
@@ -35,12 +36,13 @@ impl CheckPace {
         Self { interval: span / 3, retry: span / 15, limit: span / 4 }
     }
 
-    /// A check that has had no sign of life for `silence` has been failing for at least this long.
+    /// Returns a lower bound on how long a check has been failing. `silence` is the time since the
+    /// last response.
     pub(crate) fn failing_for(self, silence: Duration) -> Duration {
         silence.saturating_sub(self.interval)
     }
 
-    /// Once a fault has cleared, every check that it affected succeeds within this time.
+    /// The maximum time for the checks to pass again after a fault has cleared.
     pub(crate) fn recovery(self) -> Duration {
         self.limit + self.retry
     }
@@ -51,9 +53,9 @@ pub(crate) struct Checks(BTreeMap<Check, CheckState>);
 
 #[derive(Debug)]
 struct CheckState {
-    /// When the next attempt is due, or `None` while one is in progress.
+    /// When the next attempt is due, or `None` while an attempt is in progress.
     due: Option<Moment>,
-    /// The last sign of life, or when the checks began.
+    /// When the check last got a response. Initially, this is the time of the first attempt.
     alive_at: Moment,
     /// Why the last attempt failed; `None` if it succeeded.
     failure: Option<CheckFailure>,

@@ -1,10 +1,10 @@
 //! L6: tracks whether the data directory can be trusted not to have gone back in time.
 //!
 //! While PostgreSQL is down, its disk can lose writes or be restored from a snapshot, and nothing
-//! on that disk would reveal it. Suppose that n2 confirms a commit at LSN 200 and is then restored
-//! to a snapshot that ends at 150. An election that took n2's position at face value would conclude
-//! that the commit was never confirmed. The node therefore trusts only what it has observed
-//! continuously, and deliberately does not persist that knowledge.
+//! on that disk would reveal it. Suppose that n2 confirms a commit at LSN 200, and is then restored
+//! from a snapshot taken at LSN 150. An election that took n2's position at face value would
+//! conclude that the commit was never confirmed. The node therefore trusts only what it has
+//! observed continuously, and deliberately does not persist that knowledge.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::ids::{Lsn, Moment, WalPosition};
 use crate::postgres::{Observation, Process, ServerRole};
 
 /// A directory left unused for longer than this could have been unmounted or restored. The node
-/// normally restarts a server much sooner, while the kernel still holds everything that the server
-/// wrote.
+/// normally restarts a server well within this time, so the kernel still has all of the server's
+/// writes.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -21,8 +21,8 @@ pub(crate) struct Continuity {
     proof: Proof,
     /// When the directory was last seen in use by this node process.
     used_at: Option<Moment>,
-    /// The primary's last observed position, provided that it is still running or has since shut
-    /// down cleanly.
+    /// The primary's last observed WAL position. It is kept after a clean shutdown, but cleared
+    /// after a crash.
     primary_at: Option<WalPosition>,
 }
 
@@ -31,13 +31,13 @@ pub(crate) struct Continuity {
 enum Proof {
     #[default]
     None,
-    /// The directory will be complete when it reaches this LSN, which the upstream reported after
-    /// the last start.
+    /// The directory will be complete once its WAL reaches this LSN. The LSN is the upstream's end
+    /// of WAL, as reported after this standby last started.
     CatchingUp(Lsn),
     /// The directory was complete at this position, and the server has been running ever since.
     Complete(WalPosition),
-    /// The directory was complete at this position, but the server has since stopped, and must show
-    /// that it still has that WAL.
+    /// The directory was complete at this position, but the server has since stopped. After the
+    /// restart, we must verify that the WAL still reaches this position.
     Restarting(WalPosition),
 }
 
@@ -49,8 +49,8 @@ impl Continuity {
         self.primary_at = match seen.process {
             Process::Up if is_primary => seen.position(),
             Process::Stopping | Process::Hung => self.primary_at,
-            // A shutdown writes a checkpoint record, so no older copy of the directory can extend
-            // past this position.
+            // A shutdown writes a checkpoint record, so the WAL must now extend past the last
+            // position of the running server. An older copy of the directory would fail this test.
             Process::Down { clean: true } if is_primary => {
                 self.primary_at.filter(|running| seen.position() > Some(*running))
             }
@@ -84,7 +84,7 @@ impl Continuity {
         matches!(self.proof, Proof::Complete(_))
     }
 
-    /// Whether this node saw the stopped primary shut down cleanly.
+    /// Whether this node observed a clean shutdown of the primary.
     pub(crate) fn may_resume(&self) -> bool {
         self.primary_at.is_some()
     }
@@ -116,7 +116,8 @@ mod tests {
     const CRASHED: Process = Process::Down { clean: false };
     const SHUT_DOWN: Process = Process::Down { clean: true };
 
-    /// The state after a series of observations, each given with its time in milliseconds.
+    /// Returns the state after a series of observations. Each observation has a timestamp in
+    /// milliseconds.
     fn after(seen: &[(u64, Observation)]) -> Continuity {
         observe(seen, false)
     }

@@ -15,9 +15,11 @@ pub(crate) struct DataDirectory {
     pub(crate) shutdown_interrupted: bool,
     /// Rewinding, starting or streaming has failed permanently.
     pub(crate) needs_base_backup: bool,
-    /// The system identifier of an upgraded database that could not be built from this directory.
+    /// Set if relinking this directory failed during an upgrade. The value is the upgraded
+    /// database's system identifier.
     pub(crate) cannot_relink: Option<SystemId>,
-    /// What the node announced before a rewind or base backup that has not succeeded yet.
+    /// The messages that were logged for the pending rewind or base backup. They are cleared when
+    /// the operation succeeds.
     pub(crate) announced: Option<Vec<Action>>,
 }
 

@@ -1,6 +1,6 @@
-//! What PostgreSQL was last told to do. Observations are no substitute for this record, because a
-//! change can take effect after an observation, and a standby shows no upstream between connection
-//! attempts.
+//! What PostgreSQL was last told to do. Observations cannot replace this record, because a change
+//! may take effect just after the server was observed. In addition, a standby appears to have no
+//! upstream between connection attempts.
 
 use crate::ids::Epoch;
 use crate::postgres::{Observation, ServerRole, StartMode, SyncStandbys, Upstream};
@@ -11,8 +11,9 @@ use crate::ha::action::Operation;
 #[derive(Debug, Default)]
 pub(crate) struct Instructions {
     pub(crate) upstream: ConfiguredUpstream,
-    /// The most recently configured synchronous standbys. This is `None` during a change, and after
-    /// a change with an unknown outcome, when the observed set could still be replaced.
+    /// The most recently configured synchronous standbys. This is `None` while a change is in
+    /// progress or its outcome is unknown, because PostgreSQL could still switch to a different
+    /// set.
     pub(crate) sync_standbys: Option<SyncStandbys>,
     pub(crate) promotion: Option<UnconfirmedPromotion>,
 }
@@ -20,8 +21,8 @@ pub(crate) struct Instructions {
 /// The upstream in a standby's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ConfiguredUpstream {
-    /// A previous node process may have set an upstream, or an operation that changes it is still
-    /// running or had an unknown outcome.
+    /// Any upstream could be configured. This is the case after the node restarts, while the
+    /// upstream is being changed, and after a change with an unknown outcome.
     #[default]
     Unknown,
     /// The standby was detached, or was started without an upstream.
@@ -41,8 +42,8 @@ pub(crate) struct UnconfirmedPromotion {
 }
 
 impl Instructions {
-    /// From the start of an operation until it succeeds, either the old or the new instructions may
-    /// be in effect.
+    /// Records the start of an operation. Until the operation succeeds, either the old or the new
+    /// instructions may be in effect.
     pub(crate) fn begin(&mut self, operation: &Operation, epoch: Epoch) {
         let sets_standbys = matches!(operation, Operation::SetSyncStandbys(_));
         if sets_standbys || operation.makes_primary() {
@@ -95,11 +96,11 @@ impl Instructions {
     }
 
     /// Updates the record from an observation that was requested after the last change. `operation`
-    /// is the one currently running.
+    /// is the operation in progress.
     pub(crate) fn confirm(&mut self, observation: &Observation, operation: Option<&Operation>) {
         let down = observation.process.is_down();
-        // The next start clears any configured upstream, unless a running operation is restarting
-        // the server in order to set one.
+        // Starting the server clears its upstream, so a stopped server effectively has none. The
+        // exception is an operation that restarts the server in order to set an upstream.
         if down && !operation.is_some_and(Operation::changes_upstream) {
             self.upstream = ConfiguredUpstream::None;
         }

@@ -2,9 +2,9 @@
 //!
 //! [`observe`] requests observations, and [`postgres_view`] tracks whether the latest one is still
 //! valid. [`checks`] tests logins and disks. The remaining modules record what a single observation
-//! cannot show: what PostgreSQL was told to do ([`instructions`]), whether a standby has stalled
-//! ([`streaming`]), and whether the data directory needs replacing ([`data_directory`]) or may have
-//! gone back in time ([`continuity`]).
+//! cannot show. [`instructions`] records what PostgreSQL was told to do, and [`streaming`] detects
+//! a stalled standby. [`data_directory`] tracks whether the directory needs replacing, and
+//! [`continuity`] tracks whether it may have lost writes.
 
 pub(super) mod checks;
 pub(super) mod continuity;

@@ -65,8 +65,8 @@ impl Agent {
             Outcome::Failed(why) => self.on_failed_observation(&why.to_diagnostic(), cx),
             Outcome::Unknown => self.on_failed_observation(&"it is not responding".into(), cx),
         }
-        // Report immediately when the primary opens, because that marks the end of the outage in
-        // the history.
+        // Report as soon as the primary starts accepting clients, because the history uses this
+        // report as the end of the outage.
         let has_opened = was_closed && self.postgres.serves_clients();
         let is_upgrading = cx.control.upgrade.is_some() && cx.control.has_no_primary();
         if self.leader.awaits_observation || is_awaited || has_opened || is_upgrading {
@@ -138,7 +138,8 @@ impl Agent {
         let is_starting = matches!(self.operation(), Some(Operation::Start(_)));
         self.continuity.update(&observation, is_starting, cx.now);
         self.postgres.update(observation, requested, cx.now);
-        // Without a lease, the commit fence refuses the commits of a server that is still up.
+        // A running server is not serving clients unless it has a lease, because the commit fence
+        // rejects their commits.
         if self.postgres.serves_clients()
             && self.has_lease(cx)
             && let RoleState::Primary(primary) = &mut self.state
@@ -159,9 +160,9 @@ impl Agent {
         self.unheard_commit = is_unheard.then_some((lease.epoch, cx.now));
     }
 
-    /// Called when PostgreSQL is not writable and is not about to be. An expired or obsolete lease
-    /// then protects nothing, and could only make the guard kill whatever runs next, such as a
-    /// rewind.
+    /// Called when PostgreSQL is neither writable nor about to become writable. There is then no
+    /// need to enforce an expired or obsolete lease. If the guard stayed armed, it could kill the
+    /// next operation, such as a rewind.
     fn disarm_guard(&mut self, cx: &mut Context) {
         let Some(lease) = self.lease else { return };
         if cx.is_elected() && self.has_lease(cx) {
@@ -204,11 +205,13 @@ impl Agent {
         if seen.may_write() || (keeps_rules && self.may_receive(seen, cx)) {
             return None;
         }
-        // I3: an unmanaged directory has lost the record of its timelines' epochs. It would rank
-        // last, wrongly implying that every other member has all of its commits.
+        // I3: an unmanaged directory no longer records which epoch each timeline belongs to. If it
+        // reported a position, it would rank last, and the election would wrongly conclude that the
+        // other members have all of its commits.
         let has_lost_epochs = self.is_unmanaged() && cx.control.has_had_primary();
         // A rewound directory that is missing WAL cannot start without an upstream. The member
-        // reports that it has no position, so that the election does not wait for one.
+        // reports that it has no position, so that the election does not keep waiting for this
+        // member.
         let cannot_start = !seen.complete && seen.process.is_down();
         if !seen.is_usable() || has_lost_epochs || cannot_start || self.has_former_version(cx) {
             return electing.detached.is_none().then_some(Detached { position: None });

@@ -8,8 +8,8 @@ use crate::postgres::{Observation, Process, ServerRole};
 
 use crate::ha::agent::decide::limits::ANSWER_LIMIT;
 
-/// How long replay may stand still before it is reported as stalled. A single record can
-/// legitimately take seconds, but would delay a failover just as much.
+/// Replay is reported as stalled after this long without progress. Replaying a single record can
+/// legitimately take seconds, but that would delay a failover just as a real stall would.
 const REPLAY_STALL_LIMIT: Duration = Duration::from_secs(3);
 /// At most one failed observation is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,11 +26,11 @@ pub(crate) struct PostgresView {
     last: Option<(Observation, Moment)>,
     /// The observation in progress, and when it was requested.
     pub(crate) requested: Option<(ActionId, Moment)>,
-    /// Set from the first failed observation until the next successful one.
+    /// Set when an observation fails, and cleared when an observation succeeds.
     failing: Option<FailingObservations>,
     /// When a failure was last logged.
     failure_logged_at: Option<Moment>,
-    /// A stop has completed since the last observation, so no process is running.
+    /// The server has been stopped since the last observation, so no PostgreSQL process is running.
     pub(crate) is_stopped: bool,
     /// When PostgreSQL last changed. Observations requested before this time may be stale.
     pub(crate) outdated_before: Moment,
@@ -49,7 +49,7 @@ pub(crate) struct PostgresView {
 #[derive(Debug, Default)]
 pub(crate) struct WalSpeed {
     start: Option<(Lsn, Moment)>,
-    /// `None` until the LSN has been known for a whole interval.
+    /// `None` until the LSN has been sampled for a full interval.
     pub(crate) bytes_per_second: Option<u64>,
 }
 
@@ -75,7 +75,7 @@ struct FailingObservations {
 }
 
 impl PostgresView {
-    /// The last observation, however old.
+    /// The last observation, regardless of its age.
     pub(crate) fn last(&self) -> Option<&Observation> {
         self.last.as_ref().map(|(observation, _)| observation)
     }
@@ -96,7 +96,7 @@ impl PostgresView {
         self.last().is_some_and(|seen| seen.process == process)
     }
 
-    /// When the process entered this state, if it is currently in it.
+    /// When the process entered the given state, or `None` if it is now in a different state.
     pub(crate) fn since(&self, process: Process) -> Option<Moment> {
         self.is(process).then_some(self.process_since)
     }
@@ -107,8 +107,7 @@ impl PostgresView {
         self.is_current(*requested).then_some(observation)
     }
 
-    /// Whether an observation that was requested at this moment shows the effect of every
-    /// operation.
+    /// Whether an observation requested at the given time reflects all completed operations.
     pub(crate) fn is_current(&self, requested: Moment) -> bool {
         requested >= self.outdated_before
     }
@@ -120,7 +119,7 @@ impl PostgresView {
         })
     }
 
-    /// Whether a standby has WAL to replay but is not replaying it, for no known reason.
+    /// Whether a standby has stopped replaying its WAL backlog without a known cause.
     pub(crate) fn is_replay_stalled(&self, now: Moment) -> bool {
         self.last().is_some_and(|seen| seen.replay_hold.is_none())
             && now.since(self.replayed_at) > REPLAY_STALL_LIMIT
@@ -145,8 +144,8 @@ impl PostgresView {
         self.last = Some((observation, requested));
     }
 
-    /// Records a failed observation. Returns true if it should be logged, which requires a new
-    /// reason and no recent log line.
+    /// Records a failed observation. Returns true if the failure should be logged. Repeated errors
+    /// are suppressed, and new errors are rate-limited.
     pub(crate) fn note_failure(&mut self, reason: &Diagnostic, now: Moment) -> bool {
         let before = self.failing.take();
         let since = before.as_ref().map_or(now, |failing| failing.since);
@@ -161,8 +160,8 @@ impl PostgresView {
         is_news
     }
 
-    /// Why PostgreSQL cannot be observed, once the failures have lasted too long to be a load
-    /// spike.
+    /// Why PostgreSQL cannot be observed. Returns `None` while the failures are recent enough to be
+    /// explained by a load spike.
     pub(crate) fn why_unobservable(&self, now: Moment) -> Option<&Diagnostic> {
         let failing = self.failing.as_ref()?;
         (now.since(failing.since) > ANSWER_LIMIT).then_some(&failing.reason)
@@ -179,7 +178,7 @@ impl PostgresView {
 }
 
 /// A primary flushes only full WAL pages until a commit forces out the rest. The last record can
-/// therefore stay incomplete for many seconds, and a healthy standby has to wait for it.
+/// therefore stay incomplete for many seconds, and a healthy standby has to wait for the remainder.
 fn has_nothing_to_replay(seen: &Observation) -> bool {
     let awaits_rest_of_record =
         seen.flush_lsn.zip(seen.replay_lsn).is_some_and(|(end, replayed)| {

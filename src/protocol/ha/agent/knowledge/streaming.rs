@@ -1,8 +1,9 @@
-//! Tracks whether a standby is streaming, and which remedies have been tried since it last did.
+//! Tracks whether a standby is streaming, and which remedies have been tried since streaming
+//! stopped.
 //!
 //! A standby can fail to stream for many reasons, and PostgreSQL reports few of them in a usable
-//! form. We therefore watch the result rather than the cause: a standby that is neither streaming
-//! nor getting any closer to it is stalled. `decide::remedies` acts on a stall that persists.
+//! form. We therefore ignore the cause, and treat a standby as stalled if it is neither streaming
+//! nor making progress. `decide::remedies` acts on a stall that persists.
 
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ use crate::ha::agent::role_state::RoleState;
 use crate::ha::context::Context;
 use crate::ha::event::Standing;
 
-/// How long a WAL receiver must run before the standby is considered to be streaming. A receiver
-/// that the upstream rejects also shows up briefly.
+/// How long a WAL receiver must run before the standby is considered to be streaming. The delay is
+/// needed because a receiver is briefly visible even if the upstream rejects it.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 /// An operation that runs for longer than this is doing real work, and is not part of a crash loop.
 const LONG_OPERATION: Duration = Duration::from_secs(5);
-/// Maximum number of consecutive base backups with no streaming in between. Each one retains the
-/// previous data directory, so further attempts would fill the disk.
+/// The maximum number of base backups to take for a standby that still fails to stream afterwards.
+/// Each backup retains the previous data directory, so further attempts would fill the disk.
 const BASE_BACKUPS_MAX: u32 = 2;
 /// How long the upstream must keep refusing to stream before we treat the refusal as permanent. An
 /// upstream that is starting or being promoted may refuse temporarily.
@@ -29,7 +30,7 @@ const REFUSAL_LIMIT: Duration = Duration::from_secs(5);
 /// Everything here is reset once the standby streams steadily.
 #[derive(Debug, Default)]
 pub(crate) struct StreamWatch {
-    /// When a WAL receiver for the current epoch appeared, if it has been running ever since.
+    /// When the running WAL receiver was first seen. Receivers from earlier epochs are ignored.
     streams_since: Option<Moment>,
     pub(crate) stall: Option<Stall>,
     /// The highest replay LSN so far. A server in a crash loop replays the same WAL repeatedly,
@@ -51,7 +52,8 @@ pub(crate) struct Stall {
 }
 
 impl StreamWatch {
-    /// Whether base backups have failed to help, so that only an operator may request another.
+    /// Whether the limit on automatic base backups has been reached. Any further backup must be
+    /// requested by an operator.
     pub(crate) fn has_exhausted_base_backups(&self) -> bool {
         self.base_backups >= BASE_BACKUPS_MAX
     }
@@ -74,11 +76,12 @@ impl StreamWatch {
 }
 
 /// The upstream's explicit refusal to stream, for example because it has removed WAL that this
-/// standby needs. An unreachable upstream is not a refusal, however long it stays unreachable.
+/// standby needs. Connection failures are never treated as a refusal, no matter how long they last.
 #[derive(Debug, Default)]
 pub(crate) struct StreamRefusal {
     since: Option<Moment>,
-    /// The upstream's error, once it has persisted for so long that a base backup is required.
+    /// The upstream's error message. It is set once the refusal is considered permanent, at which
+    /// point a base backup is required.
     pub(crate) permanent: Option<String>,
 }
 
@@ -127,7 +130,7 @@ impl Agent {
             watch.stall = None;
             watch.replayed = replayed.max(watch.replayed);
         } else {
-            // The stall is timed from scratch when the disk fails or recovers.
+            // Restart the stall timer whenever the disk fails or recovers.
             let awaits_disk = watch.restarts > 0 && self.checks.disk_failure().is_some();
             watch.stall.take_if(|stall| stall.awaits_disk != awaits_disk);
             watch.stall.get_or_insert(Stall { since: cx.now, has_reconnected: false, awaits_disk });

@@ -29,14 +29,14 @@ pub enum ElectionBlocker {
          to unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
     )]
     AwaitingLastPrimary(NodeId),
-    /// This member was the primary during a switchover in async mode, and has not reported yet.
+    /// The old primary has not reported since a switchover in async mode.
     #[display(
         "waiting for {_0} to recover from the switchover, because it may have commits that no \
          standby has; to continue without those commits, run `pg_replica failover`"
     )]
     AwaitingOldPrimary(NodeId),
-    /// L6: without reports from these members, the election cannot rule out that a restarted member
-    /// has lost commits.
+    /// L6: a restarted member may have lost commits, and the election needs reports from these
+    /// members to rule that out.
     #[display(
         "waiting for {} to boot (up to election_wait_ms) and finish crash recovery; other members \
          have restarted, and their disks may have lost recent commits",
@@ -57,7 +57,7 @@ pub enum ElectionBlocker {
          member, or remove the no_failover tag from a running member"
     )]
     NoCandidate,
-    /// The member that an operator requested as the next primary has not reported.
+    /// An operator has chosen this member as the next primary, but it has not reported.
     #[display(
         "{_0}, which was requested as the new primary, has not reported its WAL position; start \
          it, or run `pg_replica failover` with another member"
@@ -85,7 +85,7 @@ pub enum ElectionBlocker {
         _0.iter().join(", ")
     )]
     UnheardVoters(BTreeSet<NodeId>),
-    /// A major upgrade has been neither committed nor aborted yet.
+    /// A major upgrade is still in progress.
     #[display("a major upgrade is in progress; to abort it, run `pg_replica upgrade --cancel`")]
     Upgrade,
     /// An operator has paused automatic failover.
@@ -129,8 +129,8 @@ pub enum ElectionBlocker {
         _0.iter().join(", ")
     )]
     MayHaveForcedQuorum(BTreeSet<NodeId>),
-    /// Most voters have restarted, and a TLS failure prevents asking this member whether a quorum
-    /// was forced.
+    /// Most voters have restarted, and a quorum may have been forced on this member. A TLS failure
+    /// makes it impossible to check.
     #[display(
         "most voters have restarted, and TLS connections to {_0} are failing. Someone may have run \
          `pg_replica force-quorum` there and replaced the CA. Fix the certificates, or run \

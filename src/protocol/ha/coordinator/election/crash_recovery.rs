@@ -1,9 +1,9 @@
 //! Tracks the progress of crash recovery on a member that cannot report a WAL position yet.
 //!
 //! Crash recovery can take minutes, and an election that needs the member's report waits for it
-//! (L6). The wait must time out if recovery is stuck, so mere activity is not enough: a server in a
-//! crash loop replays the same WAL over and over, and a server that is missing WAL keeps rereading
-//! the same few pages.
+//! (L6). The wait must time out if recovery is stuck, and a stuck server can still look busy. For
+//! example, a server in a crash loop replays the same WAL repeatedly, and a server that is missing
+//! WAL keeps rereading the same few pages.
 
 use crate::ha::report::Report;
 use crate::ids::{Moment, WalPosition};
@@ -16,17 +16,19 @@ const STEP_BYTES: u64 = 16 << 20;
 pub(in crate::ha) struct CrashRecovery {
     /// The replay position, which is available once the server accepts connections.
     replayed: Option<WalPosition>,
-    /// The I/O reported by the kernel, which is the only measure of progress until then.
+    /// The amount of I/O reported by the kernel. This is the only measure of progress until the
+    /// server accepts connections.
     bytes: u64,
-    /// When either mark last advanced.
+    /// When `replayed` or `bytes` last advanced.
     pub(in crate::ha) progressed_at: Option<Moment>,
 }
 
 impl CrashRecovery {
     /// Returns the state updated with `report`.
     pub(in crate::ha) fn after(self, report: &Report, now: Moment) -> Self {
-        // Do not reset as soon as the member has a position. Logins to it have been failing until
-        // just now, so the election would stop waiting and leave it out.
+        // Keep the state until the member is streaming or running as the primary. When it first
+        // reports a position, its login checks are still marked as failing. Resetting at that point
+        // would make the election stop waiting and exclude the member.
         if report.runs_as_primary() || report.receiver.is_some() {
             return Self::default();
         }

@@ -1,6 +1,6 @@
-//! A cluster's first election, which determines the member that creates the database, or whose copy
-//! of an existing database is adopted. Clients cannot connect before the first promotion, so there
-//! is nothing to fence.
+//! A cluster's first election. The elected member either creates the database or provides the
+//! existing copy that the cluster adopts. Clients cannot connect before the first promotion, so
+//! there is nothing to fence.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -68,8 +68,8 @@ impl Election<'_> {
         if !unknown.is_empty() {
             return Err(ElectionBlocker::BootstrapAwaits(unknown));
         }
-        // After a failed attempt, the best copy may be unreachable. Do not settle for one with less
-        // WAL.
+        // After a failed attempt, the best copy may be unreachable. Do not settle for a copy with
+        // less WAL.
         let is_complete = |end| end >= self.control.recorded_position;
         let best =
             positions.iter().filter(|(_, end)| is_complete(**end)).max_by_key(|(node, end)| {

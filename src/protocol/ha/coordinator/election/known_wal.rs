@@ -26,8 +26,8 @@ impl Coordinator {
     /// can be detected. Nothing is recorded while the cluster is idle.
     ///
     /// The standbys' replay LSNs are used because a flush LSN can fall in the middle of a record.
-    /// After a crash, the WAL would end before that record, which would look like data loss. The
-    /// primary has at least as much WAL as any standby.
+    /// Crash recovery would discard the partial record, and the member would appear to have lost
+    /// data. The primary has at least as much WAL as any standby.
     pub(in crate::ha) fn note_known_wal(
         &mut self,
         now: Moment,

@@ -17,8 +17,8 @@ impl Election<'_> {
         if control.sync.relies_on_standbys() || self.is_forced() || !rules.enforce_max_lag() {
             return Ok(());
         }
-        // These voters may have renewed the lease without this leader, and received a later
-        // position in the process.
+        // These voters may have renewed the lease without involving this leader. If so, the primary
+        // may have sent them a later WAL position.
         if let Some(voters) = &self.unheard_majority
             && rules.hear_voters_before_election()
         {
@@ -35,7 +35,8 @@ impl Election<'_> {
     }
 }
 
-/// How many bytes this member is behind `last_known`, if that is too many for it to be elected.
+/// Returns the member's lag behind `last_known` in bytes, or `None` if the lag does not prevent its
+/// election.
 pub(in crate::ha) fn excess_lag(
     control: &ControlState,
     last_known: Option<WalPosition>,
@@ -52,13 +53,13 @@ pub(in crate::ha) fn excess_lag(
         .then_some(behind)
 }
 
-/// How much of the cluster's WAL up to `last_known` is missing from a member whose WAL ends at
-/// `own` on its `newest` timeline.
+/// Returns how many bytes of WAL a member is missing, up to `last_known`. `own` is the member's WAL
+/// position, and `newest` is its latest timeline.
 ///
 /// LSNs are comparable only along a common history, so each position is capped at the point where
 /// its timeline left the cluster's history. Suppose that timeline 3 branched off timeline 2 at
-/// 0/5000 and has reached 0/8000. A former primary that continued on timeline 2 up to 0/9000
-/// appears to be ahead, but is actually missing everything from 0/5000 to 0/8000.
+/// 0/5000 and has reached 0/8000. Meanwhile, a former primary has continued on timeline 2 up to
+/// 0/9000. It appears to be ahead, but is actually missing all of timeline 3.
 fn bytes_behind(
     control: &ControlState,
     last_known: WalPosition,
@@ -74,9 +75,9 @@ fn bytes_behind(
     let own_end = if own.epoch == last_known.epoch || is_in_history(own.epoch) {
         on_history(own)
     } else {
-        // The member is on an abandoned timeline whose ancestry is unknown. Conservatively assume
-        // that it diverged at the earliest start of any abandoned timeline that it could descend
-        // from.
+        // The member is on an abandoned timeline whose ancestry is unknown. It could descend from
+        // any earlier abandoned timeline, so conservatively use the lowest start LSN as the point
+        // of divergence.
         let others = control.timelines.values().map(|record| record.origin);
         let others = others.filter(|o| o.epoch <= own.epoch && !is_in_history(o.epoch));
         let first = others.chain(newest).map(|origin| origin.start_lsn).min();

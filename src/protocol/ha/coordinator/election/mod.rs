@@ -3,13 +3,14 @@
 //!
 //! # How the candidates are narrowed down
 //!
-//! 1. No election takes place during an upgrade, or while reports are still awaited (`waits`).
+//! 1. No election takes place during an upgrade, or while required reports are outstanding
+//!    (`waits`).
 //! 2. Only live members that have detached take part, because only their WAL positions are final
 //!    (`Alive::detached`).
 //! 3. A member that would probably fail as primary is left out, provided that the others do not
 //!    need its WAL (`Election::is_left_out`).
-//! 4. A candidate must have a database and, unless it was the last primary, must not be tagged
-//!    `no_failover` or `no_vote`. A forced failover to a named member considers only that member.
+//! 4. A candidate must have a database. Members tagged `no_failover` or `no_vote` are excluded,
+//!    except for the last primary. A forced failover to a named member considers only that member.
 //! 5. The candidate with the highest `Rank` is chosen. WAL position is compared first (`rank`).
 //! 6. `Election::choose` rejects that candidate, without falling back to the runner-up, if
 //!    * the former primary may still acknowledge commits, or the reports do not prove that the
@@ -18,7 +19,7 @@
 //!    * more than `max_lag_bytes` of WAL would be lost (`lag`); or
 //!    * the proof relies on a restarted member while other members may still report (`waits`).
 //!
-//! Every wait and refusal is an [`ElectionBlocker`], which `status` shows.
+//! Whenever the election cannot proceed, it returns an [`ElectionBlocker`] for `status` to display.
 
 mod blocker;
 mod crash_recovery;
@@ -57,22 +58,23 @@ pub(in crate::ha) struct Election<'a> {
     pub(in crate::ha) electing_since: Moment,
     /// When the cluster last had a promoted primary.
     pub(in crate::ha) unpromoted_since: Moment,
-    /// When each member that is in crash recovery last made progress.
+    /// For each member in crash recovery, the last time that it made progress.
     pub(in crate::ha) recovering: &'a BTreeMap<NodeId, Moment>,
-    /// L4: the time by which every lease that a Raft leader granted in the last epoch has expired.
+    /// L4: all leases granted by Raft leaders in the last epoch will have expired by this time.
     pub(in crate::ha) leases_end: Moment,
     /// The newest WAL position that the last primary has reported to this leader.
     pub(in crate::ha) primary_position: Option<WalPosition>,
-    /// The voters that have not reported since the last epoch ended, if they are a majority.
+    /// The voters that have not reported since the last epoch ended. `None` unless they form a
+    /// majority.
     pub(in crate::ha) unheard_majority: Option<BTreeSet<NodeId>>,
-    /// Primaries that recently lost their epoch through their own fault.
+    /// Former primaries that were recently deposed because of a local failure.
     pub(in crate::ha) failed: &'a BTreeMap<NodeId, LostEpoch>,
     /// The user-created replication slots on the former primary.
     pub(in crate::ha) user_slots: &'a BTreeSet<String>,
     pub(in crate::ha) rules: Rules,
 }
 
-/// Records that a primary lost its epoch through its own fault.
+/// Records that a primary was deposed because of a local failure.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::ha) struct LostEpoch {
     /// When the coordinator saw the epoch end.
@@ -99,8 +101,8 @@ impl Election<'_> {
         let mut others = self.positions.clone();
         others.retain(|node, _| !self.is_left_out(*node));
         if others.len() < self.positions.len() {
-            // Try without the members that are likely to fail. If only the lease stands in the way,
-            // wait for it rather than fall back to those members.
+            // Try without the members that are likely to fail. If that election is blocked only by
+            // the old lease, wait for the lease to expire instead of falling back to those members.
             let elected = self.choose(others);
             if matches!(elected, Ok(_) | Err(ElectionBlocker::LeaseUntil(_))) {
                 return elected;
@@ -123,12 +125,13 @@ impl Election<'_> {
     /// Whether to avoid this member because its promotion recently failed or it cannot serve
     /// clients.
     fn is_left_out(&self, node: NodeId) -> bool {
-        // A forced quorum skips the evidence check, so nothing would protect the WAL of a member
-        // that is left out.
+        // After a forced quorum, the evidence check is skipped. Excluding a member could then lose
+        // commits that only that member has.
         let ranks_all =
             self.control.is_forcing_quorum() && self.rules.rank_all_after_forced_quorum();
         let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
-        // Logins to the old primary of a switchover fail only because it was shut down.
+        // During a switchover, logins to the old primary are expected to fail, because it was shut
+        // down deliberately.
         let is_unresponsive =
             self.alive.is_unresponsive(node) && self.primary_of_async_switchover() != Some(node);
         let would_fail = has_failed || is_unresponsive;
@@ -137,15 +140,16 @@ impl Election<'_> {
 
     /// L4, L5: finds a proof that the former primary can no longer acknowledge commits.
     ///
-    /// `StandbysDetached` is preferred even if this leader's leases have expired, because voters
-    /// that have promised a later lease would hold back an election based on `LeaseExpired`.
+    /// `StandbysDetached` is preferred even if the leases granted by this leader have expired. The
+    /// voters may have promised a later lease, in which case they would delay an election based on
+    /// `LeaseExpired`.
     fn fencing_proof(
         &self,
         primary: NodeId,
         positions: &Positions,
     ) -> Result<FencingProof, ElectionBlocker> {
         let missing = |proof| missing_evidence(self.control, primary, positions, proof, self.rules);
-        // A member reports that it has detached only once it is no longer running as a primary.
+        // A member never reports itself as detached while it is still running as a primary.
         let has_stopped = |last| positions.get(&last).is_some_and(Option::is_some);
         let lease_runs = self.now < self.leases_end;
         let proof = if self.control.elected.last_primary.is_some_and(has_stopped) {
@@ -204,9 +208,9 @@ impl Election<'_> {
         }
     }
 
-    /// The initial synchronous standbys of a new epoch, which are normally the other live
-    /// candidates. Members tagged `no_sync` are added if too few can stream immediately, and dead
-    /// members if too few are alive.
+    /// Chooses the initial synchronous standbys for a new epoch. Normally these are the other live
+    /// candidates. If too few of them can stream immediately, members tagged `no_sync` are added.
+    /// Members that are down are added as a last resort.
     fn first_sync_standbys(&self, primary: NodeId, epoch: Epoch) -> SyncStandbys {
         let control = self.control;
         if control.confirmations() == 0 {
@@ -247,7 +251,7 @@ impl Election<'_> {
         self.control.accepts_data_loss(self.control.elected.epoch)
     }
 
-    /// The last primary, if its epoch has ended only because its PostgreSQL has to restart.
+    /// Returns the last primary if the epoch ended only because PostgreSQL had to restart.
     fn restarting(&self) -> Option<NodeId> {
         let elected = &self.control.elected;
         let has_crashed = elected.end_reason == Some(EndReason::PostgresStopped);
@@ -300,12 +304,13 @@ impl Coordinator {
         elected.ok()
     }
 
-    /// I4: the voters that have not reported since the epoch ended at `version`, if they form a
-    /// majority.
+    /// I4: returns the voters that have not reported since the epoch ended, or `None` unless they
+    /// form a majority. `version` is the control state version that ended the epoch.
     ///
     /// Such a majority could have renewed the lease without this leader, so the primary may be
-    /// further ahead than the leader has seen. A voter stops making promises once it has applied
-    /// `version`, so its reports from then on include the last position that the primary sent it.
+    /// further ahead than the leader has seen. A voter stops promising leases once it has applied
+    /// `version`. Any later report from that voter therefore includes the last position that it
+    /// received from the primary.
     fn unheard_majority(&self, version: Option<u64>) -> Option<BTreeSet<NodeId>> {
         let version_of = |node: &NodeId| self.last_reports.get(node).map(|it| it.report.version);
         let unheard = self.voters.iter().filter(|node| version_of(node) < version);

@@ -19,12 +19,13 @@ struct Rank {
     /// While failover is paused, only the former primary can be elected.
     may_return_in_pause: bool,
     is_requested: bool,
-    /// `false` for the primary that a switchover replaces.
+    /// `false` for the outgoing primary in a switchover.
     is_not_leaving: bool,
     is_candidate: bool,
     has_not_failed: bool,
     /// None of the candidate's disks is full. A primary with a full disk often crashes during its
-    /// shutdown checkpoint, and must not then win through `has_restarted`.
+    /// shutdown checkpoint. This field precedes `has_restarted` so that such a primary is not
+    /// re-elected.
     has_room: bool,
     /// The candidate was the primary until PostgreSQL exited, so re-electing it avoids a rewind.
     /// This outranks the checks below, which may be failing only because the server was just down.
@@ -96,7 +97,7 @@ impl Election<'_> {
         self.control.members.get(&node).map_or(0, |member| member.priority)
     }
 
-    /// Explains for the log why this member was chosen over each of the others.
+    /// Builds the log message that explains why this member was chosen over the others.
     pub(super) fn explain(
         &self,
         primary: NodeId,
@@ -135,7 +136,7 @@ impl Election<'_> {
 }
 
 impl Rank {
-    /// Why this candidate was preferred to `other`, for the log.
+    /// Explains why this candidate was preferred to `other`.
     fn why_better_than(&self, other: &Self) -> String {
         let name = other.node.0;
         if self.position.epoch > other.position.epoch {

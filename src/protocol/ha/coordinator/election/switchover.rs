@@ -2,7 +2,7 @@
 //!
 //! The operator's choice never overrides WAL positions. Among the members with the most WAL, the
 //! requested member ranks first and the old primary ranks last. Since the old primary always has
-//! all the WAL, it is re-elected if no standby has received its last record.
+//! all the WAL, it is re-elected if no standby has received the final WAL record.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::ids::NodeId;
 
 use super::{Election, ElectionBlocker};
 
-/// How long the election waits for a successor to report its WAL position before going ahead
-/// without it, which may re-elect the old primary.
+/// How long the election waits for a successor to report its WAL position. After this timeout, the
+/// old primary may be re-elected.
 pub(super) const SUCCESSOR_GRACE: Duration = Duration::from_secs(2);
 
 impl Election<'_> {
@@ -44,7 +44,8 @@ impl Election<'_> {
         })
     }
 
-    /// The old primary of a switchover, if it may have acknowledged commits that no standby has.
+    /// Returns the outgoing primary in a switchover, but only if it may have acknowledged commits
+    /// that never reached a standby.
     pub(super) fn primary_of_async_switchover(&self) -> Option<NodeId> {
         let control = self.control;
         let is_needed = if control.switchover.is_some() {
@@ -59,12 +60,13 @@ impl Election<'_> {
         control.elected.last_primary.filter(|last| control.keeps_data(*last))
     }
 
-    /// A planned switchover must lose no commit, even if its shutdown goes wrong.
+    /// A planned switchover must not lose commits, even if the primary fails to shut down cleanly.
     ///
-    /// Suppose that n1's shutdown is killed while n2 is 100 kB behind. An ordinary failover would
-    /// give n1 only `restart_ms` to recover, and then elect n2. Here the election waits for as long
-    /// as n1 is working on its recovery, and n1 then wins by having the most WAL. If n1 is silent
-    /// or reports that it cannot recover, the wait ends after `election_wait_ms`.
+    /// Suppose that n1 is killed during its shutdown, while n2 is 100 kB behind. An ordinary
+    /// failover would give n1 only `restart_ms` to recover, and then elect n2. In a switchover, the
+    /// election waits for as long as n1 is recovering, and n1 then wins because it has the most
+    /// WAL. If n1 is silent or reports that it cannot recover, the wait ends after
+    /// `election_wait_ms`.
     pub(super) fn await_primary_of_switchover(&self) -> Result<(), ElectionBlocker> {
         let Some(old) = self.primary_of_async_switchover() else { return Ok(()) };
         if self.positions.contains_key(&old) || !self.rules.await_primary_of_switchover() {

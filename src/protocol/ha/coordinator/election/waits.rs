@@ -20,8 +20,8 @@ enum Awaited {
     NotReported,
     /// The member has more WAL but is tagged `no_failover`.
     Barred,
-    /// The member has more WAL but was left out as likely to fail. It gets another chance during
-    /// the wait.
+    /// The member has more WAL but was left out as likely to fail. It may still be elected if it
+    /// recovers during the wait.
     LeftOut,
     /// The member used to have WAL, but its data directory is now empty. Its volume may not be
     /// mounted yet.
@@ -29,9 +29,9 @@ enum Awaited {
 }
 
 impl Election<'_> {
-    /// After a forced quorum, waits for every surviving member. Any of them may have the most WAL,
-    /// and a member that has not switched to the new Raft group yet could form a majority with lost
-    /// members that come back.
+    /// After a forced quorum, waits for every surviving member. Any of them may have the most WAL.
+    /// In addition, a survivor that is still in the old Raft group could form a majority with the
+    /// lost members if they came back.
     pub(super) fn await_all_after_forced_quorum(&self) -> Result<(), ElectionBlocker> {
         if !self.control.is_forcing_quorum() || !self.rules.await_all_after_forced_quorum() {
             return Ok(());
@@ -52,8 +52,8 @@ impl Election<'_> {
         }
     }
 
-    /// I1: after most voters have restarted, waits for the members on which a quorum may have been
-    /// forced.
+    /// I1: if most voters have restarted, an operator may have forced a quorum elsewhere while they
+    /// were down. Waits for the members where that could have happened.
     ///
     /// Suppose that the voters n1, n2 and n3 lose power, and an operator runs `force-quorum` on n4
     /// at the disaster recovery site. Power then returns before the link between the sites does.
@@ -68,8 +68,8 @@ impl Election<'_> {
         let reports = || with_data.iter().filter_map(|node| self.alive.get(*node));
         let restarted = reports().filter(|report| !report.has_caught_up).count();
         let is_restart = restarted * 2 > with_data.len() || restarted == reports().count();
-        // An operator's request overrides the wait, unless it is a switchover that may predate the
-        // power failure.
+        // An operator's request overrides the wait. The exception is a switchover that may have
+        // been requested before the power failure.
         let is_requested = match self.leaving() {
             Some(former) => self.alive.get(former).is_some_and(|report| report.has_caught_up),
             None => control.switchover.is_some(),
@@ -137,15 +137,16 @@ impl Election<'_> {
         Err(ElectionBlocker::AwaitingReports(late))
     }
 
-    /// L6: avoids relying on a member that has restarted and not caught up since, as long as other
-    /// members may still report. Returns the members for which the wait timed out.
+    /// L6: a member that has restarted may have lost WAL, and is not trusted until it has caught
+    /// up. If the election depends on such a member, this function waits for the other members to
+    /// report. Returns the members that were still outstanding when the wait timed out.
     ///
-    /// Suppose that the primary n1 uses `ANY 1 (n2, n3)`, and only n2 has confirmed the latest
-    /// commit when all three hosts lose power. n2's disk cache drops that commit, which was too
+    /// Suppose that the primary n1 uses `ANY 1 (n2, n3)`, and that only n2 has confirmed the latest
+    /// commit. All three hosts then lose power. n2's disk cache drops that commit, which was too
     /// recent to be in `known_wal`. n2 and n3 boot first, and their reports satisfy L5, yet neither
     /// has the commit. The election therefore waits up to `election_wait_ms` for n1. Once n1 has
-    /// reported, there are two independent proofs, n1's report and the standbys' reports, and a
-    /// single faulty disk can invalidate only one of them.
+    /// reported, its report and the standbys' reports provide two independent proofs. A single
+    /// faulty disk cannot invalidate both.
     pub(super) fn gather(&self, primary: NodeId) -> Result<BTreeSet<NodeId>, ElectionBlocker> {
         let is_sound = |node: NodeId| {
             self.alive.get(node).is_some_and(|report| report.has_caught_up)
