@@ -1,8 +1,8 @@
 //! The Linux account that the node, its guard and PostgreSQL run as.
 //!
 //! A database superuser can overwrite any file owned by that account, or replace it with a symbolic
-//! link. Nothing here may therefore run as root, and a process started as root drops its privileges
-//! first.
+//! link. For that reason, none of this code may run as root. A process that is started as root
+//! drops its privileges first.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ use std::process::Command;
 use rustix::process::{DumpableBehavior, Gid, Uid, getpid, getsid, set_dumpable_behavior};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-/// Environment variables that may hold secrets, and that child processes must not inherit.
+/// Environment variables that may hold secrets. Child processes must not inherit them.
 pub const SECRET_VARIABLES: [&str; 3] =
     ["CLUSTER_SECRET", "POSTGRES_PASSWORD", "REPLICATION_PASSWORD"];
 
@@ -60,8 +60,9 @@ impl Account {
     }
 }
 
-/// Detaches this process and its future children from the controlling terminal, through which they
-/// could otherwise inject commands into root's shell. Input, output and Ctrl-C still work.
+/// Detaches this process and its future children from the controlling terminal. They could
+/// otherwise use the terminal to inject commands into root's shell. Input, output and Ctrl-C still
+/// work.
 fn leave_terminal() {
     // A session leader has no parent shell to protect, and detaching it would hang up the terminal.
     if let Ok(terminal) = File::open("/dev/tty")

@@ -6,8 +6,9 @@ use pg_replica_node::env::Clock;
 use pg_replica_protocol::ids::{Moment, millis};
 use rustix::time::{ClockId, clock_gettime};
 
-/// The longest single sleep. Tokio's timers stop while the host is suspended, but `CLOCK_BOOTTIME`
-/// does not. A long sleep is therefore split, and the clock is checked after each part.
+/// The maximum duration of a single sleep. Tokio's timers stop while the host is suspended, but
+/// `CLOCK_BOOTTIME` does not. A long sleep is therefore split, and the clock is checked after each
+/// part.
 const SLEEP_MAX: Duration = Duration::from_millis(200);
 
 /// The host's clocks. Monotonic time comes from `CLOCK_BOOTTIME`, which keeps running while the

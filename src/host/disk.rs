@@ -11,14 +11,14 @@ use redb::StorageBackend;
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 use rustix::io::Errno;
 
-/// Several times the usual size of the Raft store.
+/// The amount of space to preallocate. This is several times the usual size of the Raft store.
 const RESERVE_BYTES: u64 = 8 << 20;
 
 /// The node's state directory, locked so that only one node can use it.
 #[derive(Clone, Debug)]
 pub struct OsDisk {
     directory: Arc<PathBuf>,
-    /// Holds the lock. The kernel releases it when the process ends.
+    /// Holds the lock. The kernel releases the lock when the process exits.
     _lock: Arc<File>,
 }
 
@@ -95,8 +95,8 @@ impl Disk for OsDisk {
 }
 
 impl ReservedFile {
-    /// Errors are ignored: writes may still succeed on a file system that does not support
-    /// preallocation, or that is already full.
+    /// Preallocates space. This fails if the file system is full or does not support preallocation.
+    /// The error is ignored, because writes may still succeed.
     fn reserve(&self) {
         let bytes = self.len().unwrap_or_default() + RESERVE_BYTES;
         let _ = fallocate(&self.0, FallocateFlags::KEEP_SIZE, 0, bytes);

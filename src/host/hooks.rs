@@ -24,7 +24,7 @@ use super::priority::make_program_usual;
 const KILL_GRACE: Duration = Duration::from_millis(500);
 /// How much of a failed hook's standard error is logged.
 const STDERR_BYTES_MAX: usize = 512;
-/// The node's own environment variables are withheld from hooks if their names contain one of these
+/// A `pg_replica` environment variable is not passed to hooks if its name contains one of these
 /// words.
 const SECRET_WORDS: [&str; 3] = ["TOKEN", "PASSWORD", "SECRET"];
 
@@ -47,8 +47,8 @@ impl Hook {
     }
 }
 
-/// Runs all hooks for every role change. Returns once `ended` has completed and the queue is empty,
-/// or when the sender of `changes` is dropped.
+/// Runs all hooks for every role change. After the `ended` future completes, this drains the queue
+/// and returns. It also returns if the `changes` channel is closed.
 pub async fn run(
     mut changes: Receiver<RoleChange>,
     hooks: Vec<Hook>,
@@ -103,8 +103,8 @@ async fn run_hook(hook: &Hook, change: &RoleChange) {
     }
 }
 
-/// Runs a hook and returns its exit status and the start of its standard error, or `None` if it
-/// timed out.
+/// Runs a hook, and returns its exit status and the beginning of its stderr output. Returns `None`
+/// if the hook timed out.
 async fn run_with_limit(
     hook: &Hook,
     change: &RoleChange,
@@ -139,8 +139,8 @@ async fn run_with_limit(
 }
 
 /// Builds the command. The arguments are the same as Patroni's, `on_role_change ROLE CLUSTER`,
-/// followed by the reason. For Patroni's scripts, every member that is not the primary has the role
-/// `replica`.
+/// followed by the reason. For compatibility with Patroni scripts, every role other than primary is
+/// passed as `replica`.
 fn command_for(hook: &Hook, change: &RoleChange) -> Option<Command> {
     let (program, arguments) = hook.command.split_first()?;
     let RoleChange { name: node, cluster, from, to, epoch, reason } = change;

@@ -1,5 +1,5 @@
-//! The traits of [`pg_replica_node::env`], implemented for a real host: its PostgreSQL, its guard,
-//! its clocks and its disk. The simulator has its own implementations, and does not use this crate.
+//! Implements the [`pg_replica_node::env`] traits for a real host, covering PostgreSQL, the guard,
+//! the clocks and the disk. The simulator has its own implementations, and does not use this crate.
 #![allow(
     clippy::disallowed_methods,
     reason = "a node gets time, tasks and random numbers from here"

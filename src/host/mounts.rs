@@ -42,7 +42,7 @@ pub struct Disks {
     pub record: PathBuf,
 }
 
-/// A directory belongs on a disk that is not mounted.
+/// The error returned when the disk that should hold a directory is not mounted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "no disk is mounted at {point}, so {directory} would be on the wrong disk; mount the disk, or \
@@ -55,8 +55,8 @@ pub struct MissingMount {
 }
 
 impl Disks {
-    /// Fails if a directory belongs on a disk that is not mounted, according to `/etc/fstab` or to
-    /// the record.
+    /// Fails if a disk that should hold one of the directories is not mounted. The expected mount
+    /// points are read from `/etc/fstab` and the [`RECORD`] file.
     pub fn check(&self) -> Result<(), MissingMount> {
         let text = |file: &Path| fs::read_to_string(file).unwrap_or_default();
         let fstab = text(Path::new(FSTAB));

@@ -1,9 +1,9 @@
-//! Free ports for short-lived servers in tests and the demo.
+//! Finds free ports for the short-lived servers used by tests and the demo.
 //!
-//! It is not safe to ask the kernel for a free port and then release it. The kernel may assign that
-//! port to the next outgoing connection, even to a client of the server that was about to listen on
-//! it. This module therefore picks ports below the ephemeral range, and never gives a process the
-//! same port twice.
+//! It is not safe to ask the kernel for a free port and then release it. Before the server starts
+//! listening, the kernel may reuse the port for an outgoing connection, possibly even one made by
+//! the server's own client. This module therefore picks ports below the ephemeral range, and never
+//! gives a process the same port twice.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
@@ -31,7 +31,8 @@ pub fn free(count: usize) -> io::Result<Vec<u16>> {
     Ok(found)
 }
 
-/// Searches for `count` free ports, starting at `first` and going once through the range.
+/// Searches for `count` free ports. The search starts at `first` and wraps around at the end of the
+/// range.
 fn find_free(usable: &Range<u16>, first: u16, count: usize) -> io::Result<Vec<u16>> {
     let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
     let all = std::iter::successors(Some(first), |port| Some(next_port(usable, *port)))
@@ -48,9 +49,9 @@ fn next_port(usable: &Range<u16>, port: u16) -> u16 {
     if port + 1 < usable.end { port + 1 } else { usable.start }
 }
 
-/// The ports below the kernel's range for outgoing connections. `range` is the content of
-/// `ip_local_port_range`. If that range leaves no room below it, the usual one is assumed and a
-/// collision is possible.
+/// Returns the ports below the kernel's ephemeral range. `range` holds the contents of
+/// `ip_local_port_range`. If the ephemeral range starts too low, we assume the default range
+/// instead and accept the risk of a collision.
 fn usable_ports(range: &io::Result<String>) -> Range<u16> {
     let first = range.as_ref().ok().and_then(|text| text.split_whitespace().next()?.parse().ok());
     let first = first.unwrap_or(EPHEMERAL_PORT_MIN);

@@ -24,9 +24,9 @@ pub fn raise() -> bool {
     getpriority_process(None).is_ok_and(|now| now < usual)
 }
 
-/// Runs PostgreSQL and other child processes at a lower priority than the node, which requires no
-/// privileges. This is meant for containers, where priorities only matter relative to other
-/// processes in the same container. Call it before [`raise`].
+/// Makes PostgreSQL and other child processes run at a lower priority than the node. Unlike raising
+/// the node's priority, this requires no privileges. This is meant for containers, where priorities
+/// only matter relative to other processes in the same container. Call it before [`raise`].
 pub fn lower_programs() {
     USUAL.get_or_init(|| getpriority_process(None).unwrap_or_default() - RAISED);
 }

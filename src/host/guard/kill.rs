@@ -1,4 +1,5 @@
-//! Kills all processes of a PostgreSQL server, or of a tool that writes a data directory.
+//! Kills all processes that belong to a PostgreSQL server, or to a tool that writes to a data
+//! directory.
 //!
 //! The processes are found in two independent ways, so that no single fault leaves a server
 //! running:
@@ -34,7 +35,7 @@ use crate::postgres::KillPermit;
 
 const SERVER_PROGRAMS: &[&str] = &["postgres", "postmaster"];
 
-/// The tools that write a data directory. `pg_basebackup` runs as two processes, and its WAL
+/// The tools that write to a data directory. `pg_basebackup` runs as two processes, and its WAL
 /// streamer keeps running if only the parent is killed.
 const COPY_PROGRAMS: &[&str] = &["pg_basebackup", "pg_rewind", "initdb"];
 
@@ -42,7 +43,8 @@ const COPY_PROGRAMS: &[&str] = &["pg_basebackup", "pg_rewind", "initdb"];
 const SCAN_INTERVAL: Duration = Duration::from_millis(1);
 /// A killed process that survives this many scans is blocked on disk I/O, possibly for hours.
 const QUICK_SCANS_MAX: u64 = 100;
-/// After [`QUICK_SCANS_MAX`], the next scan waits up to this long for the blocked process to exit.
+/// The maximum time to wait between scans for a blocked process to exit. This applies after
+/// [`QUICK_SCANS_MAX`] scans.
 const SLOW_SCAN_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 struct FoundProcess {
@@ -89,7 +91,7 @@ impl KnownServer {
         }
     }
 
-    /// Whether the postmaster has been killed already, or has released its memory in order to exit.
+    /// Whether the postmaster has already been killed, or is exiting and has released its memory.
     pub(crate) fn is_exiting(&self) -> bool {
         let binary = fs::read_link(format!("/proc/{}/exe", self.pid));
         self.was_killed.load(Ordering::Relaxed)
@@ -123,8 +125,9 @@ pub fn children(parent: Pid) -> io::Result<Vec<Pid>> {
     listed_or_scanned(listed_children(parent), parent)
 }
 
-/// Falls back to scanning all processes if the kernel was built without `CONFIG_PROC_CHILDREN`. On
-/// such a kernel, a long shutdown would otherwise show no progress and be killed.
+/// Falls back to scanning all processes if the kernel was built without `CONFIG_PROC_CHILDREN`.
+/// Without this fallback, a slow shutdown would appear to make no progress, and the server would be
+/// killed.
 fn listed_or_scanned(listed: io::Result<Vec<Pid>>, parent: Pid) -> io::Result<Vec<Pid>> {
     let is_missing = listed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
     if !is_missing || !fs::exists(format!("/proc/{parent}"))? {
@@ -152,20 +155,20 @@ fn listed_children(parent: Pid) -> io::Result<Vec<Pid>> {
     Ok(list.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)).collect())
 }
 
-/// Kills the `known` server and every other PostgreSQL process in `data`, waits until those in
-/// `data` have exited, and returns how many were killed.
+/// Kills the `known` server and every other PostgreSQL process running in `data`. Waits until no
+/// such process is left in `data`, and returns the number of processes killed.
 ///
 /// There is no timeout. A process that survives SIGKILL is blocked on disk I/O, and cannot
-/// acknowledge commits in the meantime. Errors reading `/proc` are retried, because a host that is
-/// out of memory or file descriptors could otherwise overlook a running server.
+/// acknowledge commits in the meantime. A failed read of `/proc` is retried. Otherwise we could
+/// overlook a running server when the host is out of memory or file descriptors.
 pub(super) fn kill_known_postgres(data: &Path, known: Option<&KnownServer>) -> usize {
     let mut ended = known.map(KnownServer::kill).unwrap_or_default();
     ended.extend(KnownServer::of(data).iter().flat_map(KnownServer::kill));
     kill_all(data, SERVER_PROGRAMS, ended)
 }
 
-/// The node's entry point to the second half of [`kill_known_postgres`]. The count that it returns
-/// includes the processes already `signalled`.
+/// Lets the node run the `/proc` scan that is the last step of [`kill_known_postgres`]. The
+/// returned count includes the processes in `signalled`.
 pub(crate) fn kill_remaining_processes(
     data: &Path,
     signalled: BTreeSet<i32>,
@@ -181,8 +184,8 @@ pub fn kill_copy_tools(directory: &Path) -> usize {
     kill_all(directory, COPY_PROGRAMS, BTreeSet::new())
 }
 
-/// Kills `pg_upgrade` and its helper processes, but not its servers, which run in other
-/// directories.
+/// Kills `pg_upgrade` and its helper processes. The temporary servers that `pg_upgrade` starts are
+/// not affected, because they run in other directories.
 pub(crate) fn kill_upgrade_tools(directory: &Path) -> usize {
     let of_postgres = ["initdb", "pg_upgrade", "pg_ctl", "pg_resetwal", "postgres"];
     kill_all(directory, &[&of_postgres[..], &["sh", "cp"]].concat(), BTreeSet::new())
@@ -218,8 +221,8 @@ fn kill_all(directory: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize
             && let Some(stuck) = doomed.first()
             && let Ok(pidfd) = pidfd_open(stuck.pid, PidfdFlags::empty())
         {
-            // Wake up as soon as the process exits, because a late scan could kill a newly started
-            // server.
+            // Wake up as soon as the process exits. A new server may start after that, and a
+            // delayed scan could kill it by mistake.
             let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&SLOW_SCAN_INTERVAL));
         }
         thread::sleep(SCAN_INTERVAL);
@@ -231,7 +234,8 @@ pub fn server_processes(data: &Path) -> io::Result<Vec<Pid>> {
     Ok(find_processes(data, SERVER_PROGRAMS)?.into_iter().map(|process| process.pid).collect())
 }
 
-/// Returns the processes with these names in `directory`; none if the directory does not exist.
+/// Returns the processes that are running in `directory` and have one of the given names. The list
+/// is empty if the directory does not exist.
 fn find_processes(directory: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> {
     match fs::canonicalize(directory) {
         Ok(directory) => scan_proc(&directory, names),
@@ -240,8 +244,8 @@ fn find_processes(directory: &Path, names: &[&str]) -> io::Result<Vec<FoundProce
     }
 }
 
-/// Returns the beginning of a process's command line. It is read with a single system call: if the
-/// process exited between two, the result could be cut off and look complete.
+/// Returns the beginning of a process's command line. This uses a single `read` call. If the
+/// process exited between two reads, we could mistake a truncated command line for a complete one.
 #[must_use]
 pub fn command_line(process: Pid) -> Vec<u8> {
     let mut line = vec![0; 4096];
@@ -280,8 +284,9 @@ fn scan_proc(directory: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> 
 /// Whether a process has one of these names and has `directory` as its working directory. Both are
 /// required, because an operator's shell may be in the same directory.
 ///
-/// Other users can choose any process name and, inside a mount namespace, any path. Their processes
-/// are therefore ignored, and must never be able to make this function fail.
+/// Other users can give their processes any name, and can fake the working directory with a mount
+/// namespace. Their processes are therefore ignored, and must never be able to make this function
+/// fail.
 fn runs_in(process: &Path, directory: &Path, names: &[&str]) -> io::Result<bool> {
     let Some(name) = read_proc_file(process, "comm")? else { return Ok(false) };
     if !names.contains(&name.trim_end()) {
@@ -308,8 +313,8 @@ fn user_of(process: &Path) -> io::Result<Option<u32>> {
 /// Reads a file under `/proc/PID`, or returns `None` if the process has exited. Process names need
 /// not be valid UTF-8.
 ///
-/// The relevant fields are at the start, so a single `read` is enough. `fs::read` would take up to
-/// eight, because these files report a size of zero.
+/// The relevant fields are at the start, so a single `read` is enough. `fs::read` would make up to
+/// eight calls, because these files report a size of zero.
 fn read_proc_file(process: &Path, file: &str) -> io::Result<Option<String>> {
     let mut bytes = [0; 512];
     let length = File::open(process.join(file)).and_then(|mut file| file.read(&mut bytes));
@@ -323,7 +328,8 @@ fn parent_of(process: &Path) -> io::Result<Option<i32>> {
     Ok(after_name.and_then(|(_, after)| after.split_whitespace().nth(1)?.parse().ok()))
 }
 
-/// Turns the errors for a process that has exited, or that belongs to another user, into `None`.
+/// Converts an error to `None` if it only means that the process has exited or belongs to another
+/// user.
 fn ignore_exited<T>(read: io::Result<T>) -> io::Result<Option<T>> {
     match read {
         Ok(value) => Ok(Some(value)),
@@ -375,7 +381,8 @@ mod tests {
         for hidden in [Errno::NOMEM, Errno::MFILE, Errno::NFILE] {
             assert!(read(hidden).is_err());
         }
-        // A missing directory cannot be anyone's working directory, but an unreadable one can.
+        // No process can be running in a missing directory, but there may be processes in an
+        // unreadable directory.
         assert!(
             find_processes(Path::new("/no/such/directory"), SERVER_PROGRAMS).unwrap().is_empty()
         );

@@ -1,10 +1,10 @@
-//! The guard, a separate process that kills PostgreSQL if the lease expires and the node has failed
-//! to do so.
+//! The guard is a separate process that acts as a backstop. If the lease expires and the node has
+//! not stopped PostgreSQL, the guard kills the server.
 //!
-//! This file is the node's side, which starts the guard on demand and talks to it over a Unix
-//! socket in the node's directory. The guard survives a node crash, so the deadline stays in force
-//! while the node restarts. `process` contains the guard's main loop, `protocol` the messages, and
-//! `kill` the code that finds and signals processes.
+//! This file contains the client that runs in the node. It starts the guard on demand, and talks to
+//! the guard over a Unix socket in the node's directory. The guard survives a node crash, so the
+//! deadline stays in force while the node restarts. `process` contains the guard's main loop,
+//! `protocol` the messages, and `kill` the code that finds and signals processes.
 
 mod kill;
 mod process;
@@ -47,7 +47,8 @@ pub struct OsGuard(Arc<GuardConnection>);
 struct GuardConnection {
     program: PathBuf,
     plan: GuardPlan,
-    /// Locked for one request and its reply, because replies come in the order of the requests.
+    /// The lock is held from sending a request until its reply arrives, because replies are matched
+    /// to requests only by their order.
     stream: Mutex<Option<BufReader<UnixStream>>>,
 }
 
@@ -106,8 +107,8 @@ impl GuardConnection {
         if let Ok(stream) = UnixStream::connect(&self.plan.socket).await {
             return Ok(BufReader::new(stream));
         }
-        // This path refers to the running binary even if a package update has replaced the file, or
-        // the account has no access to its directory.
+        // This path always refers to the running binary. It works even if a package update has
+        // replaced the file, or if our account cannot access the installation directory.
         let mut command = Command::new("/proc/self/exe");
         for secret in SECRET_VARIABLES {
             command.env_remove(secret);
@@ -124,9 +125,10 @@ impl GuardConnection {
     }
 }
 
-/// Waits until the guard is listening. If it fails first, the error is returned immediately,
-/// because the lease is shorter than [`START_TIMEOUT`] and the next request can still start another
-/// guard in time. Exit code 0 means that a concurrently started guard is about to listen instead.
+/// Waits until the guard is listening. If the guard fails during startup, this returns an error
+/// immediately, so that the next request can start another guard before the lease expires. Waiting
+/// for [`START_TIMEOUT`] would take too long. Exit code 0 is not a failure: it means that another
+/// guard was started concurrently and is about to listen.
 async fn connect_to_new_guard(
     socket: &Path,
     mut guard: Child,

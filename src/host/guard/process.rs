@@ -27,9 +27,9 @@ use super::protocol::{GuardReply, GuardRequest};
 /// replaced.
 const CLIENTS_MAX: usize = 8;
 const REQUEST_BYTES_MAX: usize = 128;
-/// A guard without a deadline and without a connected node exits after this time.
+/// The guard exits once no node has been connected for this long, unless a deadline is set.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
-/// The maximum interval between iterations of the main loop, each of which resets the watchdog
+/// The maximum interval between iterations of the main loop. Each iteration resets the watchdog
 /// timer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -236,7 +236,8 @@ impl GuardProcess {
                 GuardReply::Done
             }
             GuardRequest::Disarm(epoch) => {
-                // A restarted node cannot find a server whose data directory was moved away.
+                // If the data directory has been moved, a restarted node cannot find the server, so
+                // the guard has to kill it.
                 if let Some(server) = self.server.take_if(|it| it.has_left(&self.plan.data)) {
                     server.kill();
                 }

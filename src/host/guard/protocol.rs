@@ -94,7 +94,7 @@ impl FromStr for GuardReply {
     }
 }
 
-/// Writes a deadline as `EPOCH DEADLINE LEASE_END`, both times in seconds since boot.
+/// Formats a deadline as `EPOCH DEADLINE LEASE_END`. The last two fields are in seconds since boot.
 struct DeadlineText<'a>(&'a GuardDeadline);
 
 impl fmt::Display for DeadlineText<'_> {

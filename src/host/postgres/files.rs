@@ -66,18 +66,18 @@ pub(super) async fn briefly_blocking<T: Send + 'static>(
     spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Runs disk I/O on the current thread, after handing the thread's other tasks to another worker,
+/// Runs disk I/O on the current thread. The thread's other tasks are first moved to another worker,
 /// so that a busy disk cannot delay lease renewal.
 pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
-        // There is either no runtime or only that of a short-lived command, so blocking is
-        // harmless.
+        // Blocking is harmless here, because either there is no runtime or we are in a short-lived
+        // command.
         _ => work(),
     }
 }
 
-/// Appends a suffix to the file name: `data` and `new` give `data.new`.
+/// Appends a suffix to the file name. For example, the suffix `new` turns `data` into `data.new`.
 pub fn sibling(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{suffix}"));
@@ -115,7 +115,7 @@ pub(super) fn transient(error: io::Error) -> PostgresError {
     PostgresError::Transient(error.to_diagnostic())
 }
 
-/// Builds the error for a file in the data directory whose content is invalid.
+/// Builds an error that reports a corrupt file in the data directory.
 pub(super) fn damaged(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }

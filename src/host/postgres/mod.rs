@@ -47,7 +47,7 @@ pub(crate) use process::kill::KillPermit;
 pub use process::kill::{KillReason, kill_server_blocking};
 pub use wal::records::Timestamp;
 
-/// Feeds the bytes to every parser of files or command output, for `tests/fuzz`.
+/// Feeds the bytes to all the file and command output parsers. Used by `tests/fuzz`.
 #[cfg(fuzzing)]
 pub fn parse_in_every_way(bytes: &[u8]) {
     use wal::timeline_history::TimelineHistory;

@@ -26,9 +26,10 @@ const OUTPUT_LIMIT: Duration = Duration::from_secs(1);
 /// The CPU priority of a child process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChildPriority {
-    /// The same as PostgreSQL's, so that the child cannot starve the node.
+    /// The same priority as PostgreSQL, so that the child cannot starve the node of CPU time.
     Normal,
-    /// The node's own raised priority, for short commands that lease renewal depends on.
+    /// The node's own raised priority. This is used for short commands that could otherwise delay
+    /// lease renewal.
     Inherited,
 }
 
@@ -189,7 +190,8 @@ mod tests {
         let own = rustix::process::getpriority_process(None).unwrap();
         let nice_at = async |priority| {
             let mut command = Command::new("sh");
-            // The priority is set after the spawn, so the child waits for the end of its input.
+            // The priority is set after the child is spawned, so make the child wait for EOF before
+            // it prints its nice value.
             command.args(["-c", "read line; nice"]);
             let (input, writer) = io::pipe().unwrap();
             command.stdin(input);

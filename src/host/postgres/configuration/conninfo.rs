@@ -8,8 +8,8 @@ use super::instance::PostgresInstance;
 use super::names::{REPLICATION_ROLE, application_name};
 use super::tls::ServerTls;
 
-/// The connection option in which we store the host name from the member's registered address.
-/// libpq ignores this option unless Kerberos is used.
+/// We use this connection option to store the member's registered host name. libpq ignores this
+/// option unless Kerberos is used.
 const HOST: &str = "krbsrvname";
 
 /// Builds `primary_conninfo` for this member. `wal_sender_timeout` is set per connection rather

@@ -1,7 +1,8 @@
 //! Records that a previously trusted certificate is no longer allowed to log in.
 //!
 //! PostgreSQL checks certificates only at login, so the node must terminate existing sessions. The
-//! pending work is recorded in a marker file in the node's home, so that it survives a restart.
+//! pending work is recorded in a marker file in the node's home directory, so that it survives a
+//! restart.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::postgres::files::{remove_file, replace_file};
 
 use super::instance::PostgresInstance;
 
-/// How long to wait for logins that started before the change. `authentication_timeout` is 10 s.
+/// How long to wait for logins that were already in progress when a certificate lost its trust.
+/// This is slightly longer than the 10 s `authentication_timeout`.
 const LOGINS_OVER_AFTER: Duration = Duration::from_secs(11);
 
 /// The kind of certificate that is no longer trusted.

@@ -1,4 +1,5 @@
-//! Generates the client authentication files, `hba.conf` and `ident.conf` in the node's home.
+//! Generates the client authentication files (`hba.conf` and `ident.conf`) in the node's home
+//! directory.
 //!
 //! The `pg_hba.conf` in the data directory belongs to the user. The generated file contains the
 //! rules that members need, followed by the last good version of the user's file. While the server
@@ -17,12 +18,12 @@ use super::instance::PostgresInstance;
 use super::names::{DATABASES, DRILL_ROLE, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
 use super::user_files::UserFile;
 
-/// The line that marks a file which rejects all clients.
+/// This comment appears in `hba.conf` while all clients are being rejected.
 const CLIENTS_REJECTED: &str = "# Clients are not accepted yet.";
 
 /// The user name map for member certificates.
 const MEMBERS_MAP: &str = "pg_replica_members";
-/// The file in the node's home that holds the entries of [`MEMBERS_MAP`].
+/// The file in the node's home directory that holds the entries of [`MEMBERS_MAP`].
 const MEMBERS_FILE: &str = "members.ident";
 /// The user name map for the operating system user that runs the node.
 const NODE_MAP: &str = "pg_replica_node";
@@ -68,8 +69,8 @@ pub(crate) fn accepts_clients(instance: &PostgresInstance) -> bool {
     fs::read_to_string(instance.hba_file()).is_ok_and(|text| !text.contains(CLIENTS_REJECTED))
 }
 
-/// The rules for clients in the file that PostgreSQL reads. They can differ from their sources,
-/// because an edit takes effect only at a reload, and an invalid edit never does.
+/// Returns the client rules from the generated `hba.conf`. These can differ from the user's source
+/// files, because edits are applied only on reload, and invalid edits are never applied.
 pub(crate) fn client_rules(instance: &PostgresInstance) -> io::Result<Vec<HbaRule>> {
     let written = fs::read_to_string(instance.hba_file())?;
     let Some(clients) = written.strip_prefix(&text("", true)) else {

@@ -11,8 +11,8 @@ use anyhow::{Context, bail};
 use parking_lot::Mutex;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 
-/// The oldest supported major version. The node relies on its `pg_rewind` features and on being
-/// able to change `primary_conninfo` with a reload.
+/// The oldest supported major version. The node needs the `pg_rewind` features available in that
+/// version, and must be able to change `primary_conninfo` without a restart.
 const OLDEST_MAJOR: u32 = 14;
 
 /// Why no usable PostgreSQL installation is available.
@@ -27,7 +27,7 @@ pub enum InstallationError {
         /// The directories that were searched.
         looked: String,
     },
-    /// Without the extension, the node could neither observe nor fence the server.
+    /// The extension is not installed. The node needs it to observe and fence the server.
     #[error(
         "the pg_replica extension is not installed for PostgreSQL {major}; install the package \
          postgresql-{major}-pg-replica (Debian, Ubuntu) or pg_replica_{major} (RPM)"
@@ -100,7 +100,8 @@ impl Installation {
         usual_directories().into_iter().filter_map(|directory| Self::at(&directory).ok())
     }
 
-    /// Finds the installation for the given major version, which may be the current installation.
+    /// Finds the installation for the given major version. The result may be the current
+    /// installation.
     pub(crate) fn of_version(&self, major: u32) -> anyhow::Result<Self> {
         if major == self.major() {
             return Ok(self.clone());
@@ -117,8 +118,8 @@ impl Installation {
         })
     }
 
-    /// The oldest installation that the node may use. Its connection options are accepted by all
-    /// later versions, which is useful when a server's version is not yet known.
+    /// The oldest installation that the node may use. This is useful when a server's version is not
+    /// yet known, because newer versions accept all the connection options of older ones.
     pub(crate) fn oldest(&self) -> Self {
         let found = (!self.is_configured).then(|| Self::all().min_by_key(Self::major));
         found.flatten().unwrap_or_else(|| self.clone())
@@ -171,9 +172,10 @@ impl Installation {
         self.library_directories().iter().any(|directory| directory.join("pg_replica.so").exists())
     }
 
-    /// Fails with the name of the package to install if the extension is missing.
+    /// Fails if the extension is missing. The error names the package to install.
     pub fn require_extension(&self) -> Result<(), InstallationError> {
-        // In an unusual layout, PostgreSQL itself reports the missing library.
+        // If the directory layout is nonstandard, we cannot check, and leave it to PostgreSQL to
+        // report a missing library.
         if self.has_extension() || self.library_directory().is_none() {
             return Ok(());
         }
@@ -187,7 +189,8 @@ impl Installation {
             .find(|directory| directory.join("plpgsql.so").exists())
     }
 
-    /// The parent of `extension` and `tsearch_data`, or `None` if it is in a nonstandard location.
+    /// The directory that contains `extension` and `tsearch_data`. Returns `None` if the
+    /// installation has a nonstandard layout.
     pub(crate) fn share_directory(&self) -> Option<PathBuf> {
         let debian = format!("../../../share/postgresql/{}", self.major());
         let directories = self.below_prefix(&["share", "share/postgresql", "share/pgsql", &debian]);

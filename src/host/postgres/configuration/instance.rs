@@ -21,7 +21,7 @@ use super::installation::Installation;
 use super::tls::ServerTls;
 use super::user_files;
 
-/// The longest path of a Unix socket that the kernel accepts.
+/// The kernel's limit on the length of a Unix socket path.
 const SOCKET_PATH_MAX: usize = 107;
 
 /// The local configuration of the PostgreSQL instance that the node manages.
@@ -58,12 +58,13 @@ pub struct PostgresInstance {
     pub initdb_options: Vec<String>,
     /// Rules that take precedence over the `pg_hba.conf` in the data directory.
     pub hba: Vec<String>,
-    /// How long to keep retained data directories and WAL, or `None` to keep them until an operator
-    /// deletes them.
+    /// The retention period for old data directories and WAL. If this is `None`, they are kept
+    /// until an operator deletes them.
     pub keep_retained: Option<Duration>,
-    /// Server parameters that apply until the cluster has set its own.
+    /// The server parameters to use until cluster-wide parameters have been set.
     pub parameters: BTreeMap<String, String>,
-    /// Whether parameters that run commands keep their local values regardless of cluster settings.
+    /// If true, cluster settings cannot override parameters that run commands. The locally
+    /// configured values are used instead.
     pub restrict_commands: bool,
 }
 
@@ -140,8 +141,8 @@ impl PostgresInstance {
         self.home.join("pgbackrest.conf")
     }
 
-    /// While `pg_upgrade --check` is running, this file holds the name of the superuser that it
-    /// uses.
+    /// This file exists while `pg_upgrade --check` is running. It names the superuser that
+    /// `pg_upgrade` connects as.
     pub(crate) fn upgrade_login_file(&self) -> PathBuf {
         self.home.join("upgrade_login")
     }
@@ -152,8 +153,8 @@ impl PostgresInstance {
         self.home.join("postgres.log")
     }
 
-    /// The default `log_directory`. PostgreSQL's own default is inside the data directory, where a
-    /// rewind would replace the log of a failed primary with that of its successor.
+    /// The default `log_directory`. PostgreSQL's own default is inside the data directory. With
+    /// that default, rewinding a failed primary would replace its logs with the new primary's logs.
     pub(crate) fn log_directory(&self) -> PathBuf {
         self.home.join("log")
     }
@@ -164,8 +165,8 @@ impl PostgresInstance {
         self.home.join("retained")
     }
 
-    /// Reads a user-managed file. A missing file is treated as empty, because it must not prevent
-    /// the node from detaching or promoting the server.
+    /// Reads a user-managed file. A missing file is treated as empty, so that deleting a file
+    /// cannot prevent the node from detaching or promoting the server.
     pub(crate) fn read_text(&self, file: &Path) -> io::Result<String> {
         // A named pipe would block the node.
         let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
@@ -200,8 +201,8 @@ impl PostgresInstance {
         free_bytes(self.data.parent().unwrap_or(&self.data))
     }
 
-    /// A `postgres` command with the arguments in `first`, followed by the data directory and the
-    /// node's configuration file.
+    /// Builds a `postgres` command. The arguments in `first` are placed before the options for the
+    /// data directory and the configuration file.
     pub(crate) fn server_command(&self, first: &[&str]) -> Command {
         let mut command = self.command("postgres");
         command.args(first).arg("-D").arg(&self.data);
@@ -216,7 +217,7 @@ impl PostgresInstance {
     }
 }
 
-/// A command that does not inherit the environment variables meant only for the node.
+/// Builds a command, and removes the environment variables that are meant only for the node.
 pub(crate) fn command_for(program: &Path) -> Command {
     let mut command = Command::new(program);
     command

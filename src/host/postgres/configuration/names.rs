@@ -9,17 +9,20 @@ pub const NODE_ROLE: &str = "replica_keeper";
 pub(crate) const SPARE_ROLE: &str = "replica_spare";
 /// The role that members use to stream, copy and rewind from each other.
 pub(crate) const REPLICATION_ROLE: &str = "replica_streamer";
-/// The role of `pg_replica drill`: an ordinary client, which logs in with a member's certificate.
+/// The role that `pg_replica drill` connects as. It is an ordinary client role, but authenticates
+/// with a member certificate.
 pub const DRILL_ROLE: &str = "replica_drill";
 
 /// The databases that the node tries to connect to, in order of preference. Users may drop or
 /// rename any of them, or disallow connections.
 pub(crate) const DATABASES: [&str; 3] = ["postgres", event_log::DATABASE, TEMPLATE];
-/// The last resort, because `CREATE DATABASE` fails while a session is connected to its template.
+/// This database is used only as a last resort, because `CREATE DATABASE` fails while a session is
+/// connected to the template.
 pub(crate) const TEMPLATE: &str = "template1";
 
-/// The `application_name` of a member's WAL receiver. `synchronous_standby_names` lists names from
-/// a single epoch, so confirmations sent under another epoch's name never release a commit.
+/// The `application_name` of a member's WAL receiver. The name includes the epoch, and
+/// `synchronous_standby_names` only lists names for one epoch. A standby that connected in a
+/// different epoch therefore cannot confirm a commit.
 pub(crate) fn application_name(node: NodeId, epoch: Epoch) -> String {
     format!("pg_replica_{node}_{epoch}")
 }
@@ -35,7 +38,7 @@ pub(crate) fn slot_name(node: NodeId) -> String {
     format!("pg_replica_{node}")
 }
 
-/// The member that a slot is for; `None` if the slot is not one of ours.
+/// Returns the member that a slot belongs to, or `None` if it is not a member slot.
 pub(crate) fn parse_slot_name(slot: &str) -> Option<NodeId> {
     let node = NodeId(slot.strip_prefix("pg_replica_n")?.parse().ok()?);
     (slot_name(node) == slot).then_some(node)

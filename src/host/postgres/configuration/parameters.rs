@@ -1,5 +1,5 @@
-//! Cluster-wide server parameters. They are stored in the node's home, and validated by PostgreSQL
-//! before use.
+//! Cluster-wide server parameters. They are stored in the node's home directory, and validated by
+//! PostgreSQL before use.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,26 +23,28 @@ use super::user_files;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterParameters {
     pub(crate) values: BTreeMap<String, String>,
-    /// The parameters whose new values require a restart, or `None` if the node has just started
-    /// and has not queried the server yet.
+    /// The parameters whose new values require a restart. This is `None` after the node starts,
+    /// until it has queried the server.
     pub(crate) pending_restart: Option<Vec<String>>,
-    /// The parameters that made the last start fail, and the reason. Kept until the failure has
-    /// been reported.
+    /// If PostgreSQL last failed to start because of new parameters, this holds those parameters
+    /// and the error. Kept until the failure has been reported.
     pub(crate) refused: Option<(BTreeMap<String, String>, Diagnostic)>,
 }
 
-/// The file that holds the parameters for the next start.
+/// The file that holds the parameters to use when the server next starts.
 const WANTED: &str = "parameters.json";
-/// The file that holds the last parameters with which the server ran successfully.
+/// The file that holds the last known good parameters.
 const PROVEN: &str = "parameters.proven.json";
 
-/// Loads the most recently saved parameters, or the proven ones if the file is missing or damaged.
+/// Loads the most recently saved parameters. If that file is missing or damaged, this falls back to
+/// the last known good parameters.
 pub(crate) fn load(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
     let saved = read(instance, WANTED)?.map_or_else(|| load_proven(instance), Ok)?;
     Ok(allowed(instance, saved))
 }
 
-/// Applies `restrict_commands`, under which parameters that run commands keep their local values.
+/// Enforces `restrict_commands`. When it is enabled, any parameter that runs a command keeps its
+/// locally configured value.
 pub(crate) fn allowed(
     instance: &PostgresInstance,
     mut parameters: BTreeMap<String, String>,
@@ -61,7 +63,8 @@ pub(crate) fn load_proven(instance: &PostgresInstance) -> io::Result<BTreeMap<St
     Ok(read(instance, PROVEN)?.unwrap_or_else(|| instance.parameters.clone()))
 }
 
-/// Loads the values from before `pg_replica adopt` that are higher than the node's defaults.
+/// Loads the parameter values that were carried over by `pg_replica adopt` because they exceeded
+/// the node's defaults.
 pub(super) fn load_adopted(instance: &PostgresInstance) -> BTreeMap<String, String> {
     serde_json::from_slice(&fs::read(adopted_file(instance)).unwrap_or_default())
         .unwrap_or_default()
@@ -139,7 +142,7 @@ pub(crate) async fn check(
         Err(_) if !reasons.is_empty() => {
             Err(PostgresError::Permanent(Diagnostic::private(reasons.join("; "))))
         }
-        // A failure without a logged reason was not caused by the parameters.
+        // If PostgreSQL logged no reason for a failure, the parameters were not the cause.
         Ok(_) | Err(_) => Ok(()),
     }
 }
@@ -178,8 +181,8 @@ pub(crate) async fn acceptable(
     Ok((values, rejections))
 }
 
-/// Rejects preload libraries that are not installed on this host. PostgreSQL accepts any name, and
-/// then fails at the next startup or in every new session.
+/// Rejects preload libraries that are not installed on this host. PostgreSQL does not validate the
+/// names, so a missing library would make the next startup, or every new session, fail.
 pub(crate) async fn check_libraries(
     instance: &PostgresInstance,
     parameters: &BTreeMap<String, String>,
@@ -244,12 +247,13 @@ async fn missing_libraries(
 }
 
 /// The node adds its own library to this parameter on the server's command line. The value in the
-/// configuration files is left alone, because in plugin mode a service manager starts PostgreSQL
-/// from those files, and must load the library that launches the node.
+/// configuration files is left unchanged. In plugin mode, a service manager starts PostgreSQL with
+/// those files, and they must still list the library that launches the node.
 pub(crate) const LIBRARIES: &str = "shared_preload_libraries";
 
-/// The libraries to preload at the next start: our own, plus the list from the cluster parameters
-/// or, failing that, from the user's configuration files.
+/// Returns the libraries to preload when the server next starts. The list comes from the cluster
+/// parameters if it is set there, and otherwise from the user's configuration files. Our own
+/// library is always added.
 pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, PostgresError> {
     const OWN: &str = "pg_replica";
     let cluster_value = load(instance).map_err(transient)?.remove(LIBRARIES);
@@ -263,9 +267,9 @@ pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, Pos
     Ok(all.join(", "))
 }
 
-/// A standby only starts if certain parameters are at least as high as on its primary. Returns the
-/// `minimums` that exceed the configured values, which happens when a parameter has been lowered
-/// but the primary has not been restarted yet.
+/// A standby only starts if certain parameters are at least as high as on its primary. This returns
+/// the entries in `minimums` that the local configuration does not meet. Such entries exist when a
+/// parameter has been lowered but the primary has not been restarted yet.
 pub(crate) async fn below_minimum(
     instance: &PostgresInstance,
     minimums: Vec<(&'static str, u64)>,

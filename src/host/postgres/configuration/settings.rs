@@ -51,8 +51,8 @@ const FIXED: [(&str, &str); 9] = [
     ("data_sync_retry", "off"),
     // pg_rewind needs this to find every modified page.
     ("wal_log_hints", "on"),
-    // After an automatic restart, the server would accept clients before the standbys have received
-    // the recovered WAL.
+    // If PostgreSQL restarted itself after a crash, it would accept clients before the standbys had
+    // received the recovered WAL.
     ("restart_after_crash", "off"),
     // This can still be overridden per role, database or session.
     ("synchronous_commit", "on"),
@@ -70,7 +70,7 @@ const FIXED_IN: [(Range<u32>, (&str, &str)); 3] = [
     (19..u32::MAX, ("wal_sender_shutdown_timeout", "-1")),
 ];
 
-/// Defaults, which the cluster's parameters override.
+/// Default values. Cluster parameters can override them.
 pub(crate) const DEFAULTS: [(&str, &str); 10] = [
     ("authentication_timeout", "10s"),
     ("recovery_init_sync_method", "syncfs"),
@@ -119,7 +119,8 @@ pub(crate) const SYNC_EPOCH: &str = "pg_replica.sync_epoch";
 /// process has reloaded the configuration.
 pub(crate) const RELOAD_ID: &str = "pg_replica.reload_id";
 
-/// Tells the extension why `hba.conf` rejects clients, so that they get the right error.
+/// Tells the extension whether the node is deliberately rejecting clients, so that they receive an
+/// accurate error message.
 const ACCEPTS_CLIENTS: &str = "pg_replica.accepts_clients";
 
 /// The settings that the node changes while it manages the server.
@@ -128,15 +129,17 @@ pub(crate) struct ServerSettings {
     /// Empty if the server has no upstream.
     pub(crate) primary_conninfo: String,
     pub(crate) sync: SyncStandbyNames,
-    /// The slots of the standbys that must confirm WAL before PostgreSQL sends it to subscribers.
+    /// A list of standby slots. PostgreSQL sends WAL to logical subscribers only after these
+    /// standbys have confirmed it.
     pub(crate) subscribers_wait_for: String,
     /// Whether `hba.conf` accepts clients.
     pub(crate) accepts_clients: bool,
-    /// Whether the node has turned `recovery_min_apply_delay` off, until the next start.
+    /// Whether the node has disabled `recovery_min_apply_delay`. It stays disabled until the server
+    /// restarts.
     pub(crate) no_apply_delay: bool,
-    /// Whether `wal_init_zero` is off, from a change of upstream until the next maintenance. A new
-    /// timeline needs a new WAL segment, and the first commit after a failover would otherwise wait
-    /// while the standby fills 16 MB with zeros.
+    /// Whether `wal_init_zero` is temporarily off. It is turned off when the upstream changes, and
+    /// restored by the next maintenance run. After a failover, the standby needs a new WAL segment
+    /// for the new timeline, and zero-filling those 16 MB would delay the first commit.
     pub(crate) skips_wal_zeroing: bool,
     /// A temporary `max_slot_wal_keep_size`, set only while the node is freeing disk space.
     pub(crate) slot_limit_mb: Option<u64>,
@@ -218,8 +221,8 @@ impl PostgresInstance {
     }
 
     /// Lists the directories of the logical slots. A slot's state file starts with four 32-bit
-    /// integers and the 64-byte slot name, followed by the database OID, which is 0 for a physical
-    /// slot.
+    /// integers and the 64-byte slot name. The next field is the database OID, which is zero for a
+    /// physical slot.
     pub(crate) fn logical_slots(&self) -> io::Result<Vec<PathBuf>> {
         let is_logical = |directory: &PathBuf| {
             let state = fs::read(directory.join("state")).unwrap_or_default();
@@ -255,7 +258,8 @@ pub(crate) fn value_in(text: &str, name: &str) -> String {
 /// Allows the commit fence to be disabled for repairs, but only through the cluster parameters.
 const COMMIT_FENCE: &str = "pg_replica.commit_fence";
 
-/// The parameters that no other file may set, because the node or the cluster manages them.
+/// Returns the parameters that are managed by the node or the cluster. They may only be set in
+/// `pg_replica.conf`.
 pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
     let archive_library = instance.backup_config().exists().then_some(&ARCHIVE_LIBRARY);
     let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(archive_library);
@@ -274,7 +278,7 @@ fn minimums(instance: &PostgresInstance) -> [(&'static str, usize); 3] {
     [
         ("max_wal_senders", 10 + 4 * members),
         ("max_replication_slots", 5 + members),
-        // The logical replication launcher, and the observer.
+        // One worker for the logical replication launcher, and one for the observer.
         ("max_worker_processes", 2),
     ]
 }
@@ -307,7 +311,8 @@ pub(crate) fn text(
     let keep_mb = WAL_KEEP_MB_MAX.min((instance.free_wal_bytes() / 8) >> 20);
     all.insert("wal_keep_size", format!("{keep_mb}MB"));
     if instance.is_logical()? {
-        // Make the primary keep the catalog rows needed by the standbys' copies of logical slots.
+        // Standbys hold copies of the logical slots, so the primary must keep the catalog rows that
+        // those copies need.
         all.insert("hot_standby_feedback", "on".into());
     }
     if instance.has_failover_slots()? {
@@ -378,7 +383,7 @@ fn remove_managed(instance: &PostgresInstance, names: &BTreeSet<String>) -> io::
     }
 }
 
-/// The text without these parameters; `None` if the text sets none of them.
+/// Removes the given parameters from `text`. Returns `None` if there is nothing to remove.
 fn without_managed(text: &str, names: &BTreeSet<String>) -> Option<String> {
     let is_managed = |line: &&str| {
         names.contains(&line.split('=').next().unwrap_or_default().trim().to_ascii_lowercase())

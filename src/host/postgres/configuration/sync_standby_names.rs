@@ -28,14 +28,14 @@ impl SyncStandbyNames {
         Self { names, epoch: sync.epoch.0.to_string() }
     }
 
-    /// The setting under which no commit is acknowledged.
+    /// Returns a setting that prevents any commit from being acknowledged.
     pub(crate) fn blocking_commits() -> Self {
         Self { names: BLOCK_COMMITS.into(), epoch: String::new() }
     }
 
-    /// The setting for a standby. It has no effect until promotion, so we choose the value that the
-    /// promotion will most likely need, which saves waiting for all processes to reload. Commits
-    /// are blocked unless the upstream is asynchronous.
+    /// Returns the setting to use on a standby. It has no effect until promotion, so we choose the
+    /// value most likely to be needed then. This saves the promotion from waiting for every process
+    /// to reload. The value blocks commits unless the upstream uses asynchronous replication.
     pub(crate) fn of_standby(upstream_is_async: bool) -> Self {
         if upstream_is_async { Self::default() } else { Self::blocking_commits() }
     }
@@ -49,7 +49,8 @@ impl SyncStandbyNames {
         self.names.is_empty()
     }
 
-    /// The synchronous standbys that these values describe; `None` if the node did not write them.
+    /// Parses the values into a set of synchronous standbys. Returns `None` if they are not in the
+    /// format that the node uses for such a set.
     pub(crate) fn parse(&self) -> Option<SyncStandbys> {
         if self.is_async() {
             let epoch = Epoch(self.epoch.parse().unwrap_or_default());
@@ -66,7 +67,7 @@ impl SyncStandbyNames {
         Some(sync)
     }
 
-    /// The names under which the synchronous standbys stream.
+    /// The `application_name` of each synchronous standby.
     pub(crate) fn application_names(sync: &SyncStandbys) -> Vec<String> {
         if sync.confirmations == 0 {
             return Vec::new();

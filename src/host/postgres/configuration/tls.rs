@@ -1,7 +1,8 @@
 //! The server's TLS certificates, and the client certificate for connections to other members.
 //!
-//! PostgreSQL reads copies in the node's home, because the originals may exist only in memory or be
-//! in the middle of a rotation, and the server does not start with unusable certificates.
+//! The node copies the certificates into its home directory for PostgreSQL to read. The originals
+//! may exist only in memory or be in the middle of a rotation, and unusable certificates would
+//! prevent the server from starting.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

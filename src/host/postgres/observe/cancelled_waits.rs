@@ -47,7 +47,8 @@ impl CancelledWaits {
     }
 }
 
-/// The extension copies only PostgreSQL's own warnings, so a client cannot forge one with `RAISE`.
+/// Counts the warnings about cancelled waits. A client cannot forge such a warning with `RAISE`,
+/// because the extension copies only PostgreSQL's own warnings to the message file.
 fn cancelled_waits_in(messages: &str) -> u64 {
     const WARNING: &str = "canceling wait for synchronous replication due to user request";
     let warnings =

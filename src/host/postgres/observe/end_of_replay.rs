@@ -6,8 +6,8 @@
 //!
 //! - `pg_waldump` finds no complete record after the replay LSN.
 //! - The replay LSN has been unchanged for longer than the retry interval, and the startup process
-//!   has polled for WAL in that time, as shown by its context switch count. Elapsed time alone
-//!   proves nothing, because the process or the whole host may have been frozen.
+//!   has polled for WAL in that time. We detect polling from the process's context switch count.
+//!   Elapsed time alone proves nothing, because the process or the whole host may have been frozen.
 
 use std::fs;
 use std::time::Duration;
@@ -23,8 +23,9 @@ use crate::postgres::wal::waldump::WalReader;
 /// A generous allowance for the startup process to reread `pg_wal`.
 const READ_TIME: Duration = Duration::from_secs(1);
 
-/// This many additional context switches prove that the startup process has polled again. One is
-/// not enough, because that wait may have started before the count was first read.
+/// The number of context switches needed to prove that the startup process has polled again. A
+/// single switch is not enough, because it may belong to a wait that started before we first read
+/// the counter.
 const POLLED_WAITS: u64 = 2;
 
 /// Tracks how long the replay LSN has been unchanged on a standby without a WAL receiver.
@@ -56,7 +57,7 @@ impl IdleReplay {
         })
     }
 
-    /// Whether the server is a standby without a receiver that has replayed all WAL on its disk.
+    /// Whether the server is a standby that has replayed all its local WAL and has no WAL receiver.
     pub(super) async fn is_complete(
         &self,
         instance: &PostgresInstance,
@@ -78,8 +79,8 @@ impl IdleReplay {
         if !wal.may_have_record(timeline, replay_lsn).await {
             return true;
         }
-        // The server may never replay this record, if it lies beyond the point where its timeline
-        // was abandoned.
+        // If this record lies beyond the point where its timeline was abandoned, the server will
+        // never replay it.
         let startup_pid = standby.startup_pid.unwrap_or_default();
         let position = ReplayPosition { receive_lsn, replay_lsn, startup_pid };
         let retry_interval = Duration::from_millis(standby.retry_interval_ms);

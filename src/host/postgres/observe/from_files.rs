@@ -17,9 +17,9 @@ use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 use crate::postgres::wal::waldump::WalReader;
 
 /// `process` is the known state of the server. If it is `Down`, the control file shows whether the
-/// shutdown was clean, and any damage is reported in the observation. While a server is running,
-/// damage is an error instead, because the node cannot tell whether that server is accepting
-/// writes.
+/// shutdown was clean, and any damage is reported in the observation. If the server is running,
+/// damage is returned as an error instead, because the node cannot tell whether the server is
+/// accepting writes.
 pub(super) async fn from_files(
     instance: &PostgresInstance,
     process: Process,
@@ -57,9 +57,10 @@ async fn read_files(
     let timeline = control.timeline.max(newest_with_wal(&instance.data));
     let history = TimelineHistory::read(&instance.data, timeline).map_err(unreadable)?;
     let epochs = TimelineEpochs::observe(&instance.data, &history, false).map_err(unreadable)?;
-    // A promotion removes standby.signal early and updates the control file last. If it is
-    // interrupted in between, starting without the signal file would continue the old timeline as a
-    // primary. Such a directory is therefore treated as a standby, and has to be promoted again.
+    // A promotion removes standby.signal early and updates the control file last. Suppose that it
+    // is interrupted between those steps. Without the signal file, the server would start as a
+    // primary on the old timeline. Such a directory is therefore treated as a standby, and has to
+    // be promoted again.
     let is_standby = has_signal || epochs.has_requested_promotion() || control.timeline < timeline;
     let flush_lsn = if is_down && control.clean && !control.in_recovery {
         // The shutdown checkpoint is the last record in a primary's WAL.

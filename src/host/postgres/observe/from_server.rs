@@ -24,10 +24,11 @@ use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 
 use super::from_files::without_unreached_timelines;
 
-/// Finds the timeline that a primary is writing, or the newest one for which a standby has WAL.
+/// Finds the server's current timeline. On a standby, this is the newest timeline for which there
+/// is local WAL.
 ///
-/// The latter requires listing `pg_wal`, which may contain thousands of files, so the result is
-/// cached for as long as the same WAL receiver is streaming the same timeline.
+/// On a standby, we have to list `pg_wal`, which may contain thousands of files. The result is
+/// therefore cached until the WAL receiver or its timeline changes.
 #[derive(Debug, Default)]
 pub(super) struct CurrentTimeline(Mutex<Option<(Stream, Timeline)>>);
 
@@ -50,8 +51,8 @@ impl CurrentTimeline {
     }
 }
 
-/// `at_end_of_wal` means that the server is a standby without a WAL receiver that has replayed all
-/// the WAL on its disk.
+/// `at_end_of_wal` is true if the server is a standby that has replayed all its local WAL and has
+/// no WAL receiver.
 pub(super) fn interpret(
     instance: &PostgresInstance,
     state: &ServerState,
@@ -140,7 +141,7 @@ fn sync_standbys(
     if !has_settled && let Some(settled) = settled {
         settled.invalidate(instance);
     }
-    // This differs from every valid value, which makes the agent set the synchronous standbys
+    // This placeholder never matches a valid value, so the agent will set the synchronous standbys
     // again.
     let unknown = SyncStandbys { confirmations: u32::MAX, ..SyncStandbys::default() };
     if has_settled { shown.parse().unwrap_or(unknown) } else { unknown }

@@ -60,8 +60,8 @@ impl ServerObserver {
     /// Observes the server.
     ///
     /// A server keeps running if its data directory is renamed or its disk is detached, but can no
-    /// longer be found at the configured path. It must be killed before it is reported as down,
-    /// because that report makes the cluster elect a new primary immediately (I1).
+    /// longer be found at the configured path. The node must kill such a server before reporting it
+    /// as down, because the report triggers an immediate election (I1).
     pub(super) async fn observe(
         &self,
         instance: &PostgresInstance,
@@ -108,7 +108,8 @@ impl ServerObserver {
             seen.history = without_unreached_timelines(seen.history, Some(flush_lsn));
             return Ok(stuck_startup::observation(flush_lsn, seen));
         }
-        // Read both before querying the server, so that neither can be newer than the reply.
+        // Read these two values before querying the server, so that its reply is at least as recent
+        // as they are.
         let settled = SettledSync::read(instance, &server);
         let has_polled = self.idle_replay.has_polled();
         let state = match server.status {
@@ -164,8 +165,8 @@ fn with_pending_promotion(
     Ok(seen)
 }
 
-/// Whether the data directory contains a database that the cluster needs. The directory is never
-/// assumed to be empty if it is unreadable, or if a server is still running in it.
+/// Whether the data directory contains a database that the cluster needs. If the directory is
+/// unreadable or a server is still running in it, we never report it as empty.
 fn has_database(instance: &PostgresInstance) -> Result<bool, PostgresError> {
     let version = instance.data.join("PG_VERSION");
     let unknown = |why: &dyn Display| {

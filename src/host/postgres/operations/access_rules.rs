@@ -1,5 +1,5 @@
-//! Who may log in to the server: the cluster's `hba` setting for clients, and certificates for
-//! members.
+//! Controls who may log in to the server. Clients are governed by the cluster's `hba` setting, and
+//! members by their certificates.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

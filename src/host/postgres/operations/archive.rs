@@ -28,14 +28,14 @@ const STATE: &str = "select current_setting('archive_mode'), \
      case when not pg_is_in_recovery() then pg_current_wal_flush_lsn()::text end, \
      (select last_failed_wal from pg_stat_get_archiver() \
       where last_failed_time > coalesce(last_archived_time, '-infinity'))";
-/// The longest that a promotion waits for WAL files to be marked for archiving.
+/// The maximum time that a promotion waits for WAL files to be marked for archiving.
 const MARK_LIMIT: Duration = Duration::from_millis(500);
 
 fn lsn(row: &Row, column: usize) -> Option<Lsn> {
     row.text(column).and_then(parse_lsn)
 }
 
-/// Tracks what the primary has archived, and retains the remaining WAL on this member.
+/// Tracks the primary's archiving progress, and keeps unarchived WAL on this member.
 pub(super) struct ArchiveKeeper {
     server: Arc<ManagedServer>,
     upstream: Arc<UpstreamLink>,
@@ -119,8 +119,8 @@ impl ArchiveKeeper {
         Ok(archived_to)
     }
 
-    /// Marks for archiving the WAL files that the former primary may have missed. A failure must
-    /// not prevent the promotion.
+    /// Queues WAL files for archiving in case the former primary did not archive them. An error
+    /// here must not prevent the promotion.
     pub(super) async fn prepare_for_promotion(&self, seen: &Observation) {
         match self.mark_unarchived(seen).await {
             Ok(0) => {}

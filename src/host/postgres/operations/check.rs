@@ -33,10 +33,12 @@ use super::client_limits;
 const FREE_BYTES_MIN: u64 = 48 << 20;
 /// A failover writes only a few small files to the state directory.
 const FREE_STATE_BYTES_MIN: u64 = 2 << 20;
-/// The timeout for logging in to another member. It must be shorter than any overall check timeout.
+/// The timeout for logging in to another member. It must be shorter than the timeout for the health
+/// check as a whole.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for the queries that follow a login. The server has already responded by then, so
-/// they must not exhaust the overall check timeout, which would mark it as unresponsive.
+/// The timeout for the queries that follow a login. A successful login shows that the server is
+/// alive. Slow queries must not cause the whole check to time out, or the server would be reported
+/// as unresponsive.
 const QUERIES_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 /// The disk check in progress. Only one runs at a time, because each would tie up a thread for as
@@ -100,8 +102,8 @@ impl HealthChecker {
         if let Some(limits) = client_limits::reached(session).await {
             *self.client_limits.lock() = limits;
         }
-        // Queries are expensive in a new session, so run these two only if there are signs of
-        // trouble.
+        // Queries are expensive in a new session, so run the next two checks only if there are
+        // signs of trouble.
         if let Ok(state) = self.server.observer().state().await
             && let Some(standby) = state.standby()
         {
@@ -174,9 +176,9 @@ async fn check_room_for_slots(session: &Session, node: NodeId) -> Result<(), Che
     )))
 }
 
-/// A standby can replay a database whose locale is not installed, but rejects every connection to
-/// it. The node tests the locales without connecting to each database, because its session would
-/// block `DROP DATABASE`.
+/// If a database's locale is not installed, a standby can still replay WAL for that database, but
+/// rejects all connections to it. The node tests the locales without connecting to each database,
+/// because its session would block `DROP DATABASE`.
 async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
     const LOAD: &str = "select set_config('lc_time', locale, true) from (select distinct \
          unnest(array[datcollate, datctype])::text from pg_database where datallowconn) it(locale)";
@@ -193,9 +195,9 @@ async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
     }
 }
 
-/// Replaying `DROP DATABASE` makes the startup process wait at a barrier for all other processes,
-/// which also holds up a promotion. The node can terminate a client session that blocks the
-/// barrier, but not the checkpointer.
+/// When the startup process replays `DROP DATABASE`, it waits at a barrier for all other processes.
+/// A promotion cannot complete during this wait. If a client session is blocking the barrier, the
+/// node can terminate the session, but it cannot do that to the checkpointer.
 async fn check_checkpointer(session: &Session) -> Result<(), CheckFailure> {
     const IF_AT_BARRIER: &str = "select pid from pg_stat_get_activity(null) \
          where backend_type = 'checkpointer' and exists (select from pg_stat_get_activity(null) \
@@ -252,8 +254,8 @@ fn check_volume(directory: &Path, used_for: VolumeUse) -> Result<(), CheckFailur
         }
         Err(error) => return Err(CheckFailure::Refused(diagnostic!("{}: {}", shown, error))),
     };
-    // On a full WAL volume, commits continue for as long as PostgreSQL can recycle segments. After
-    // that it panics, which causes an ordinary failover.
+    // On a full WAL volume, commits continue for as long as PostgreSQL can recycle segments. When
+    // no segment is left, PostgreSQL panics, which causes an ordinary failover.
     let has_tables = matches!(used_for, VolumeUse::Data | VolumeUse::Tablespace);
     if has_tables && free < DiskSpace::FULL_BELOW_BYTES {
         let is_tablespace = used_for == VolumeUse::Tablespace;
@@ -280,8 +282,8 @@ fn sync_in(directory: &Path) -> io::Result<u64> {
     Ok(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
-/// Running out of space or file descriptors can be caused by other processes, and does not indicate
-/// a failed disk.
+/// Whether the error indicates a failed disk. Running out of space or file descriptors does not,
+/// because other processes can cause that.
 fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::NotFound)
         || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())

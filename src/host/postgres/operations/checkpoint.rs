@@ -1,5 +1,5 @@
-//! Prepares a primary for a planned shutdown. Checkpoints leave the shutdown little to write, and a
-//! drain then lets router sessions finish their transactions.
+//! Prepares a primary for a planned shutdown. Checkpoints reduce the amount of data to write during
+//! the shutdown. A drain then lets sessions that came through the router finish their transactions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +35,8 @@ impl ShutdownCheckpoint {
     pub(super) async fn start(&self) -> Result<(), PostgresError> {
         let client = self.server.session().await?;
         let mut task = AbortOnDropHandle::new(tokio::spawn(prepare_shutdown(client)));
-        // Clients are blocked once the drain finishes, and relying on the next observation to
-        // notice that would add up to 100 ms.
+        // Clients are blocked as soon as the drain finishes, so wait for it here. Waiting for the
+        // next observation would block them for up to 100 ms longer.
         drop(timeout(SHORT, &mut task).await);
         *self.task.lock() = Some(task);
         Ok(())

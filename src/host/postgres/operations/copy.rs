@@ -21,7 +21,8 @@ use super::ManagedServer;
 use super::operation_lock::OperationLock;
 use super::upstream_link::UpstreamLink;
 
-/// Fills the data directory, and keeps track of the old data that is retained in the process.
+/// Populates the data directory, and tracks any old data that is retained when the directory is
+/// replaced or rewound.
 pub(super) struct DirectoryBuilder {
     server: Arc<ManagedServer>,
     upstream: Arc<UpstreamLink>,
@@ -99,7 +100,8 @@ impl DirectoryBuilder {
         }));
     }
 
-    /// Deletes retained data whose retention period is over, and measures the rest. This blocks.
+    /// Deletes retained data that has expired, and measures the size of what remains. This function
+    /// performs blocking I/O.
     pub(super) fn expire_retained(&self) -> io::Result<()> {
         let instance = self.server.instance();
         if let Some(keep_for) = instance.keep_retained {

@@ -22,24 +22,25 @@ use crate::postgres::wal::{archive, parse_lsn};
 use super::upstream_link::UpstreamLink;
 use super::{ManagedServer, OsPostgres};
 
-/// The initial backoff between restarts for the same slot. It doubles each time the copy is lost
-/// again.
+/// Loading a copy of a logical slot requires a restart. This is the initial backoff between such
+/// restarts, and it doubles each time the same slot has to be copied again.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
-/// The longest that a restarting standby keeps the others waiting if it does not resume streaming.
+/// Standbys take turns to restart. If a standby has not resumed streaming after this long, it gives
+/// up its turn.
 const RESTART_MAX: Duration = Duration::from_secs(60);
 
-/// A standby claims its turn to restart by holding a session with this name on its upstream. An
-/// advisory lock would not do, because any role could take it. If two standbys claim the name at
-/// the same time, both retry later.
+/// To claim its turn to restart, a standby opens a session on its upstream and sets this
+/// application name. An advisory lock would not do, because any role could take it. If two standbys
+/// claim the name at the same time, both retry later.
 const TAKE_TURN: &str = "set application_name = 'pg_replica restart'";
 const HAS_TURN: &str = "select count(*) = 1 from pg_stat_get_activity(null) \
      where application_name = 'pg_replica restart' and usesysid = to_regrole(current_user)";
 
 #[derive(Default)]
 struct UserSlotNotes {
-    /// The slots that have already been warned about.
+    /// The slots for which a warning has already been logged.
     named: BTreeSet<String>,
     /// For each slot, the earliest time of the next restart, and the current backoff.
     next_restart: BTreeMap<String, (Instant, Duration)>,
@@ -75,7 +76,8 @@ impl UserSlotCopier {
              (select name from pg_ls_waldir() where name ~ '^[0-9A-F]{24}$' \
                  order by substr(name, 9) limit 1), \
              pg_size_bytes(current_setting('wal_segment_size'))::text";
-        // The first eight digits of a WAL file's name. The upstream may be a cascading standby.
+        // Returns the upstream's timeline as eight hex digits, as in a WAL file name. The query
+        // also has to work on a cascading standby.
         const TIMELINE: &str = "select case when pg_is_in_recovery() \
              then (select upper(lpad(to_hex(received_tli), 8, '0')) \
                  from pg_stat_get_wal_receiver()) \
@@ -118,7 +120,8 @@ impl UserSlotCopier {
         user_slots::remember(instance, timeline, &remembered).map_err(transient)?;
         missing.retain(|name| self.notes.lock().may_restart_for(name));
         if !missing.is_empty() {
-            // Use a dedicated session, because closing it is what releases the turn.
+            // Use a dedicated session, because the standby gives up its turn to restart by closing
+            // the session.
             let upstream = connect_to_host(instance, address).await?;
             self.load_slots(postgres, &client, upstream, missing).await?;
         }
@@ -151,8 +154,8 @@ impl UserSlotCopier {
             return Ok(());
         }
         match client.execute("checkpoint", LOCAL_TIMEOUT).await {
-            // The checkpoint continues in the background. Waiting for a later maintenance run keeps
-            // the restart short.
+            // The checkpoint continues in the background. Postpone the restart to a later
+            // maintenance run, when there will be less data to flush.
             Err(SessionError::TimedOut(_)) => return Ok(()),
             done => done?,
         }
@@ -225,7 +228,8 @@ fn names(slots: &[UserSlot]) -> BTreeSet<String> {
     slots.iter().map(|slot| slot.name.clone()).collect()
 }
 
-/// Holds the session that represents this standby's turn until it is streaming again.
+/// Keeps the `turn` session open until this standby is streaming again, so that no other standby
+/// restarts in the meantime.
 async fn hold_until_streaming(postgres: &OsPostgres, turn: Session, ended: String) {
     let begun = Instant::now();
     while begun.elapsed() < RESTART_MAX && !turn.is_closed() {

@@ -1,13 +1,14 @@
 //! Releases WAL held by replication slots before this member runs out of disk space.
 //!
-//! A slot may retain as much WAL as there is free space left, so it uses at most half of the
-//! available space. For example, if 100 GB are free when `n3` goes down, its slot is released once
-//! it holds 50 GB. This rule needs no configuration and suits any disk size. `n3` then needs a base
-//! backup, which is better than filling every disk in the cluster.
+//! A slot is released when the WAL that it retains exceeds the remaining free space. It can
+//! therefore use at most half of the available space. For example, if 100 GB are free when `n3`
+//! goes down, its slot is released once it holds 50 GB. This rule needs no configuration and suits
+//! any disk size. In the example, `n3` needs a base backup when it returns, but that is better than
+//! filling every disk in the cluster.
 //!
-//! WAL that commits are waiting on is never released. A fixed `max_slot_wal_keep_size` would
-//! release it whenever a single transaction exceeded the limit, so the node sets that parameter
-//! only for the duration of one checkpoint.
+//! WAL is never released while commits are waiting for standbys to confirm it. A fixed
+//! `max_slot_wal_keep_size` could not guarantee this, because a single transaction can exceed the
+//! limit. The node therefore sets that parameter only for the duration of one checkpoint.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,11 +27,13 @@ use super::ManagedServer;
 
 /// How often free space is checked. A fast disk can absorb a few hundred MB of WAL in this time.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Above this much free space, the check runs a quarter as often.
+/// When more than this much space is free, the check interval is four times as long.
 const AMPLE_BYTES: u64 = 32 << 30;
-/// How long a standby waits for a checkpoint on its upstream, without which it can remove less WAL.
+/// How long a standby waits for a checkpoint on its upstream. That checkpoint allows the standby to
+/// remove more WAL.
 const UPSTREAM_LIMIT: Duration = Duration::from_secs(5);
-/// Releasing less than two WAL segments might free nothing, and would still cost a base backup.
+/// The minimum amount of WAL worth releasing. Less than two segments might not free any space, but
+/// the member would still need a base backup.
 const RELEASE_BYTES_MIN: u64 = 32 << 20;
 
 /// Monitors free space until the node exits. PostgreSQL is queried only when free space has shrunk
@@ -52,7 +55,8 @@ pub(super) async fn watch_disk_space(server: Arc<ManagedServer>) {
     }
 }
 
-/// Releases every slot that retains more than `free` bytes of WAL beyond what commits need.
+/// Releases every slot that retains too much WAL. The limit is the amount needed for synchronous
+/// commits, plus `free` bytes.
 pub(super) async fn limit_kept_wal(server: &ManagedServer, free: u64) -> Result<(), PostgresError> {
     const END: &str = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() \
          else pg_current_wal_lsn() end::text, pg_size_bytes(current_setting('max_wal_size'))";
@@ -62,8 +66,8 @@ pub(super) async fn limit_kept_wal(server: &ManagedServer, free: u64) -> Result<
     let present = slots::read(&client).await?;
     let sync = server.settings().sync.parse().unwrap_or_default();
     let for_commits = slots::kept_for_commits(&present, &sync, end);
-    // The disk would fill up before the standbys that commits are waiting for could fall this far
-    // behind.
+    // Standbys that are needed for commits never reach this limit, because the disk would fill up
+    // first.
     let limit = for_commits.saturating_add(free.max(RELEASE_BYTES_MIN));
     let mut absent = slots::kept_for_absent(&present, end);
     absent.retain(|(_, bytes)| *bytes > limit);
@@ -75,9 +79,9 @@ pub(super) async fn limit_kept_wal(server: &ManagedServer, free: u64) -> Result<
     set_slot_limit(server, None).and(invalidated)
 }
 
-/// Makes PostgreSQL invalidate every slot that retains more than `limit` bytes, including active
-/// slots. Dropping them would be unsafe, because a subscriber could recreate its slot and silently
-/// miss changes.
+/// Makes PostgreSQL invalidate every slot that retains more than `limit` bytes, even if the slot is
+/// active. Dropping the slots instead would be unsafe, because a subscriber could recreate its slot
+/// and silently miss changes.
 async fn invalidate_slots(
     server: &ManagedServer,
     client: &Session,
@@ -109,8 +113,8 @@ fn set_slot_limit(server: &ManagedServer, mb: Option<u64>) -> Result<(), Postgre
     server.write_settings_again().inspect_err(|_| server.settings().slot_limit_mb = before)
 }
 
-/// Drops and recreates the slots of these absent members, each listed with the number of bytes it
-/// retains.
+/// Drops and recreates the slots for absent members. `too_much` lists each member and the number of
+/// bytes that its slot retains.
 async fn replace_slots(
     server: &ManagedServer,
     client: &Session,

@@ -16,9 +16,9 @@ use crate::postgres::replication::sync_standbys;
 use super::adopted_unlogged::run_unlogged_step;
 use super::{OsPostgres, stale_history};
 
-/// If a WAL receiver was being launched just as `primary_conninfo` was cleared, it appears within
-/// this time. There is no such race while the startup process is sleeping between attempts, because
-/// it reloads its settings before the next one.
+/// PostgreSQL may be launching a WAL receiver just as `primary_conninfo` is cleared, so we wait
+/// this long for a receiver to appear. The wait is unnecessary if the startup process is sleeping
+/// between connection attempts, because it reloads its settings before trying again.
 const RECEIVER_START_TIME: Duration = Duration::from_millis(50);
 
 impl OsPostgres {
@@ -27,8 +27,8 @@ impl OsPostgres {
         let instance = self.instance();
         let info = self.0.upstream.queries().info(instance, upstream).await?;
         if self.server().settings().upstream().is_some() {
-            // The timeline epochs are about to be replaced with the new upstream's, so no more WAL
-            // may arrive from the old upstream.
+            // We are about to replace our record of timeline epochs with the new upstream's record.
+            // Detach first, so that no more WAL arrives from the old upstream.
             self.detach_from_upstream().await?;
         }
         let seen = self.observation().await?;
@@ -84,8 +84,8 @@ impl OsPostgres {
 }
 
 /// PostgreSQL stops the WAL receiver only once replay has caught up, and the receiver keeps
-/// confirming WAL until then. The node therefore terminates it with a signal. The receiver flushes
-/// what it has received, and PostgreSQL does not start another one.
+/// confirming WAL until then. The node therefore terminates the receiver with a signal. The
+/// receiver flushes what it has received, and PostgreSQL does not start another one.
 async fn end_receiver(server: &ObserverClient) -> Result<(), PostgresError> {
     let mut absent_since = None;
     let ended = server.wait_until(|state| {

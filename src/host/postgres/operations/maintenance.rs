@@ -1,6 +1,5 @@
-//! Periodic maintenance: updates the replication slots for other members and for the archive,
-//! copies user slots, restores settings and roles, and counts cancelled synchronous replication
-//! waits.
+//! Periodic maintenance. Each run updates the member and archive slots, copies user slots, and
+//! restores settings and roles. It also counts cancelled waits for synchronous replication.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The node's handle on its server, shared by all parts of [`super::OsPostgres`]: the connections
-//! to the server, its lease file, and its configuration files.
+//! The node's handle on its PostgreSQL server. The handle owns the connections, the lease file and
+//! the configuration files, and is shared by all parts of [`super::OsPostgres`].
 
 use std::io;
 use std::path::PathBuf;
@@ -27,8 +27,8 @@ use crate::postgres::process::session::{
 };
 use crate::postgres::process::{server, stuck_startup};
 
-/// The maximum number of reload attempts. An operation that waited indefinitely would get the
-/// server killed as hung.
+/// The maximum number of reload attempts. If an operation waited indefinitely, the server would be
+/// considered hung and would be killed.
 const RELOADS_MAX: u32 = 5;
 
 pub(crate) struct ManagedServer {
@@ -46,15 +46,16 @@ pub(crate) struct ManagedServer {
 }
 
 impl ManagedServer {
-    /// Also takes over a server that a previous node process left running.
+    /// Creates the handle. If a previous node process left the server running, the handle takes it
+    /// over.
     pub(super) fn new(instance: PostgresInstance) -> Self {
         let lease_file = LeaseFile::default();
         open_lease_file(&instance, &lease_file);
         let settings = ServerSettings::read(&instance);
         if lease_file.is_open() {
-            // The previous node process may have died between writing the files and reloading, so
-            // make sure that the server is using them. A full disk must not prevent the node from
-            // starting.
+            // The previous node process may have died after writing the configuration files but
+            // before reloading the server, so repeat both steps. A full disk must not prevent the
+            // node from starting.
             if let Err(why) = write_and_reload(&instance, &settings) {
                 tracing::warn!("could not write the configuration of the running server: {why}");
             }
@@ -96,14 +97,15 @@ impl ManagedServer {
         self.sessions.renew(&self.instance);
     }
 
-    /// Borrows a session on the local server. Pooled sessions need no new login, so they keep
-    /// working after roles or databases have been changed or connection slots exhausted.
+    /// Borrows a session on the local server. Pooled sessions are already logged in. They keep
+    /// working even if a role or database is altered, or if the server runs out of connection
+    /// slots.
     pub(crate) async fn session(&self) -> Result<LentSession, SessionError> {
         self.sessions.lend(self.instance()).await
     }
 
-    /// Returns the lease file, opening it if necessary. A previous node process may have launched
-    /// the server so recently that it was not yet visible when this process started.
+    /// Returns the lease file, opening it if necessary. The file may not be open yet if a previous
+    /// node process launched the server just before this process started.
     pub(super) fn lease_file(&self) -> &LeaseFile {
         if !self.lease_file.is_open() {
             open_lease_file(self.instance(), &self.lease_file);
@@ -139,8 +141,8 @@ impl ManagedServer {
         write_and_reload(self.instance(), &self.settings.lock())
     }
 
-    /// Waits until the postmaster has loaded the configuration with this ID and signalled its
-    /// children to reload.
+    /// Waits until the postmaster has loaded the configuration identified by `reload_id`. By then,
+    /// the postmaster has also signalled its children to reload.
     pub(super) async fn reloaded(&self, mut reload_id: u64) -> Result<(), PostgresError> {
         if *self.loaded_id.lock() == Some(reload_id) {
             return Ok(());

@@ -19,7 +19,8 @@ use super::upstream_link::UpstreamLink;
 pub(super) struct MemberSlots {
     server: Arc<ManagedServer>,
     upstream: Arc<UpstreamLink>,
-    /// The members whose slots logical subscribers had to wait for, as of the last maintenance run.
+    /// The members that logical subscribers must not get ahead of, as determined by the last
+    /// maintenance run.
     active_slots: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -71,12 +72,12 @@ impl MemberSlots {
         failed.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// On a primary, returns the slots of the standbys that are streaming now or were at the
-    /// previous call. The grace period matters because standbys also disconnect for an election,
-    /// and subscribers must not get ahead of them at that point.
+    /// On a primary, returns the slots for standbys that are streaming now or were streaming at the
+    /// previous call. Recently disconnected standbys are included because they may have detached
+    /// for an election, and subscribers must not get ahead of them.
     ///
-    /// On a standby, returns the slots of the members that could stream from it right after a
-    /// promotion.
+    /// On a standby, returns the slots for the members that could start streaming immediately if
+    /// this standby were promoted.
     fn slots_that_subscribers_wait_for(
         &self,
         present: &slots::Slots,

@@ -2,8 +2,8 @@
 //!
 //! `OsPostgres` is composed of parts that each own their state and share one [`ManagedServer`].
 //! This file assembles the parts, dispatches the [`Postgres`] trait to them, and merges their state
-//! into each observation. The four sequences that involve several parts are in `start`, `follow`,
-//! `promote` and `maintenance`.
+//! into each observation. Operations that involve several parts are implemented in `start`,
+//! `follow`, `promote` and `maintenance`.
 
 mod access_rules;
 mod adopted_unlogged;
@@ -115,7 +115,7 @@ impl fmt::Debug for OsPostgres {
 }
 
 impl OsPostgres {
-    /// Takes charge of the instance, whose server may already be running.
+    /// Starts managing the instance. The server may already be running.
     pub fn new(instance: PostgresInstance) -> io::Result<Self> {
         // The server log may have filled the disk while the node was not running.
         let _ = server_log::cap(&instance, &instance.server_log());
@@ -224,7 +224,8 @@ impl OsPostgres {
         &self.0.server
     }
 
-    /// Runs an operation under the operation lock, where a stop can cancel it.
+    /// Runs an operation while holding the operation lock. Stopping the server cancels the
+    /// operation.
     fn run<T>(
         &self,
         operation: impl Future<Output = Result<T, PostgresError>>,
@@ -242,8 +243,8 @@ impl OsPostgres {
     /// Cancels the running operation, kills the server, and waits until its processes have exited.
     pub async fn kill(&self, reason: KillReason) {
         self.cancel_operation().await;
-        // The agent keeps repeating a kill while a process is stuck on a hung disk. Each attempt
-        // blocks a thread until the disk responds, so only one may run at a time.
+        // While a process is stuck on a hung disk, the agent keeps trying to kill the server. Each
+        // attempt blocks a thread until the disk responds, so only one may run at a time.
         let _turn = self.0.killing.lock().await;
         kill_server(&self.instance().data, reason).await;
     }
@@ -268,7 +269,8 @@ impl OsPostgres {
             || matches!(seen.process, Process::Starting | Process::Stopping);
         let copying = self.0.directory.progress();
         let of_server = if is_busy && copying.is_none() {
-            // Keep the node's priority, or hundreds of exiting sessions would starve this read.
+            // Run at the node's raised priority. Otherwise, hundreds of exiting sessions could
+            // starve this thread of CPU time.
             let data = self.instance().data.clone();
             let is_stopping = seen.process == Process::Stopping;
             briefly_blocking(move || Ok(progress::of_server(&data, is_stopping)))
@@ -281,8 +283,8 @@ impl OsPostgres {
             None
         };
         if seen.process == Process::Up && seen.role == ServerRole::Primary {
-            // This cannot be part of the promotion, which may outlive the node process that
-            // requested it.
+            // The promotion code cannot run this step, because the node may restart before
+            // PostgreSQL finishes the promotion.
             run_unlogged_step(self.instance(), UnloggedStep::Finish).await?;
         }
         if seen.server.is_some() {
@@ -411,8 +413,9 @@ impl Postgres for OsPostgres {
                 self.cancel_operation().await;
                 let has_run = postmaster(&self.instance().data).is_some();
                 server::stop_fast(&self.instance().data).await;
-                // Recovery will not redo the shutdown checkpoint, so a volume that is reverted to
-                // before it must be detectable. Any error is reported by the next start.
+                // Recovery never replays WAL from before the shutdown checkpoint. Advance the
+                // counters, so that we notice if a volume is reverted to an earlier snapshot. Any
+                // error will be reported when the server next starts.
                 if has_run {
                     drop(self.0.volumes.advance(CountAt::Shutdown).await);
                 }

@@ -1,4 +1,5 @@
-//! Operations on the server run one at a time, and a stop cancels the one that is running.
+//! Ensures that operations on the server run one at a time. Stopping the server cancels the current
+//! operation.
 
 use std::future::Future;
 use std::mem;

@@ -31,10 +31,10 @@ use super::{ManagedServer, OsPostgres, stale_history};
 
 /// How often to check whether a query is delaying the promotion.
 const CONFLICT_INTERVAL: Duration = Duration::from_millis(100);
-/// The delay before the post-promotion checkpoint, which gives clients and the other standbys first
-/// use of the disk.
+/// How long to delay the checkpoint after a promotion, so that it does not compete with clients and
+/// standbys for disk I/O.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
-/// After this time the outcome of a promotion is unknown.
+/// If a promotion takes longer than this, its outcome is reported as unknown.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl OsPostgres {
@@ -76,7 +76,8 @@ impl OsPostgres {
         let is_async = self.server().settings().sync.is_async();
         let stays_open = is_async && !adopted_unlogged::is_pending(&self.instance().data);
         if self.server().is_stuck_in_startup() {
-            // No clients are connected, and the server will have reloaded before it accepts any.
+            // No clients are connected yet, and the server will reload its configuration before it
+            // accepts connections.
             if !stays_open {
                 self.server().change_settings(|settings| settings.accepts_clients = false)?;
             }
@@ -123,8 +124,9 @@ impl OsPostgres {
         })
     }
 
-    /// Terminates queries that conflict with recovery, until this future is dropped. Replay, and
-    /// with it the promotion, would otherwise wait for up to `max_standby_streaming_delay`.
+    /// Terminates queries that conflict with recovery, until this future is dropped. Such queries
+    /// could otherwise delay replay, and therefore the promotion, by up to
+    /// `max_standby_streaming_delay`.
     async fn end_conflicting_queries(&self) -> Infallible {
         loop {
             // Most promotions finish before the first check.
@@ -157,9 +159,9 @@ fn store_requested_promotion(
     epochs.write(data).map_err(transient)
 }
 
-/// Makes PostgreSQL choose the timeline ID assigned to this epoch. PostgreSQL takes the first
-/// higher ID that has no history file, so to go from timeline 3 to 6, the node writes placeholder
-/// files for 4 and 5.
+/// Makes PostgreSQL choose the timeline ID assigned to this epoch. PostgreSQL picks the next ID
+/// that has no history file, so the node writes a placeholder file for each ID to be skipped. For
+/// example, going from timeline 3 to timeline 6 requires two placeholders.
 async fn reserve_timeline(
     instance: &PostgresInstance,
     epoch: Epoch,
@@ -185,8 +187,8 @@ async fn reserve_timeline(
     )))
 }
 
-/// Does what `pg_ctl promote` does. Unlike `pg_promote()`, that works while the catalogs are
-/// locked, and on a standby that does not accept sessions yet.
+/// Requests a promotion in the same way as `pg_ctl promote`. Unlike `pg_promote()`, this method
+/// works even if the catalogs are locked or the standby is not yet accepting connections.
 fn signal_promotion(instance: &PostgresInstance, epoch: Epoch) -> Result<(), PostgresError> {
     let Some(server) = postmaster(&instance.data) else {
         return Err(PostgresError::Transient("PostgreSQL is not running".into()));
@@ -204,12 +206,13 @@ async fn wait_for_promotion(server: &ManagedServer) -> Result<(), SessionError> 
     server.observer().wait_until(|state| !state.in_recovery()).await
 }
 
-/// Restores the roles that the other members log in with, and requests a checkpoint, because
-/// `pg_rewind` reads the new timeline from the control file.
+/// Restores the roles that other members use to log in, and then requests a checkpoint. The
+/// checkpoint records the new timeline in the control file, where `pg_rewind` looks for it.
 async fn prepare_for_rejoins(server: Arc<ManagedServer>) {
     let Ok(session) = server.session().await else { return };
     restore_access_now(&server, &session).await;
-    // If `pg_checkpoint` exists, a member that needs the checkpoint sooner can request it.
+    // Delay the checkpoint only if the `pg_checkpoint` role exists. That role lets a member request
+    // the checkpoint itself if it needs to rewind in the meantime.
     if server.instance().installation.has_checkpoint_role() {
         sleep(CHECKPOINT_DELAY).await;
     }

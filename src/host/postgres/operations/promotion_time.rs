@@ -1,5 +1,5 @@
-//! Estimates how long a promotion would take once replay has finished, for the failover forecast in
-//! `status`.
+//! Estimates how long a promotion would take once replay has finished. `status` uses the estimate
+//! in its failover forecast.
 //!
 //! A promotion scans every database directory, and creates and syncs a file for each unlogged table
 //! and index. The node therefore counts those relations, and times a few fsyncs on the same disk.
@@ -19,10 +19,11 @@ use tokio::time::Instant;
 /// The approximate number of fsyncs that every promotion needs for the timeline's files and the
 /// control file.
 const OTHER_SYNCS: usize = 10;
-/// How often fsync is timed. The interval is short, so that a brief burst of I/O does not leave the
-/// cluster reported as DEGRADED.
+/// The interval between measurements of fsync latency. The interval is short, so that a brief burst
+/// of I/O does not leave the cluster reported as DEGRADED.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Listing the files of a large database is expensive, so a count is reused for up to this long.
+/// The maximum time to cache the file count, because listing the files in a large database is
+/// expensive.
 const COUNT_AGE_MAX: Duration = Duration::from_mins(1);
 
 /// The last measurement.

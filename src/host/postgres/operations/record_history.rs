@@ -58,8 +58,8 @@ const READ: &str = "select jsonb_build_object( \
              'ms_without_writes', round(extract(epoch from without_writes) * 1000)) \
              order by month), '[]') from replica.availability as a))";
 
-/// This can be generous, because no decision depends on the result, and the first query in a new
-/// session has to load many catalogs.
+/// This timeout is generous, because the first query in a new session has to load many catalogs. A
+/// slow read is harmless, since no decision depends on the result.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// An event normally reaches the event log of every member within this time.
 const DELAY_MAX: Duration = Duration::from_secs(5);
@@ -79,9 +79,9 @@ pub(super) async fn write_history(
     let too_late = |why: &'static str| PostgresError::Unknown(why.into());
     let written = timeout(WRITE_TIMEOUT, written).await;
     let end = written.unwrap_or_else(|_| Err(too_late("PostgreSQL did not respond in time")))?;
-    // I11: the control state drops entries once they are written, so they must survive any
-    // failover. The node polls for confirmation instead of committing synchronously, because a
-    // blocked commit would occupy a walsender slot.
+    // I11: entries are removed from the control state once they are in the event log, so this write
+    // must survive any failover. The node polls for confirmation instead of committing
+    // synchronously, because a blocked commit would occupy a walsender slot.
     let confirmed = async {
         while !is_confirmed(&postgres.observation().await?, end) {
             sleep(CONFIRM_INTERVAL).await;
@@ -102,8 +102,8 @@ pub(super) async fn create_event_log(server: &ManagedServer) -> Result<(), Postg
     Ok(())
 }
 
-/// Reads the last `limit` events from the local event log, and as many rows from the derived
-/// tables.
+/// Reads the last `limit` events from the local event log. The same limit applies to the rows read
+/// from the derived tables.
 ///
 /// Fails if the local copy is missing events from `recent`. A standby that has stopped replaying
 /// would otherwise report full availability after an outage.
@@ -143,8 +143,8 @@ fn is_confirmed(seen: &Observation, end: Lsn) -> bool {
     seen.process == Process::Up && standbys.len() as u64 >= u64::from(sync.confirmations)
 }
 
-/// Whether the event log database exists. The node acts as a superuser in it, so a database owned
-/// by an ordinary role is rejected.
+/// Whether the event log database exists. Fails if an ordinary role owns the database, because it
+/// would be unsafe for the node to act as a superuser there.
 async fn event_log_exists(client: &Session) -> Result<bool, PostgresError> {
     let query = format!(
         "select rolsuper from pg_database join pg_authid on pg_authid.oid = datdba \

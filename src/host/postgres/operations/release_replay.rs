@@ -1,7 +1,6 @@
 //! Unblocks WAL replay on a standby.
 //!
-//! PostgreSQL neither promotes a standby nor starts a WAL receiver until all local WAL has been
-//! replayed.
+//! PostgreSQL must replay all local WAL before it can promote a standby or start a WAL receiver.
 
 use std::time::Duration;
 

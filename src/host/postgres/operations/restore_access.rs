@@ -21,7 +21,7 @@ use super::record_history::create_event_log;
 pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Restores the roles and their privileges on a primary; standbys receive them through replication.
-/// `limit` is the timeout for the grants.
+/// `limit` is the timeout for restoring the privileges.
 pub(super) async fn restore_access(
     server: &ManagedServer,
     client: &Session,
@@ -34,8 +34,8 @@ pub(super) async fn restore_access(
     if client.database() == DATABASES[0] {
         return Ok(restore_grants(client, limit).await?);
     }
-    // The preferred database was unavailable when this session was opened, and may have been
-    // recreated without the grants. Log in again to reach the database that other members would
+    // The preferred database was unavailable when this session was opened. It may since have been
+    // recreated without our grants. Log in again to reach the database that other members would
     // use.
     let client = connect(server.instance()).await?;
     if client.database() == TEMPLATE {
@@ -44,8 +44,9 @@ pub(super) async fn restore_access(
     Ok(restore_grants(&client, limit).await?)
 }
 
-/// Restores access on a new primary, whose standbys cannot wait for the next maintenance run. A
-/// failure is only logged, because it must not prevent the server from starting.
+/// Restores access on a new primary immediately, because its standbys need to connect before the
+/// next maintenance run. A failure is only logged, because it must not prevent the server from
+/// starting.
 pub(super) async fn restore_access_now(server: &ManagedServer, client: &Session) {
     if let Err(why) = restore_access(server, client, LOCAL_TIMEOUT).await {
         tracing::warn!("could not check the roles that pg_replica needs: {why}; retrying in 10 s");
@@ -53,8 +54,8 @@ pub(super) async fn restore_access_now(server: &ManagedServer, client: &Session)
 }
 
 /// Terminates sessions whose certificates would no longer be accepted. PostgreSQL exposes only the
-/// first 63 bytes of a certificate's subject, and nothing reliable about its CA. Doubtful sessions
-/// are therefore terminated as well, since a legitimate member simply reconnects.
+/// first 63 bytes of a certificate's subject, and nothing reliable about its CA. Sessions that
+/// cannot be verified are therefore terminated as well. A legitimate member simply reconnects.
 pub(super) async fn end_distrusted_sessions(
     instance: &PostgresInstance,
     client: &Session,

@@ -1,5 +1,5 @@
-//! Reverts changes to settings that the node manages, whether they were made with `ALTER SYSTEM`,
-//! in a configuration file, or for a role, database or subscription.
+//! Reverts changes to settings that the node manages. This covers `ALTER SYSTEM`, configuration
+//! files, and overrides for a role, database or subscription.
 
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -16,8 +16,8 @@ pub(super) async fn restore_settings(
 ) -> Result<(), PostgresError> {
     let managed = settings::managed_names(server.instance()).map_err(transient)?;
     let names: Vec<String> = managed.iter().map(|name| literal(name)).collect();
-    // Find managed parameters that are set again after `pg_replica.conf`, since the last entry
-    // wins.
+    // Find managed parameters that are overridden by an entry that PostgreSQL reads after
+    // `pg_replica.conf`.
     let changed = format!(
         "select name, setting, regexp_replace(sourcefile, '.*/', '') \
          from pg_show_all_file_settings() \
@@ -110,13 +110,13 @@ async fn remove_overrides(client: &Session) -> Result<(), SessionError> {
     Ok(())
 }
 
-/// A subscription has its own `synchronous_commit` setting, which defaults to `off`. It then
-/// confirms changes to the publisher before any standby has them, so a failover loses them
-/// permanently.
+/// A subscription has its own `synchronous_commit` setting, which defaults to `off`. With that
+/// default, the subscription confirms changes to the publisher before any standby has them, so a
+/// failover can lose them permanently.
 ///
 /// We update the shared catalog directly, and running workers notice the change. `ALTER
-/// SUBSCRIPTION` would update the same column, but requires a connection to the subscription's
-/// database, which the database owner can block.
+/// SUBSCRIPTION` would update the same column, but it must run in the subscription's database, and
+/// the database owner can block connections.
 async fn make_subscriptions_wait(client: &Session) -> Result<(), SessionError> {
     const ASYNCHRONOUS: &str = "select oid, subname, subsynccommit, \
          (select datname from pg_database where pg_database.oid = subdbid) \

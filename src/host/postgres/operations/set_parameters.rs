@@ -37,8 +37,8 @@ impl ParameterManager {
         self.parameters.lock().pending_restart = Some(names);
     }
 
-    /// Records that the server failed to start with `refused`, and is running with `proven`
-    /// instead.
+    /// Records that the server failed to start with the `refused` parameters, and is running with
+    /// the `proven` parameters instead.
     pub(super) fn note_fallback(
         &self,
         proven: BTreeMap<String, String>,
@@ -90,8 +90,8 @@ impl ParameterManager {
         wanted: &BTreeMap<String, String>,
     ) -> Result<(), PostgresError> {
         let instance = self.server.instance();
-        // Report a failed start only once. A second call is triggered by an operator, who may have
-        // fixed the host.
+        // Report a failed start only once. If the same parameters are requested again, an operator
+        // is retrying and may have fixed the host.
         let refused = self.parameters.lock().refused.take();
         if let Some((_, why)) = refused.filter(|(refused, _)| refused == wanted) {
             return Err(PostgresError::Permanent(why));
@@ -114,7 +114,8 @@ impl ParameterManager {
             self.server.reloaded(reload_id).await?;
             let session = self.server.session().await?;
             pending_restart = self.query_pending_restart(&session).await?;
-            // Unusable TLS or logging settings are merely logged on reload, but make a start fail.
+            // Invalid TLS or logging settings only produce a log message on reload, but they
+            // prevent the server from starting.
             let risky = ["ssl", "log_destination", "log_directory", "log_filename"];
             let risky = values.keys().filter(|name| risky.iter().any(|it| name.starts_with(it)));
             let unproven: Vec<_> = risky.chain(&pending_restart).cloned().collect();
@@ -126,8 +127,8 @@ impl ParameterManager {
         Ok(())
     }
 
-    /// Rebuilds the list of parameters pending a restart, if the server was already running when
-    /// the node started.
+    /// Rebuilds the list of parameters that require a restart. This is needed if the server was
+    /// already running when the node started.
     pub(super) async fn recall_pending_restart(
         &self,
         client: &Session,
@@ -142,8 +143,8 @@ impl ParameterManager {
 
     async fn query_pending_restart(&self, client: &Session) -> Result<Vec<String>, PostgresError> {
         // The preload libraries are set on the command line, so PostgreSQL does not flag a change
-        // to them. The socket directories are also set there, and are excluded because a value in a
-        // file never takes effect.
+        // to them. `unix_socket_directories` is also set on the command line. It is excluded here,
+        // because a value in a file would not take effect even after a restart.
         let libraries = literal(&parameters::libraries(self.server.instance()).await?);
         let pending = format!(
             "select name from pg_show_all_settings() where pending_restart \

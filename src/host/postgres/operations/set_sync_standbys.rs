@@ -1,5 +1,6 @@
-//! Changes the synchronous standbys, and waits until the change has settled, meaning that every
-//! server process is using it. [`sync_standbys`] explains why a reload is not enough.
+//! Changes the synchronous standbys, and waits for the change to settle. A change has settled when
+//! every server process is using the new value. [`sync_standbys`] explains why a reload is not
+//! enough.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub(super) struct SyncStandbyChanger {
     server: Arc<ManagedServer>,
     /// The latest request; `None` if there has been none since the server started.
     requested: Mutex<Option<SyncStandbys>>,
-    /// The earliest time to block commits again after a failed change.
+    /// After a failed change, commits are not blocked for another attempt until this time.
     retry_at: Mutex<Option<Instant>>,
 }
 
@@ -71,7 +72,7 @@ impl SyncStandbyChanger {
         let settled = postmaster(&instance.data)
             .and_then(|server| SettledSync::read(instance, &server))
             .map(|settled| settled.names)
-            // A user may have changed the setting since.
+            // A user may have changed the setting after it settled.
             .filter(|settled| *settled == state.sync());
         if before.sync == names && settled.as_ref() == Some(&names) {
             return Ok(());
@@ -88,14 +89,15 @@ impl SyncStandbyChanger {
         }
         let reload_id = self.server.change_settings(|settings| {
             settings.sync = names.clone();
-            // A standby gets this setting only just before its promotion. Clients must not read
-            // rows that the new standbys have not confirmed, so the same reload rejects clients.
+            // On a standby, this setting is only changed immediately before promotion. Clients must
+            // not read rows that the new standbys have not confirmed, so we also close the server
+            // to clients in the same reload.
             settings.accepts_clients &= !in_recovery || names.is_async();
         })?;
         let settling = async {
             self.server.reloaded(reload_id).await?;
             if in_recovery {
-                // On a standby, no walsender treats its peer as synchronous: nothing to wait for.
+                // Walsenders on a standby are never synchronous, so there is nothing to wait for.
                 return Ok(());
             }
             let standbys = SyncStandbyNames::application_names(sync);
@@ -106,9 +108,9 @@ impl SyncStandbyChanger {
             Ok::<(), PostgresError>(())
         };
         within(SETTLE_TIMEOUT, settling).await?;
-        // A promotion does not wait for the checkpointer to apply the setting. On a standby,
-        // commits are therefore only guaranteed to wait if the previous setting was also
-        // synchronous.
+        // A promotion does not wait for the checkpointer to apply the setting. The first commits
+        // after promotion are therefore only guaranteed to wait for standbys if the previous
+        // setting was also synchronous.
         let waited_before = settled.is_some_and(|settled| !settled.is_async());
         if !in_recovery || names.is_async() || waited_before {
             self.note_settled(&names)?;
@@ -131,8 +133,8 @@ impl SyncStandbyChanger {
     }
 
     /// Blocks commit acknowledgements, and waits for the block to take effect. Clients are stalled
-    /// in the meantime, so on a timeout this restores the `before` setting and delays the next
-    /// attempt.
+    /// in the meantime. If the wait times out, this restores the previous setting and delays the
+    /// next attempt.
     async fn block_commits(
         &self,
         before: &ServerSettings,
@@ -150,9 +152,9 @@ impl SyncStandbyChanger {
         }
         let blocking = async {
             if before.sync.is_async() {
-                // The checkpointer may not have applied the previous change yet. Its flag would
-                // then be left over from an earlier synchronous setting, and could be cleared after
-                // we had relied on it.
+                // The checkpointer may not have applied the previous change yet. In that case,
+                // `commits_wait` is still set from an earlier synchronous setting. Wait for the
+                // flag to clear, so that we do not rely on a stale value below.
                 observer.wait_until(|state| !state.commits_wait).await?;
             }
             let block = SyncStandbyNames::blocking_commits();
@@ -173,9 +175,10 @@ impl SyncStandbyChanger {
     }
 }
 
-/// Handles a server that is not accepting connections, on which the node cannot see a change
-/// settle. If commits have been blocked since startup, they stay blocked and the change is made
-/// after the promotion. Otherwise the server is restarted with the new setting.
+/// Changes the setting on a server that is not accepting connections. The node cannot check whether
+/// a change has settled on such a server. If commits have been blocked since startup, they stay
+/// blocked and the change is made after the promotion. Otherwise the server is restarted with the
+/// new setting.
 async fn change_sync_while_stuck(
     postgres: &OsPostgres,
     sync: &SyncStandbys,

@@ -3,23 +3,24 @@
 //!
 //! Before a WAL receiver streams anything, it fetches the history files of all newer timelines.
 //! PostgreSQL always follows the newest history on disk, and never refetches a file that it already
-//! has. Suppose that `n2` is promoted to timeline 2, and fails after `n3` has fetched
-//! `00000002.history` but before `n3` has received any WAL on that timeline. This causes two
-//! problems (docs/internals/postgres.md, "Timelines and rewinding"):
+//! has. Suppose that `n2` is promoted to timeline 2, and `n3` fetches the new history file. Then
+//! `n2` fails before sending any WAL on that timeline. This causes two problems
+//! (docs/internals/postgres.md, "Timelines and rewinding"):
 //!
-//! - If another member is promoted, it creates a different timeline. `n3` does not switch to it,
-//!   and waits forever for WAL on timeline 2.
-//! - If `n3` is promoted, PostgreSQL records timeline 2 as the parent of the new timeline, which
-//!   actually branches off elsewhere.
+//! - If another member is promoted, it creates a different timeline. `n3` never switches to that
+//!   timeline, and waits forever for WAL on timeline 2.
+//! - If `n3` is promoted, PostgreSQL records timeline 2 as the parent of the new timeline, even
+//!   though the new timeline does not branch from it.
 //!
-//! History files without WAL are therefore removed before every start, and a running standby is
-//! restarted if they would mislead it.
+//! Before every start, the node therefore removes the history files for timelines that have no
+//! local WAL. If such a file would mislead a running standby, the node restarts the standby.
 //!
-//! A partly received timeline can also hide WAL. Its first segment starts with a copy of the parent
-//! timeline's WAL, and PostgreSQL prefers the segment on the newest timeline. If the copy is
-//! incomplete, PostgreSQL does not find the remaining records, even though they are in the parent's
-//! segment and the standby has confirmed them. Such a segment is removed together with its
-//! timeline. This loses nothing, because no WAL beyond the copy has arrived.
+//! A partly received timeline can also prevent PostgreSQL from finding WAL that is on disk. The
+//! first segment of a timeline starts with WAL copied from the parent timeline. When both versions
+//! of a segment exist, PostgreSQL reads the one on the newer timeline. If the copy is incomplete,
+//! PostgreSQL does not find the remaining records, even though they are in the parent's segment and
+//! the standby has confirmed them. Such a segment is removed together with its timeline. No data is
+//! lost, because the segment contains only WAL that was copied from the parent.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,7 +41,8 @@ use crate::postgres::wal::waldump::WalReader;
 
 use super::OsPostgres;
 
-/// Timeline history that a running standby has fetched, but not yet reached.
+/// Describes a timeline that a running standby has not reached yet, although it has fetched the
+/// history file.
 struct UnreachedHistory {
     /// The timeline that the standby is on.
     current: Timeline,
@@ -49,7 +51,8 @@ struct UnreachedHistory {
     newest: TimelineHistory,
 }
 
-/// Removes the timelines for which a standby has no WAL, or whose first segment hides WAL.
+/// Removes newer timelines for which the standby has no WAL. A timeline is also removed if its
+/// first segment is incomplete and hides WAL on the parent timeline.
 pub(super) async fn remove_before_start(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -64,7 +67,8 @@ pub(super) async fn remove_before_start(
     remove_newer_than(&instance.data, current).map_err(transient)
 }
 
-/// Whether this timeline's first segment hides WAL on the parent timeline.
+/// Whether this timeline's first segment is incomplete, so that PostgreSQL would miss records in
+/// the parent timeline's segment.
 async fn hides_wal(
     instance: &PostgresInstance,
     control: &ControlFile,
@@ -76,7 +80,8 @@ async fn hides_wal(
     wal.has_incomplete_first_file(timeline, start_lsn).await
 }
 
-/// The newest timeline history after `current`. A running server ignores placeholders.
+/// Returns the history of the newest timeline after `current`. Placeholder files are skipped,
+/// because a running server ignores them.
 fn newest_history_after(data: &Path, current: Timeline) -> io::Result<Option<TimelineHistory>> {
     let timelines = timelines_with_history(data)?.into_iter().rev();
     for timeline in timelines.take_while(|timeline| *timeline > current) {
@@ -140,8 +145,9 @@ fn check_upstream_in_recovery(
     )))
 }
 
-/// Prepares a running, detached standby to follow an upstream. `upstream` is that server's timeline
-/// history, or `None` if it is in recovery, in which case `wal_end` is the end of its WAL.
+/// Prepares a running, detached standby to follow an upstream. `upstream` is the upstream's
+/// timeline history. If the upstream is in recovery, the history is `None` and `wal_end` gives the
+/// end of its WAL.
 pub(super) async fn discard_before_following(
     postgres: &OsPostgres,
     seen: &Observation,
@@ -199,7 +205,8 @@ async fn restart_without(
     Ok(postgres.start_server(&StartMode::Standby { upstream: None }, None).await?)
 }
 
-/// A promotion rereads the last replayed record, and fails if a newer segment hides it.
+/// PostgreSQL rereads the last replayed record during promotion. This fails if an incomplete
+/// segment on a newer timeline hides the record.
 async fn newest_hides_wal(
     instance: &PostgresInstance,
     current: Timeline,

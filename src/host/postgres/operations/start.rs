@@ -1,5 +1,5 @@
-//! Starts the server, after writing its settings and fixing anything that would prevent startup,
-//! such as stale timeline history or parameters that are incompatible with the primary's.
+//! Starts the server. The node first writes the settings and fixes anything that would prevent
+//! startup, such as stale timeline history or parameters that are incompatible with the primary.
 
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::ToDiagnostic;
@@ -25,13 +25,13 @@ use super::restore_access::restore_access_now;
 use super::volume_ages::CountAt;
 use super::{ManagedServer, OsPostgres, stale_history};
 
-/// The name of the parameter, and of the file in the node's home directory that records its value
-/// at the last successful start.
+/// The parameter name. A file with the same name in the node's home directory records the value
+/// used at the last successful start.
 const BUFFERS: &str = "shared_buffers";
 
 impl OsPostgres {
-    /// Starts the server. If it fails to start with new parameters, for example because this host
-    /// has too little memory, this falls back to the last parameters known to work.
+    /// Starts the server. New parameters can make startup fail, for example if this host has too
+    /// little memory. In that case, the server is started with the last known good parameters.
     pub(super) async fn start_with_fallback(&self, mode: &StartMode) -> Result<(), PostgresError> {
         let instance = self.instance();
         let wanted = self.0.parameters.current().values;
@@ -76,11 +76,11 @@ impl OsPostgres {
         self.server().use_good_files().await?;
         user_files::include_for_start_by_hand(instance);
         let signal = instance.data.join("standby.signal");
-        // An interrupted restore leaves this file behind, which would make the next start as a
-        // primary fail.
+        // An interrupted restore leaves this file behind, and it would prevent the server from
+        // starting as a primary.
         remove_file(&instance.data.join("recovery.signal")).map_err(transient)?;
-        // Without an upstream, keep the replication mode from the previous run or from the base
-        // backup's source.
+        // If there is no upstream, keep the replication mode found in the data directory. It comes
+        // from the previous run, or from the server that the base backup was taken from.
         let ServerSettings { sync, subscribers_wait_for, .. } = ServerSettings::read(instance);
         let mut upstream_is_async = sync.is_async();
         let mut settings = ServerSettings { subscribers_wait_for, ..ServerSettings::default() };
@@ -161,14 +161,15 @@ async fn finish_start(
         Err(why) if why.shows_damage() => {
             Err(PostgresError::Permanent(PostgresError::from(why).to_diagnostic()).into())
         }
-        // A client's lock, replayed from the WAL, must not fail the start.
+        // The login may be blocked by a client's lock that was replayed from the WAL. That is not a
+        // startup failure.
         Err(_) => Ok(()),
     }
 }
 
-/// Returns the memory settings of the last successful start if the user's configuration needs more
-/// memory than the host has, which only an actual start reveals. Changes to cluster-wide parameters
-/// are rolled back before this fallback is tried.
+/// If startup failed for lack of shared memory, returns the memory settings to retry with, based on
+/// the last successful start. This problem cannot be detected without starting the server. Changes
+/// to cluster-wide parameters are rolled back before this fallback is tried.
 fn memory_fallback(
     instance: &PostgresInstance,
     why: &ServerStartError,
@@ -207,8 +208,8 @@ fn check_promoted(instance: &PostgresInstance) -> Result<(), PostgresError> {
     Ok(())
 }
 
-/// Removes stale timeline history from a standby's directory, and returns the parameters that the
-/// server has to start with, whatever its configuration files contain.
+/// Removes stale timeline history from a standby's data directory. Returns the parameters that must
+/// override the configuration files when the server starts.
 async fn prepare_start(
     instance: &PostgresInstance,
     mode: &StartMode,

@@ -1,4 +1,5 @@
-//! Measures the primary's unlogged tables, so that commands that would empty them can warn first.
+//! Measures the size of the primary's unlogged tables, so that commands can warn the user before
+//! emptying them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,11 +14,13 @@ use tokio::time::Instant;
 
 use crate::postgres::data_directory::unlogged::unlogged_bytes;
 
-/// A measurement lists every database directory, so it is followed by a pause this many times as
-/// long. That limits its cost to 0.2 % of a core.
+/// A measurement is expensive because it lists every database directory. Its duration is multiplied
+/// by this factor to get the delay before the next measurement, which limits the cost to 0.2% of a
+/// core.
 const PAUSE_FACTOR: u32 = 500;
 const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// Keeps the size reasonably current after one slow measurement, or with a million files.
+/// The maximum delay between measurements. It keeps the result reasonably current even when
+/// measuring is slow.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -35,8 +38,8 @@ struct Measurement {
 }
 
 impl Measurement {
-    /// Even a transaction that changes only unlogged tables writes a commit record, so the size
-    /// rarely changes while the WAL does not.
+    /// The size rarely changes unless the WAL position advances, because even a transaction that
+    /// only modifies unlogged tables writes a commit record.
     fn is_outdated(self, seen: &Observation) -> bool {
         let is_idle = self.flush_lsn == seen.flush_lsn;
         let pause = if is_idle { PAUSE_MAX } else { self.took * PAUSE_FACTOR };

@@ -1,5 +1,5 @@
-//! A standby's upstream as the node tracks it: which member it is, whether it is responding, and
-//! the node's own connections to it.
+//! Tracks which member a standby is following and whether that member is responding. Also holds the
+//! node's own connections to the upstream.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 
 use super::ManagedServer;
 
-/// Shared by the operations that change the upstream and the maintenance steps that query it.
+/// The upstream state that is shared between operations and maintenance.
 pub(super) struct UpstreamLink {
     server: Arc<ManagedServer>,
     followed: Mutex<FollowedUpstream>,

@@ -15,7 +15,8 @@ use crate::postgres::process::postmaster::postmaster;
 
 use super::ManagedServer;
 
-/// Reverting a volume goes undetected if its snapshot was taken less than this long before a crash.
+/// How often the counters are incremented. If a volume is reverted to a snapshot taken within the
+/// last interval before a crash, the node cannot detect it.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Detects a volume that has been reverted to an older state (see [`volumes`]).

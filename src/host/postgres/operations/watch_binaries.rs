@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 
 use super::ManagedServer;
 
-/// Short enough for `apt upgrade && pg_replica restart --pending`, which waits two seconds.
+/// The polling interval. It must be short enough for `apt upgrade && pg_replica restart --pending`
+/// to work. The second command waits two seconds for the new binaries to be detected.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Polls the files that the postmaster has mapped.
@@ -48,7 +49,8 @@ impl BinaryWatcher {
     }
 }
 
-/// The server keeps running the old code, and the kernel lists the old file as deleted.
+/// Finds a binary that was replaced while the server was running. The kernel marks such a file as
+/// deleted in the process's memory map.
 fn replaced_binary(instance: &PostgresInstance) -> Option<String> {
     let pid = postmaster(&instance.data)?.pid;
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;

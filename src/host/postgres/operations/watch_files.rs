@@ -28,8 +28,8 @@ pub(super) async fn watch_user_files(server: Arc<ManagedServer>) {
     loop {
         OsClock.tick(FILES_INTERVAL).await;
         drop(server.broken_file_now().await);
-        // Revert `ALTER SYSTEM` promptly. If it changed `primary_conninfo` on all standbys, commits
-        // would otherwise stall until the next maintenance run.
+        // Revert `ALTER SYSTEM` promptly. Otherwise, changing `primary_conninfo` on all standbys
+        // would stall commits until the next maintenance run.
         let own = server.clone();
         let is_altered = spawn_blocking(move || settings::is_altered(own.instance())).await;
         if is_altered.unwrap_or_default()

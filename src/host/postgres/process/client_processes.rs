@@ -1,7 +1,7 @@
 //! Terminates client sessions without using SQL.
 //!
 //! Clients can make all of the node's statements fail, because any role can lock a catalog or fill
-//! the lock table. Their sessions can still be identified by process title.
+//! the lock table. Client sessions can still be identified by their process titles.
 
 use std::path::Path;
 

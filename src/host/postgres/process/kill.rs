@@ -4,15 +4,15 @@
 //! its next start. Every kill goes through [`kill`]: the functions that find and signal a server's
 //! processes require a [`KillPermit`], which no other module can create.
 //!
-//! The guard also kills PostgreSQL, but it is a separate process, because it has to work when the
-//! node has crashed or is frozen (`src/host/guard/process.rs`). It kills the server when the lease
-//! expires. It also kills a server that is left over when the node shuts the guard down, or whose
-//! data directory has been moved when the node disarms the guard.
+//! The guard also kills PostgreSQL (`src/host/guard/process.rs`). It is a separate process, because
+//! it has to work when the node has crashed or is frozen. The guard kills the server in three
+//! cases: the lease expires, the guard is shut down while the server is still running, or the guard
+//! is disarmed after the data directory has been moved.
 //!
-//! Signals that leave the server intact are sent elsewhere: a fast shutdown, or terminating a
-//! session, the WAL receiver or an orphaned logging collector. Likewise, a cancelled operation
-//! takes its own child processes with it, including the temporary servers that a restore or an
-//! upgrade runs without clients.
+//! Other modules send less drastic signals. They request a fast shutdown, or terminate a single
+//! process such as a backend, the WAL receiver or an orphaned logging collector. Cancelling an
+//! operation also kills its child processes without going through this module. That includes the
+//! temporary servers used by a restore or an upgrade, which have no clients.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,8 +28,8 @@ use crate::guard::{KnownServer, kill_remaining_processes};
 /// Why PostgreSQL is killed. `Display` completes the log message "killed PostgreSQL because ...".
 #[derive(Clone, Debug, derive_more::Display)]
 pub enum KillReason {
-    /// The agent requested an immediate stop, and has logged its own reason, a `StopReason` in
-    /// `src/protocol/ha/agent/decide/stop.rs`. Either the server must no longer accept writes
+    /// The agent requested an immediate stop, and has already logged the reason (see `StopReason`
+    /// in `src/protocol/ha/agent/decide/stop.rs`). Either the server must no longer accept writes
     /// (`fencing.rs` in that directory), or it is hung or making no progress (`remedies.rs`).
     #[display("an immediate stop was requested")]
     RequestedByAgent,
@@ -40,58 +40,59 @@ pub enum KillReason {
     ShutdownStalled(Duration),
 
     /// The postmaster is alive, but its data directory was renamed or unmounted, so the server
-    /// appears to be down. Reporting that makes the cluster elect a new primary immediately, so the
-    /// old one must be dead first (I1).
+    /// appears to be down. Reporting the server as down triggers an immediate election, so it must
+    /// be killed first (I1).
     #[display("its data directory was moved, deleted or unmounted")]
     DataDirectoryGone,
 
-    /// A previous node process started the server, and this one cannot open its lease file. The
-    /// lease can never be renewed, so the server could never commit again. The agent restarts it
-    /// with a new file.
+    /// The server was started by a previous node process, and the current process cannot open the
+    /// lease file. Without lease renewals, the server could never commit again. The agent restarts
+    /// the server with a new file.
     #[display("it cannot commit without its lease file ({_0})")]
     LeaseFileLost(PostgresError),
 
-    /// The data directory, the WAL and the tablespaces no longer belong together, for example
-    /// because one volume was reverted to a snapshot. PostgreSQL would keep running on the mixture
-    /// without reporting an error (L6).
+    /// The data directory, the WAL and the tablespaces are inconsistent with each other, for
+    /// example because one volume was reverted to a snapshot. PostgreSQL would keep running on the
+    /// mismatched volumes without reporting an error (L6).
     #[display("its volumes are inconsistent: {_0}")]
     InconsistentVolumes(PostgresError),
 
-    /// A start was abandoned before the server was ready, usually because a stop cancelled it. The
+    /// Startup was abandoned before the server was ready, usually because of a stop request. The
     /// new postmaster must not come up after the stop has been reported as complete.
     #[display("its startup was cancelled")]
     StartCancelled,
 
     /// A standby without an upstream ran out of WAL before reaching consistency, and would wait
-    /// forever. The next start streams the missing WAL from the primary.
+    /// forever. When the standby next starts, it streams the missing WAL from the primary.
     #[display("it ran out of WAL before reaching a consistent state")]
     WalMissing,
 
-    /// The server started, but failed the checks that follow: for example, the extension's observer
-    /// is not responding, or a login found damaged files. Left running, a damaged standby could
-    /// stream and win an election.
+    /// The server started, but failed the post-startup checks. For example, the extension's
+    /// observer is not responding, or a login found damaged files. Left running, a damaged standby
+    /// could stream and win an election.
     #[display("it was unusable after startup: {_0}")]
     UnusableAfterStart(PostgresError),
 
-    /// A standby has fetched the history of a timeline without any usable WAL for it, which would
-    /// mislead it when it follows a new primary or is promoted. PostgreSQL caches the history, so
-    /// the node removes the files and restarts the server (`operations/stale_history.rs`).
+    /// A standby has fetched a timeline's history file, but has no usable WAL on that timeline. The
+    /// file would make the standby choose the wrong timeline when it follows a new primary or is
+    /// promoted. PostgreSQL caches the history, so the node removes the files and restarts the
+    /// server (`operations/stale_history.rs`).
     #[display("it must restart to discard stale timeline history")]
     StaleTimelineHistory,
 
     /// A standby that is about to be promoted needs different synchronous standbys, but cannot be
-    /// queried (`stuck_startup.rs`). The node could not verify that a reload has taken effect, so
-    /// it restarts the server with the new setting.
+    /// queried (`stuck_startup.rs`). The node has no way to verify that a reload has taken effect,
+    /// so it restarts the server with the new setting.
     #[display("it is not accepting connections, and must restart to change synchronous standbys")]
     SyncChangeDuringStartup,
 
-    /// An interrupted `initdb`, restore or first container start left a temporary server running in
-    /// a work directory.
+    /// A temporary server is still running in a work directory. It was left behind when `initdb`, a
+    /// restore or a container's first startup was interrupted.
     #[display("it was left over from an interrupted initialization or restore")]
     LeftoverTemporaryServer,
 
-    /// A major upgrade is discarding one of its two data directories, or rolling back to the old
-    /// one, and a server started by the upgrade is still running there.
+    /// A server started by a major upgrade is still running in a data directory that is about to be
+    /// discarded or rolled back.
     #[display("it was left over from a major upgrade")]
     LeftoverUpgradeServer,
 
@@ -108,10 +109,11 @@ pub enum KillReason {
 pub(crate) enum KillTarget<'a> {
     /// Every server process in this data directory. Blocks until all of them have exited.
     Directory(&'a Path),
-    /// A postmaster found earlier, and its children. Does not need the directory, and does not
-    /// wait.
+    /// A postmaster found earlier, and its children. This works without the data directory, and
+    /// does not wait for the processes to exit.
     Known(&'a KnownServer),
-    /// A newly spawned postmaster, which may not have written its PID file yet. Does not wait.
+    /// A newly spawned postmaster, which may not have written its PID file yet. This does not wait
+    /// for the process to exit.
     Spawned(&'a mut Child),
 }
 
@@ -136,7 +138,8 @@ pub(crate) fn kill(target: KillTarget<'_>, reason: KillReason) -> usize {
             kill_remaining_processes(data, signalled, &permit)
         }
         KillTarget::Known(server) => {
-            // A postmaster also looks absent in the last moments of an ordinary shutdown.
+            // A postmaster also appears to be gone just before it exits normally. Do not report
+            // that case as a kill.
             let was_exiting = server.is_exiting();
             let signalled = server.kill_with(&permit);
             if was_exiting { 0 } else { signalled.len() }
@@ -165,8 +168,8 @@ pub(crate) async fn kill_server(data: &Path, reason: KillReason) {
     let _ = spawn_blocking(move || kill_server_blocking(&data, reason)).await;
 }
 
-/// Writing to the log blocks if its pipe is full. That must delay neither the rest of this kill nor
-/// the next one, so a separate thread writes the message.
+/// Logs the reason on a separate thread. Logging blocks if the log pipe is full, and that must
+/// never delay killing a server.
 fn log_in_background(reason: KillReason) {
     let log = move || {
         if matches!(reason, KillReason::RequestedByAgent | KillReason::StartCancelled) {

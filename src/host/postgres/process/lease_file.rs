@@ -1,10 +1,11 @@
 //! The lease file, which tells the commit fence (`extension/lease.c`) how long the server may keep
 //! acknowledging commits.
 //!
-//! The file is in shared memory, so a slow disk cannot delay a renewal, and a reboot, which resets
-//! the clock, also removes the file. Each server start uses a new random name, which other users of
-//! the host cannot claim in advance. The node and the server hold a shared lock on the file, and
-//! each start removes any lease files that are no longer locked.
+//! The file is in shared memory, so a slow disk cannot delay a renewal. This also ensures that the
+//! file does not survive a reboot, which resets the clock. The file gets a new random name whenever
+//! the server starts, so other users on the host cannot create it in advance. The node and the
+//! server both hold a shared lock on the file. Lease files that are no longer locked are removed
+//! when a server starts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
@@ -82,8 +83,8 @@ impl LeaseFile {
         self.0.lock().is_some()
     }
 
-    /// Creates the file for the next start of the server, without a lease. `epoch` is the one in
-    /// which the server will be the primary; `None` for a standby.
+    /// Creates the lease file that the server will use when it next starts. It initially contains
+    /// no lease. `epoch` is the epoch in which the server will be primary, or `None` for a standby.
     pub(crate) fn create(&self, epoch: Option<Epoch>) -> io::Result<PathBuf> {
         let path = Path::new(DIRECTORY).join(format!("{PREFIX}{:016x}", OsEntropy.next_u64()));
         let create = || {
@@ -114,8 +115,8 @@ impl LeaseFile {
         }
     }
 
-    /// I3: while this flag is set, no commit is acknowledged if `synchronous_standby_names` is
-    /// empty.
+    /// I3: while this flag is set, an empty `synchronous_standby_names` prevents commits from being
+    /// acknowledged.
     pub(crate) fn set_needs_standbys(&self, needs_standbys: bool) -> io::Result<()> {
         let Some(opened) = &*self.0.lock() else { return Ok(()) };
         opened.file.write_all_at(&u64::from(needs_standbys).to_ne_bytes(), NEEDS_STANDBYS_OFFSET)
@@ -142,8 +143,8 @@ impl OpenFile {
     }
 }
 
-/// Opens the file for use as the server's standard input, which makes the server hold the lock. The
-/// file is positioned at its end, so the input appears empty.
+/// Opens and locks the file for use as the server's standard input. The server inherits the lock
+/// along with the file descriptor. The file is positioned at its end, so the input appears empty.
 pub(super) fn as_input(path: &Path) -> io::Result<File> {
     let mut file = File::open(path)?;
     file.lock_shared()?;
@@ -153,7 +154,7 @@ pub(super) fn as_input(path: &Path) -> io::Result<File> {
 
 /// Removes this account's unused lease files, including those of nodes that were never restarted.
 fn remove_unused() {
-    // Skip empty files, which another node has just created and is about to lock.
+    // Skip empty files, because another node may have just created one and not locked it yet.
     let is_own = |it: fs::Metadata| it.uid() == rustix::process::geteuid().as_raw() && it.len() > 0;
     for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(PREFIX)

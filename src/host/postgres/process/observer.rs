@@ -17,13 +17,14 @@ use super::server_state::ServerState;
 use super::session::{LOCAL_TIMEOUT, SessionError, no_connection};
 use super::{POLL_INTERVAL, poll_pause};
 
-/// The worker is forked when the server starts, and only has to be scheduled once.
+/// How long to wait for the observer to start. It is forked during server startup, so it should
+/// respond as soon as it gets CPU time.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct ObserverClient {
     socket: PathBuf,
-    /// Taken out for the duration of a request, so that a cancelled request cannot leave a stale
-    /// reply for the next one.
+    /// Each request takes the connection out of this field and puts it back afterwards. A cancelled
+    /// request therefore closes the connection, and cannot leave a stale reply behind.
     connection: Mutex<Option<BufReader<UnixStream>>>,
 }
 

@@ -1,9 +1,9 @@
 //! Tracks a promotion that has been requested, and can no longer be cancelled.
 //!
-//! PostgreSQL first replays all of its WAL, and looks like any other standby until it has finished.
-//! The node may restart in the meantime, so it records the request before making it. The record
-//! applies only to the server's current run, because a promotion request does not survive a server
-//! restart.
+//! Before a promotion completes, PostgreSQL replays all remaining WAL. During that time it looks
+//! like any other standby. The node may restart in the meantime, so it records the promotion before
+//! requesting it. The record applies only to the server's current run, because a promotion request
+//! does not survive a server restart.
 
 use std::io;
 

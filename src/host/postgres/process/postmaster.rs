@@ -50,15 +50,16 @@ pub(crate) fn postmaster(data: &Path) -> Option<Postmaster> {
 
 /// Whether any server process exists. Returns `true` if this cannot be determined.
 ///
-/// The logging collector is ignored. It has no access to the database, and it runs until the last
-/// writer closes its pipe, which could be a daemon started by `archive_command`.
+/// The logging collector is ignored. It has no access to the database, and it keeps running until
+/// every writer has closed the log pipe. One of those writers could be a daemon started by
+/// `archive_command`.
 pub(crate) fn is_running(data: &Path) -> bool {
     let Ok(processes) = server_processes(data) else { return true };
     processes.into_iter().any(|process| !Title::of(process).is_logger())
 }
 
-/// Kills a logging collector that has outlived its server. It would otherwise keep rotating, and
-/// possibly truncating, the log files of the next server.
+/// Kills a logging collector that has outlived its server. The old collector would otherwise keep
+/// rotating the next server's log files, and might truncate them.
 pub(super) fn kill_orphaned_loggers(data: &Path) {
     let processes = server_processes(data).unwrap_or_default();
     if processes.iter().all(|process| Title::of(*process).is_logger()) {
@@ -70,7 +71,7 @@ pub(super) fn kill_orphaned_loggers(data: &Path) {
 }
 
 /// Whether any process could still be serving clients. Returns `true` if this cannot be determined.
-/// Standalone backends are ignored, such as the `postgres --single` that `pg_rewind` runs for crash
+/// Standalone backends are ignored. For example, `pg_rewind` runs `postgres --single` for crash
 /// recovery.
 pub(crate) fn may_serve_clients(data: &Path) -> bool {
     const STANDALONE_MODES: [&[u8]; 3] = [b"--single", b"--check", b"--boot"];

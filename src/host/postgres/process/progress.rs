@@ -38,16 +38,17 @@ pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     })
 }
 
-/// Reports whether an unresponsive server is blocked on disk I/O, and returns `None` if it is not.
-/// If all of its processes are in uninterruptible sleep, the server is taken to be frozen instead.
+/// Returns `Some` if an unresponsive server is blocked on disk I/O. If every server process is in
+/// uninterruptible sleep, we assume that the server is frozen rather than waiting for the disk.
 pub(crate) fn of_hung_server(data: &Path) -> Option<Progress> {
     let waits: Vec<bool> = server_processes(data).ok()?.into_iter().map(waits_for_disk).collect();
     let waits_for_disk = waits.contains(&true) && waits.contains(&false);
     waits_for_disk.then(|| Progress { waits_for_disk, ..Progress::default() })
 }
 
-/// Sums the relfilenodes of the relation files that the process has open, so the result changes as
-/// the process moves between relations. WAL file names are too long to parse as relfilenodes.
+/// Returns the sum of the relfilenodes of the process's open files. The sum changes as the process
+/// moves from one relation to the next, which indicates progress. WAL files are not counted,
+/// because their names are too long to parse as relfilenodes.
 fn open_tables(process: Pid) -> u64 {
     let number = |link: fs::DirEntry| {
         let file = fs::read_link(link.path()).ok()?;
@@ -81,8 +82,8 @@ fn slow_exit_ticks(stat: &str) -> Option<u64> {
     (is_exiting && page_faults >= PAGE_FAULTS_MIN).then_some(system_ticks)
 }
 
-/// Returns the fields of `/proc/PID/stat` that follow the process name, which can contain any
-/// characters.
+/// Returns the fields that follow the process name in `/proc/PID/stat`. The name itself can contain
+/// any character.
 fn stat_of(process: Pid) -> String {
     let stat = fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
     stat.unwrap_or_default().rsplit_once(") ").unwrap_or_default().1.to_owned()

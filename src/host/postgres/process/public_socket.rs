@@ -14,8 +14,8 @@ use rustix::process::{Pid, test_kill_process};
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::remove_file;
 
-/// The value of `unix_socket_directories`: the node's own directory and, if the server can use it,
-/// the public one.
+/// Returns the value for `unix_socket_directories`. It always lists the node's private directory,
+/// and also lists the public directory if that is usable.
 pub(super) fn socket_directories(instance: &PostgresInstance) -> String {
     let own = instance.socket_directory().display().to_string();
     let Some(public) = &instance.public_socket_directory else { return own };
@@ -34,7 +34,7 @@ pub(super) fn socket_directories(instance: &PostgresInstance) -> String {
 }
 
 /// Creates the directory, and removes any lock file left by a killed server. Fails if the server
-/// could not create its socket there.
+/// would be unable to create its socket there.
 fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o755).create(directory) {
         Ok(()) => {}
@@ -50,7 +50,7 @@ fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    // The first line is the process ID, the second one the data directory.
+    // The first line holds the process ID, and the second holds the data directory.
     let mut lines = text.lines();
     let pid = lines.next().and_then(|line| Pid::from_raw(line.trim().parse().ok()?));
     let data = lines.next().map(PathBuf::from).unwrap_or_default();

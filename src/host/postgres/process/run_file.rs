@@ -1,8 +1,9 @@
-//! Small files in the node's home directory that describe the server's current run.
+//! Small files in the node's home directory that hold state for the current server run. A run lasts
+//! from postmaster startup to exit.
 //!
-//! The first line identifies the run, so a restarted node can recover its state for the same run,
-//! and ignores state from earlier runs. The files are not synced, because a power failure ends the
-//! run anyway.
+//! The first line of each file identifies the run. A restarted node can therefore recover its state
+//! if the same postmaster is still running, and ignore the file otherwise. The files are not
+//! synced, because a power failure ends the run anyway.
 
 use std::path::PathBuf;
 use std::{fs, io};

@@ -32,7 +32,7 @@ const STUCK_AFTER: Duration = Duration::from_millis(500);
 /// Why a start failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ServerStartError {
-    /// The server itself exited, so it might start with different parameters.
+    /// The server exited during startup. Retrying with different parameters might succeed.
     #[error(transparent)]
     Exited(PostgresError),
     #[error(transparent)]
@@ -181,7 +181,8 @@ pub(crate) async fn stop_fast(data: &Path) {
         let _ = kill_process(server.pid, Signal::INT);
     }
     let began = Instant::now();
-    // The first test avoids scanning all processes, which would slow down the shutdown.
+    // Check the postmaster first. `is_running` scans all processes, and calling it on every poll
+    // would slow down the shutdown.
     while postmaster(data).is_some() || is_running(data) {
         poll_pause(began).await;
     }

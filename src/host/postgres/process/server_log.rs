@@ -14,10 +14,10 @@ const READ_MAX: u64 = 8 << 10;
 /// The maximum number of bytes that [`read_lines`] reads per call.
 const LINES_MAX: u64 = 1 << 20;
 
-/// Truncates the log if it is larger than a quarter of the free space, saves its tail as
-/// `postgres.log.1`, and returns whether it did so. Anyone who can reach the port can make the log
-/// grow, and the log shares a disk with the Raft store. `log` must refer to the file that the
-/// server has open.
+/// Truncates the log if it is larger than a quarter of the free space, and returns whether it was
+/// truncated. The tail of the log is saved as `postgres.log.1`. Anyone who can reach the port can
+/// make the log grow, and the log shares a disk with the Raft store. `log` must refer to the file
+/// that the server has open.
 pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
     let length = fs::metadata(log)?.len();
     let limit = size_limit(log)?;
@@ -32,8 +32,8 @@ pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
     replace_file_unsynced(&older, end.get(first_line..).unwrap_or_default()).map(|()| true)
 }
 
-/// Whether the log disk has several gigabytes free, which is more than a flood of messages can fill
-/// in seconds.
+/// Whether the log disk has several gigabytes free. Even a flood of messages cannot fill that much
+/// space within seconds.
 pub(crate) fn has_ample_space(instance: &PostgresInstance) -> bool {
     size_limit(&instance.home).is_ok_and(|limit| limit == LOG_BYTES_MAX)
 }
@@ -51,8 +51,9 @@ pub(crate) fn cap_directory(instance: &PostgresInstance) -> io::Result<bool> {
     discard_oldest(&directory, size_limit(&directory)?, in_use)
 }
 
-/// `in_use` returns lines that end with the paths of the collector's open files. Those files are
-/// emptied instead, because deleting them would free no space.
+/// Deletes the oldest files until the total size is within `limit`. Files that the collector has
+/// open are truncated instead, because deleting them would not free any space. `in_use` lists those
+/// files in the format of `current_logfiles`.
 fn discard_oldest(directory: &Path, limit: u64, in_use: impl Fn() -> String) -> io::Result<bool> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -88,8 +89,8 @@ pub(crate) fn length(instance: &PostgresInstance) -> u64 {
     fs::metadata(instance.server_log()).map_or(0, |log| log.len())
 }
 
-/// Reads complete lines from offset `from`, up to [`LINES_MAX`] bytes, and returns them with the
-/// offset to resume from.
+/// Reads up to [`LINES_MAX`] bytes, starting at the given offset. Returns the complete lines and
+/// the offset for the next call.
 pub(crate) fn read_lines(log: &Path, from: u64) -> (String, u64) {
     let from = position_in(from, fs::metadata(log).map_or(0, |log| log.len()));
     let Ok((mut bytes, first_line)) = read_at(log, from, LINES_MAX) else {
@@ -104,9 +105,9 @@ pub(crate) fn read_lines(log: &Path, from: u64) -> (String, u64) {
     (String::from_utf8_lossy(lines).into_owned(), from + read as u64)
 }
 
-/// Reads up to `limit` bytes from offset `from`, and returns them with the index of the first line
-/// start. Anything before that index could be part of a client's query, crafted to look like a log
-/// line.
+/// Reads up to `limit` bytes, starting at the given offset. Also returns the index at which the
+/// first full line starts. Anything before that index could be part of a client's query, crafted to
+/// look like a log line.
 fn read_at(log: &Path, from: u64, limit: u64) -> io::Result<(Vec<u8>, usize)> {
     let mut file = fs::File::open(log)?;
     let mut before = [b'\n'];
@@ -120,7 +121,8 @@ fn read_at(log: &Path, from: u64, limit: u64) -> io::Result<(Vec<u8>, usize)> {
     Ok((bytes, first_line))
 }
 
-/// Returns the offset to resume reading from. A log that has shrunk was truncated by log rotation.
+/// Returns the offset to resume reading from. If the log has shrunk, it was truncated by log
+/// rotation, and reading restarts at the beginning.
 fn position_in(from: u64, length: u64) -> u64 {
     if from > length { 0 } else { from }
 }
@@ -133,8 +135,8 @@ pub(crate) fn read_since(log: &Path, from: u64) -> String {
     String::from_utf8_lossy(bytes.get(first_line..).unwrap_or_default()).into_owned()
 }
 
-/// Returns the message if `author` wrote this line. The author is a backend type and a severity,
-/// such as `startup LOG`.
+/// Returns the message text if the line's prefix matches `author`. `author` consists of a backend
+/// type and a severity, such as `startup LOG`.
 ///
 /// The line must come from [`super::server_messages`]. Clients cannot forge the start of a line
 /// there, because the prefix contains no client-supplied text, and PostgreSQL indents continuation

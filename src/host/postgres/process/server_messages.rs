@@ -1,4 +1,4 @@
-//! The server messages that the node acts on (`postgres.messages` in the node's home).
+//! The server messages that the node acts on (`postgres.messages` in the node's home directory).
 //!
 //! Some facts appear only in log messages, such as why a start has failed, or why an upstream
 //! refuses to stream. A forged message could make the node replace a healthy data directory.
@@ -47,14 +47,13 @@ impl<'a> StartMessages<'a> {
         Self { instance, messages_from: length(instance), log_from: server_log::length(instance) }
     }
 
-    /// The latest messages.
     pub(super) fn read(&self) -> String {
         server_log::read_since(&path(self.instance), self.messages_from)
     }
 
-    /// Like [`Self::read`], for a server that has exited. If it failed before loading the
-    /// extension, this falls back to its stderr, which is trustworthy because no client could have
-    /// connected yet.
+    /// Like [`Self::read`], for a server that has exited. If the server failed before loading the
+    /// extension, this reads its stderr output instead. That output can be trusted, because no
+    /// client could have connected yet.
     pub(super) fn read_after_exit(&self) -> String {
         let messages = self.read();
         if messages.is_empty() {

@@ -24,7 +24,7 @@ pub(crate) struct ServerState {
     pub(crate) reload_id: String,
     sync_names: String,
     sync_epoch: String,
-    /// The checkpointer's flag, which decides whether commits wait for standbys at all.
+    /// Whether commits wait for standbys at all. The checkpointer maintains this flag.
     pub(crate) commits_wait: bool,
     pub(crate) role: RoleState,
     pub(crate) walsenders: Vec<Walsender>,
@@ -44,7 +44,7 @@ pub(crate) struct StandbyState {
     /// Also set while the WAL receiver is still connecting.
     pub(crate) receiver_pid: Option<i32>,
     pub(crate) connection: Option<ReceiverConnection>,
-    /// The startup process and its wait event both disappear shortly before a promotion completes.
+    /// This field and `startup_wait` both become `None` shortly before a promotion completes.
     pub(crate) startup_pid: Option<i32>,
     startup_wait: Option<String>,
     pub(crate) receive_lsn: Option<Lsn>,
@@ -74,7 +74,8 @@ pub(crate) struct Walsender {
     pub(crate) name: String,
     pub(crate) is_streaming: bool,
     pub(crate) sends_backup: bool,
-    /// Whether this walsender's own copy of `synchronous_standby_names` lists its standby.
+    /// Whether this walsender treats its standby as synchronous, based on the configuration that it
+    /// has loaded.
     pub(crate) is_synchronous: bool,
     /// `None` until the standby has reported a flush position.
     pub(crate) flush_lsn: Option<Lsn>,
@@ -109,7 +110,8 @@ impl ServerState {
     }
 }
 
-/// Excludes the cluster's own slots, and those for the initial table copies of a subscription.
+/// Whether a user created this slot. The cluster's own slots and table synchronization slots are
+/// excluded.
 fn is_user_slot(name: &str) -> bool {
     let of_table_copy = name.strip_prefix("pg_").and_then(|rest| rest.split_once("_sync_"));
     let copies_table = of_table_copy.is_some_and(|(oid, _)| oid.parse::<u32>().is_ok());

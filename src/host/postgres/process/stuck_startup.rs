@@ -1,13 +1,13 @@
 //! Standbys that have reached consistency, but are not accepting connections.
 //!
 //! Before a standby can accept connections, it needs a complete list of the transactions running on
-//! the primary. If a transaction with more than 64 subtransactions was open at the checkpoint where
-//! recovery started, the standby has to wait for a later WAL record, which never arrives if there
-//! is no primary (docs/internals/postgres.md). Such a server cannot be queried, but it can still
-//! follow an upstream or be promoted.
+//! the primary. That list is incomplete if a transaction with more than 64 subtransactions was open
+//! at the checkpoint where recovery started. The standby then has to wait for a later WAL record,
+//! which never arrives if there is no primary (docs/internals/postgres.md). Such a server cannot be
+//! queried, but it can still follow an upstream or be promoted.
 //!
-//! The node finds the end of WAL by reading the segments, which cannot change while the server has
-//! no upstream, and records it for the current run.
+//! The node finds the end of WAL by reading the segment files, and records the position for the
+//! current server run. The position cannot change while the server has no upstream.
 
 use std::io;
 
@@ -50,7 +50,7 @@ async fn end_of_wal(instance: &PostgresInstance) -> Result<Lsn, PostgresError> {
     wal.end_of_wal(timeline, control.checkpoint, start_lsn).await
 }
 
-/// Where the server's WAL ends, if it is stuck and has no upstream.
+/// Returns the end of WAL if the server is stuck and has no upstream.
 pub(crate) fn flush_lsn(instance: &PostgresInstance, server: &Postmaster) -> Option<Lsn> {
     if server.status != PostmasterStatus::Starting {
         return None;
@@ -65,7 +65,8 @@ pub(crate) fn remove(instance: &PostgresInstance) -> io::Result<()> {
     FILE.remove(instance)
 }
 
-/// Completes an observation of a stuck server that was built from its data directory.
+/// Takes an observation built from the data directory, and adds what is known about the stuck
+/// server.
 pub(crate) fn observation(flush_lsn: Lsn, from_files: Observation) -> Observation {
     Observation {
         process: Process::Up,

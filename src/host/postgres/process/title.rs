@@ -3,8 +3,9 @@
 //! A session's title has the form `postgres: cluster: role database address(port) activity`.
 //! Auxiliary processes have a name instead, as in `postgres: main n1: checkpointer`.
 //!
-//! A client can choose its database name and, until it is authenticated, its role name, so only the
-//! start and end of a title can be trusted. The extension rejects roles named `walsender`.
+//! A client controls the database name in its title, and can claim any role name before it
+//! authenticates. Only the start and end of a title can therefore be trusted. The extension rejects
+//! roles named `walsender`.
 
 use rustix::process::Pid;
 
@@ -52,8 +53,9 @@ impl Title {
             && self.words().any(|word| word == "[local]" || has_port(word))
     }
 
-    /// Whether this is one of the local node's sessions, and is not waiting for a lock. Unfinished
-    /// logins are excluded, because anyone can claim the node's user name before authenticating.
+    /// Whether this is one of the local node's sessions. Sessions that are waiting for a lock are
+    /// not counted. Unfinished logins are excluded, because anyone can claim the node's user name
+    /// before authenticating.
     pub(super) fn is_of_node(&self) -> bool {
         self.is_walsender_of(NODE_ROLE)
             && !self.name().ends_with(" waiting")

@@ -2,13 +2,13 @@
 //!
 //! Every member has a slot for each of the others, so that whichever member becomes primary still
 //! has the WAL that the others need. On a primary, a slot advances as its member confirms WAL. On a
-//! standby, the slots are normally idle, so the node advances each one to the position of the
-//! matching slot on the upstream, but never past the standby's last restartpoint.
+//! standby, the slots are normally idle, so the node advances them to match the upstream's slots.
+//! It never advances a slot past the standby's last restartpoint.
 //!
-//! For example, if n1's slot for n3 is at 0/80 and n2's restartpoint is at 0/50, n2 advances its
-//! slot for n3 only to 0/50. Should n2 be promoted, the other members may need a rewind. They then
-//! replay WAL from the last checkpoint before the divergence, which may be as early as n2's
-//! restartpoint.
+//! For example, suppose that a slot is at 0/80 on the primary, but the standby's restartpoint is at
+//! 0/50. The standby advances its own slot only as far as the restartpoint. If this standby is
+//! promoted, the other members may need a rewind. After a rewind, they replay WAL from the last
+//! checkpoint before the divergence, which may be as early as that restartpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,11 +34,12 @@ pub(crate) struct Slot {
 
 pub(crate) type Slots = BTreeMap<NodeId, Slot>;
 
-/// The oldest WAL that each member needs. `None` stands for the WAL needed after a rewind.
+/// The oldest WAL that each member needs. `None` means that we keep only the WAL that the member
+/// would need after a rewind.
 pub(crate) type NeededWal = BTreeMap<NodeId, Option<Lsn>>;
 
 /// Derives each member's WAL requirement from its slot on the upstream. The upstream has no slot
-/// for itself, but is included because it may have to be rewound later.
+/// for itself. It is still included in the result, because it may have to be rewound later.
 pub(crate) fn needed_wal(upstream_slots: &Slots, upstream: Option<NodeId>) -> NeededWal {
     let needed = upstream_slots.iter().map(|(node, slot)| (*node, slot.restart_lsn));
     needed.chain(upstream.map(|node| (node, None))).collect()
@@ -74,15 +75,16 @@ pub(crate) fn active(slots: &Slots) -> BTreeSet<NodeId> {
     slots.iter().filter(|(_, slot)| slot.active).map(|(node, _)| *node).collect()
 }
 
-/// The number of WAL bytes before `end` retained for each member that is not streaming from here.
+/// For each member that is not streaming from this server, returns how many bytes of WAL its slot
+/// retains. `end` is the current end of WAL.
 pub(crate) fn kept_for_absent(slots: &Slots, end: Lsn) -> Vec<(NodeId, u64)> {
     let absent = slots.iter().filter(|(_, slot)| !slot.active);
     absent.filter_map(|(node, slot)| Some((*node, end.ahead_of(slot.restart_lsn?)))).collect()
 }
 
-/// The number of WAL bytes before `end` that must be kept so that synchronous commits can proceed.
-/// If too few synchronous standbys are streaming, we keep enough for all of them, because any one
-/// may be the next to reconnect.
+/// Returns how many bytes of WAL must be kept so that synchronous commits can proceed. `end` is the
+/// current end of WAL. If too few synchronous standbys are streaming, we keep enough WAL for every
+/// listed standby, because we cannot know which will reconnect first.
 pub(crate) fn kept_for_commits(slots: &Slots, sync: &SyncStandbys, end: Lsn) -> u64 {
     let Some(last) = (sync.confirmations as usize).checked_sub(1) else { return 0 };
     let kept = |slot: &Slot| Some(end.ahead_of(slot.restart_lsn?));
@@ -122,8 +124,8 @@ pub(crate) fn advances_of_cascaded(
 ) -> impl Iterator<Item = SlotChange> {
     cascaded.iter().filter_map(|(node, has)| {
         let slot = present.get(node).filter(|slot| !slot.active)?;
-        // The member no longer sends feedback to this slot, so its xmin would hold back vacuum
-        // forever.
+        // The member no longer sends feedback to this slot, so the slot's xmin would hold back
+        // vacuum forever.
         if slot.holds_back_vacuum {
             return Some(SlotChange::Drop(*node));
         }
@@ -146,9 +148,9 @@ pub(crate) fn changes_on_standby(
         match present.get(member) {
             None => changes.push(SlotChange::Create(*member)),
             Some(Slot { active: true, .. }) => {}
-            // A new slot starts at the restartpoint, so recreate a slot that is invalid or is ahead
-            // of that point. Also recreate a slot that still has an xmin from when this member was
-            // primary, because no standby needs those rows any more.
+            // Recreate the slot if it is invalid or ahead of the restartpoint, since a new slot
+            // starts at the restartpoint. Also recreate it if it still has an xmin from when this
+            // member was primary. No standby needs the rows that this xmin protects.
             Some(slot)
                 if slot.holds_back_vacuum
                     || slot.restart_lsn.is_none_or(|lsn| lsn > restart_point) =>
@@ -197,7 +199,7 @@ pub(crate) async fn create(client: &Session, node: NodeId) -> Result<(), Session
         "select pg_create_physical_replication_slot({slot}, true) where not exists ({exists})"
     );
     let Err(why) = client.execute(&create, REMOTE_TIMEOUT).await else { return Ok(()) };
-    // The server's own node and the member may race to create the slot.
+    // Another node may have created the same slot concurrently.
     if client.rows(&exists, REMOTE_TIMEOUT).await?.is_empty() { Err(why) } else { Ok(()) }
 }
 

@@ -1,23 +1,25 @@
 //! Determines when a change to `synchronous_standby_names` has fully taken effect ("settled").
 //!
-//! `SHOW` does not prove this, because two other kinds of process decide when a commit is
-//! acknowledged, and each process has its own copy of the setting:
+//! The output of `SHOW` is not enough, because each process has its own copy of the setting. The
+//! checkpointer and the walsenders decide when a commit is acknowledged:
 //!
-//! - A flag in shared memory determines whether commits wait at all. The checkpointer sets the
-//!   flag, and may be late to reload the configuration if the disk is slow.
-//! - A walsender releases waiting commits when enough standbys have confirmed them, according to
-//!   its own copy of the setting. It counts every standby whose walsender is marked as synchronous.
-//!   Only this mark is visible, as `pg_stat_replication.sync_priority`.
+//! - A flag in shared memory determines whether commits wait at all. The checkpointer sets the flag
+//!   when it reloads the configuration, and a slow disk can delay that reload.
+//! - A walsender releases waiting commits when enough standbys have confirmed them. It takes the
+//!   required number from its own copy of the setting. It counts every standby whose walsender is
+//!   marked as synchronous. That mark is the only part of this state that we can observe
+//!   (`pg_stat_replication.sync_priority`).
 //!
 //! Consider a change from `ANY 2 (n2, n3)` to `ANY 1 (n2)`. If n2's walsender reloads first, it
 //! requires only one confirmation but still counts n3. It could then release a commit that only n3
 //! has, which neither setting allows.
 //!
-//! A change therefore takes two steps, unless it only adds standbys or requires fewer
-//! confirmations. First, commits are blocked by listing a name that no standby uses. This step has
-//! settled once the flag is set and no walsender is marked as synchronous. Then the new names are
-//! written, at which point no process can acknowledge a commit under the old setting. A standby of
-//! a synchronous primary has the blocking setting from startup.
+//! A change is therefore made in two steps, unless it only adds standbys or lowers the number of
+//! required confirmations. First, commits are blocked by listing a name that no standby uses. This
+//! step has settled once the flag is set and no walsender is marked as synchronous. Then the new
+//! names are written, at which point no process can acknowledge a commit under the old setting. If
+//! the primary uses synchronous replication, its standbys start with the blocking setting already
+//! in place.
 //!
 //! The settled value is saved for the lifetime of the postmaster, so that it survives a node
 //! restart.
@@ -36,7 +38,7 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
 
 const FILE: RunFile = RunFile("settled_sync_standbys");
 
-/// The setting that all processes of one postmaster are known to be using.
+/// The setting that every process in a running server is known to be using.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SettledSync {
     run_id: String,
@@ -56,8 +58,8 @@ impl SettledSync {
         Some(Self { run_id: run_id.to_owned(), names })
     }
 
-    /// Records that a user has changed the setting. It must settle again even if the change is
-    /// reverted.
+    /// Records that a user has changed the setting. Even if the user reverts the change, the node
+    /// must wait for the setting to settle again.
     pub(crate) fn invalidate(&self, instance: &PostgresInstance) {
         if Self::of_run(instance, &self.run_id).as_ref() == Some(self) {
             // If the file cannot be removed, the next observation retries.
@@ -77,10 +79,10 @@ pub(crate) fn forget(instance: &PostgresInstance) -> io::Result<()> {
     FILE.remove(instance)
 }
 
-/// Whether the change is safe in one step, meaning that every commit acknowledged under the old
-/// setting also satisfies the new one. This is not the case if a standby is removed or renamed,
-/// because its walsender may still be marked as synchronous, and walsenders that have already
-/// reloaded would count it.
+/// Whether the change can safely be made in one step. This requires that every commit acknowledged
+/// under the old setting also satisfies the new setting. Removing or renaming a standby is not
+/// safe. Its walsender may still be marked as synchronous, so walsenders that have already reloaded
+/// would count its confirmations.
 pub(crate) fn can_change_directly(old: &SyncStandbys, new: &SyncStandbys) -> bool {
     let only_adds = old.epoch == new.epoch && old.standbys.is_subset(&new.standbys);
     old.confirmations > 0 && only_adds && old.confirmations >= new.confirmations
@@ -89,15 +91,16 @@ pub(crate) fn can_change_directly(old: &SyncStandbys, new: &SyncStandbys) -> boo
 /// Whether the walsenders with these names, and no others, are marked as synchronous.
 pub(crate) fn walsenders_use(state: &ServerState, names: &[String]) -> bool {
     state.walsenders.iter().all(|walsender| {
-        // A standby that is still connecting has not evaluated the setting yet.
+        // If a standby is still connecting, its walsender has not evaluated the setting yet.
         let is_connecting =
             walsender.flush_lsn.is_none() && parse_application_name(&walsender.name).is_some();
         !is_connecting && walsender.is_synchronous == names.contains(&walsender.name)
     })
 }
 
-/// Writes a WAL record that every standby confirms. A walsender releases waiting commits when it
-/// receives a confirmation, and on an idle server that may take seconds.
+/// Writes a WAL record to prompt a confirmation from every standby. A walsender releases waiting
+/// commits only when it receives a confirmation, and on an idle server the next confirmation could
+/// be seconds away.
 pub(crate) async fn request_confirmations(client: &Session) -> Result<(), SessionError> {
     client.execute("select pg_logical_emit_message(true, 'pg_replica', '')", LOCAL_TIMEOUT).await
 }

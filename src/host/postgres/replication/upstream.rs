@@ -1,11 +1,12 @@
 //! Queries that the node runs on an upstream before the local standby starts streaming from it.
 //!
-//! The queries use a replication connection, just as the standby will. Dropped databases or revoked
-//! privileges on the upstream therefore cannot hold up a standby that would be able to stream.
+//! The queries use a replication connection, just as the standby will. If the standby is able to
+//! stream, the queries will therefore work too, even if databases have been dropped or privileges
+//! revoked on the upstream.
 //!
 //! The queries take a dozen round trips, and TCP waits a full second before retransmitting a lost
 //! SYN. An operation must not wait that long, because it blocks all other operations on this
-//! server, so the queries run in a background task. If the task does not finish in time, the
+//! server. The queries therefore run in a background task. If the task does not finish in time, the
 //! operation fails, and the next operation for the same upstream resumes waiting for the same task.
 
 use std::collections::BTreeMap;
@@ -41,9 +42,10 @@ pub(crate) struct FollowedUpstream {
     /// The addresses of all members followed so far. PostgreSQL reports only the address that it is
     /// streaming from, so we need these to identify the member.
     pub(crate) addresses: BTreeMap<NodeId, String>,
-    /// The liveness check of the current upstream, if there is an upstream.
+    /// Monitors whether the current upstream is responding. `None` if there is no upstream.
     pub(crate) ping: Option<Arc<UpstreamPing>>,
-    /// The server log offset at which the current upstream was configured, if there is an upstream.
+    /// The log offset at the time the current upstream was configured. `None` if there is no
+    /// upstream.
     pub(crate) log_from: Option<u64>,
 }
 
@@ -59,7 +61,7 @@ impl FollowedUpstream {
 pub(crate) struct UpstreamInfo {
     /// The upstream's timeline history; `None` while it is in recovery.
     pub(crate) history: Option<TimelineHistory>,
-    /// The end of the upstream's WAL, used while it is in recovery.
+    /// The end of the upstream's WAL. This is used only while the upstream is in recovery.
     pub(crate) wal_end: Option<Lsn>,
     /// Whether the upstream commits without waiting for a standby.
     pub(crate) is_async: bool,
@@ -78,9 +80,8 @@ impl<T> Default for BackgroundQuery<T> {
 }
 
 impl<T: Send + 'static> BackgroundQuery<T> {
-    /// Waits for the result, and returns `None` if the deadline `until` passes first. The next call
-    /// for the same upstream resumes waiting. If no task exists for this upstream, `begin` starts
-    /// one.
+    /// Waits for the result, and returns `None` if the deadline passes first. The next call for the
+    /// same upstream resumes waiting. If no task exists for this upstream, `begin` starts one.
     async fn wait<F>(
         &self,
         upstream: &Upstream,
@@ -161,7 +162,8 @@ impl UpstreamQueries {
 }
 
 /// Ensures that the source has completed a checkpoint on its current timeline. `pg_rewind` compares
-/// the timelines in the two control files, and a promotion only shows up there after a checkpoint.
+/// the timelines in the two control files, and the source's control file only shows the new
+/// timeline after a checkpoint.
 async fn checkpoint(instance: PostgresInstance, source: Upstream) -> Result<(), PostgresError> {
     const IS_CURRENT: &str = "select timeline_id = \
          ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int \
@@ -211,16 +213,16 @@ async fn query(
     })
 }
 
-/// Creates this member's slot on the upstream, although the upstream's node usually gets there
-/// first.
+/// Creates this member's slot on the upstream if necessary. The upstream's node has usually created
+/// it already.
 async fn create_slot(
     client: &Session,
     instance: &PostgresInstance,
     upstream: NodeId,
 ) -> Result<(), SessionError> {
     let slot = slot_name(instance.node);
-    // Creating an existing slot logs an error, so check first. PostgreSQL 14 has no command for
-    // that.
+    // Trying to create a slot that already exists logs an error, so check first. PostgreSQL 14 has
+    // no replication command for this check.
     if instance.installation.major() >= 15 {
         let known = client.row(&format!("READ_REPLICATION_SLOT {slot}"), REMOTE_TIMEOUT).await?;
         if known.text(0).is_some() {

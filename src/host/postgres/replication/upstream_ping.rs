@@ -1,8 +1,8 @@
 //! Monitors whether the upstream's PostgreSQL server is responding to queries.
 //!
 //! The walsender of an idle primary can be silent for seconds, so the replication stream does not
-//! reveal a failure quickly enough. We ping the primary's PostgreSQL server rather than its node,
-//! because an unresponsive node is a separate failure signal, and the two must be independent.
+//! reveal a failure quickly enough. We ping the primary's PostgreSQL server rather than its node.
+//! The node's liveness is monitored separately, and the two failure signals must be independent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::postgres::process::session::{REMOTE_TIMEOUT, check_streaming};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The ping interval, which leaves a third of [`KEEPALIVE`] for the response.
 const INTERVAL: Duration = KEEPALIVE.saturating_sub(Duration::from_millis(100));
-/// A replication protocol command, so it does not read any catalog that a client could lock.
+/// This runs as a replication command, so it does not read any catalog that a client could lock.
 const IN_RECOVERY: &str = "SHOW in_hot_standby";
 
 #[derive(Debug, Default)]

@@ -6,12 +6,12 @@
 //! because state files are read only at startup.
 //!
 //! A copied logical slot remains usable because `hot_standby_feedback` makes the primary keep the
-//! catalog rows that the slot needs. Since PostgreSQL 17, a subscriber whose slot has the
-//! `failover` option never gets ahead of the standbys (`synchronized_standby_slots`), so it stays
-//! consistent across a failover.
+//! catalog rows that the slot needs. Since PostgreSQL 17, `synchronized_standby_slots` keeps a
+//! subscriber from getting ahead of the standbys if its slot has the `failover` option. Such a
+//! subscriber stays consistent across a failover.
 //!
-//! We do not use PostgreSQL 17's built-in slot synchronization, because a former primary would
-//! first have to drop its own slot, and could not be promoted again until the slot had been
+//! We do not use PostgreSQL 17's built-in slot synchronization. It would require a former primary
+//! to drop its own slot first, and that member could not be promoted again until the slot had been
 //! synchronized.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,21 +31,22 @@ use crate::postgres::process::session::{
 };
 use crate::postgres::wal::parse_lsn;
 
-/// The file in the node's home that records the upstream's timeline and slot names. When a listed
-/// slot disappears from the upstream, the standby drops its copy. A slot that the upstream has not
-/// had since its promotion is kept, because this may be the last copy.
+/// The file in the node's home directory that records the upstream's timeline and slot names. When
+/// a listed slot disappears from the upstream, the standby drops its copy. If the upstream has been
+/// missing a slot ever since its promotion, the standby keeps its copy, which may be the last one
+/// in the cluster.
 const KNOWN: &str = "user_slots";
 
 /// The subdirectory of the data directory in which PostgreSQL stores slot state.
 const DIRECTORY: &str = "pg_replslot";
 const STATE: &str = "state";
 
-/// This timeout is generous because advancing a logical slot reads all the WAL in between, and a
-/// retry would have to start from the beginning.
+/// This timeout is generous, because advancing a logical slot reads all the WAL between the old and
+/// new positions. A retry would have to start from the beginning.
 const CHANGE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Lists all persistent slots except our own, table synchronization slots, and logical slots that
-/// are still being created.
+/// Lists the persistent user slots. This excludes our own slots, table synchronization slots, and
+/// logical slots that are still being created.
 const SLOTS: &str = "select slot_name::text, slot_type = 'logical', active, restart_lsn::text, \
      confirmed_flush_lsn::text, (to_jsonb(slot) ->> 'failover')::boolean, \
      concat_ws(' ', slot_type, plugin, datoid, to_jsonb(slot) ->> 'two_phase', \
@@ -67,7 +68,8 @@ pub(crate) struct UserSlot {
     confirmed_lsn: Option<Lsn>,
     /// Whether changes are sent to the subscriber only after the standbys have received them.
     pub(crate) failover: bool,
-    /// The slot's type and options, such as its output plugin, for comparison with a copy.
+    /// The slot's type and options, such as its output plugin. Used to check whether a copy still
+    /// matches the original.
     definition: String,
     /// Whether the slot's WAL has been removed (`max_slot_wal_keep_size`).
     is_lost: bool,
@@ -133,8 +135,8 @@ pub(crate) fn changes(
         let name = slot.name.clone();
         let mut copy = own.iter().find(|copy| copy.name == name);
         let is_idle = copy.is_some_and(|copy| !copy.active);
-        // An outdated copy dates from when this member was primary, or from before the slot was
-        // altered.
+        // A copy can be outdated because this member used to be the primary, or because the
+        // original slot has been altered.
         let is_outdated = |copy: &&UserSlot| {
             copy.is_lost || copy.holds_back_vacuum || copy.definition != slot.definition
         };
@@ -204,8 +206,9 @@ pub(crate) async fn apply(
     client.execute(&sql, CHANGE_TIMEOUT).await
 }
 
-/// Copies a logical slot's state file from the upstream, to be read at the next startup. Any older
-/// copy of the slot is dropped first, because the running server would overwrite the new file.
+/// Copies a logical slot's state file from the upstream. PostgreSQL reads the file when it next
+/// starts. Any older copy of the slot is dropped first, because the running server would overwrite
+/// the new file.
 pub(crate) async fn load(
     instance: &PostgresInstance,
     client: &Session,
@@ -242,8 +245,8 @@ fn write_state(instance: &PostgresInstance, name: &str, state: &[u8]) -> io::Res
     sync_directory(&slots)
 }
 
-/// Removes the copies of logical slots if the standby's `wal_level` is too low for them, because
-/// they would prevent it from starting.
+/// Removes the copies of logical slots if `wal_level` is too low. The standby would otherwise
+/// refuse to start.
 pub(crate) fn remove_unusable(instance: &PostgresInstance) -> io::Result<()> {
     for directory in unusable(instance)? {
         tracing::info!(
@@ -280,8 +283,8 @@ pub(crate) fn check_parameters(
     Ok(())
 }
 
-/// The slots last seen on the upstream on this timeline, plus any copies that could not be dropped
-/// yet.
+/// Returns the slots last seen on the upstream, plus any local copies that still need to be
+/// dropped. The list is empty if the upstream's timeline has changed.
 pub(crate) fn known(instance: &PostgresInstance, timeline: &str) -> BTreeSet<String> {
     let text = fs::read_to_string(instance.home.join(KNOWN)).unwrap_or_default();
     let mut lines = text.lines();

@@ -38,7 +38,8 @@ pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Li
     Ok(lines)
 }
 
-/// The access rules that come before those of `pg_hba.conf`. PostgreSQL uses the first match.
+/// Returns the access rules that are placed ahead of the rules in `pg_hba.conf`. PostgreSQL uses
+/// the first match.
 pub(super) fn configured_rules(instance: &PostgresInstance) -> Result<Vec<Line>, BrokenFile> {
     let reader = LineReader { instance, file: UserFile::Hba, depth: 0 };
     let mut lines = reader.expand(&instance.hba.join("\n"), "postgres.hba", &instance.data)?;
@@ -110,7 +111,8 @@ impl LineReader<'_> {
         Ok(lines)
     }
 
-    /// The files that this line includes; `None` for any other line.
+    /// Returns the files named by an include directive, or `None` if the line is not such a
+    /// directive.
     fn included_by(
         self,
         line: &str,
@@ -142,8 +144,8 @@ impl LineReader<'_> {
             if let Some(name) = word.strip_prefix('@').filter(|name| !name.is_empty()) {
                 let list = self.read(&directory.join(name.replace('"', "")), place)?;
                 let names: Vec<_> = list.iter().flat_map(|line| self.words(&line.text)).collect();
-                // A dangling comma would merge two columns, so substitute an empty name, which
-                // never matches.
+                // An empty list could leave a dangling comma, which would merge two columns. In
+                // that case, insert an empty name that never matches.
                 let has_comma = separator == "," || expanded.trim_end().ends_with(',');
                 expanded +=
                     &if names.is_empty() && has_comma { "\"\"".into() } else { names.join(",") };
@@ -159,7 +161,7 @@ impl LineReader<'_> {
         self.pieces(line).into_iter().map(|(word, _)| word).filter(|word| !word.is_empty())
     }
 
-    /// Splits a line, up to any comment, into pairs of a word and its delimiter. Words may be
+    /// Splits a line into (word, delimiter) pairs, ignoring any trailing comment. Words may be
     /// empty.
     fn pieces(self, line: &str) -> Vec<(&str, &str)> {
         let (quote, separator) = if self.file.has_parameters() { ('\'', '=') } else { ('"', ',') };

@@ -6,9 +6,10 @@
 //! settings.
 //!
 //! A single invalid line makes PostgreSQL reject a whole reload or fail to start. Each new version
-//! of a file is therefore validated in a [`trial`], and the node keeps a copy of the last good
-//! version, which PostgreSQL reads while the user's file is broken. The copies are stored in the
-//! data directory, so that they accompany any broken files that a base backup or rewind transfers.
+//! of a file is therefore validated in a [`trial`]. The node keeps a copy of the last good version,
+//! and PostgreSQL reads that copy while the user's file is broken. The copies are stored in the
+//! data directory. If a base backup or rewind transfers a broken file, it therefore transfers the
+//! good copy as well.
 
 mod lines;
 mod trial;
@@ -75,8 +76,8 @@ impl UserFile {
         lines::read(instance, self).unwrap_or_default()
     }
 
-    /// The lines of the file and of those that it includes, without the rules that the node adds;
-    /// `None` if it cannot be read.
+    /// Returns the file's contents with includes expanded, or `None` if the file cannot be read.
+    /// Rules added by the node are omitted.
     pub(crate) fn own_rules(self, instance: &PostgresInstance) -> Option<String> {
         lines::read_own(instance, self).ok().map(|lines| lines::text(&lines))
     }
@@ -134,9 +135,9 @@ pub(crate) async fn check(instance: &PostgresInstance) -> io::Result<Vec<BrokenF
     Ok(broken)
 }
 
-/// Rebuilds the good copy from the current settings and the last good rules of `pg_hba.conf`, so
-/// that a typo in the file cannot prevent access from being revoked through the `hba` cluster
-/// setting.
+/// Rebuilds the good copy by combining the current settings with the last valid rules from
+/// `pg_hba.conf`. This lets an operator revoke access through the `hba` cluster setting even while
+/// the file contains a typo.
 async fn update_configured_rules(instance: &PostgresInstance) -> io::Result<()> {
     let own = instance.clone();
     let read = move || {
@@ -151,7 +152,8 @@ async fn update_configured_rules(instance: &PostgresInstance) -> io::Result<()> 
     Ok(())
 }
 
-/// Holds the part of the good copy that came from `pg_hba.conf` itself.
+/// The file that holds only the last valid rules from `pg_hba.conf`, without those added by
+/// settings.
 fn own_rules_copy(instance: &PostgresInstance) -> PathBuf {
     instance.data.join(DIRECTORY).join("pg_hba.conf.own.good")
 }
@@ -201,9 +203,9 @@ pub(crate) fn revert(instance: &PostgresInstance, file: UserFile) -> io::Result<
     )))
 }
 
-/// Includes the node's settings from `postgresql.conf`, so that commits still wait for standbys if
-/// the server is started manually. The node does not depend on this, so errors such as a read-only
-/// file are ignored.
+/// Adds an include directive for the node's settings to `postgresql.conf`. This ensures that
+/// commits still wait for standbys if someone starts the server manually. The node does not depend
+/// on this, so errors such as a read-only file are ignored.
 pub(crate) fn include_for_start_by_hand(instance: &PostgresInstance) {
     let file = instance.data.join(UserFile::Parameters.name());
     let include = format!("include_if_exists = '{}'", settings::FILE);

@@ -27,8 +27,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(5);
 /// The directories that must exist for PostgreSQL to get as far as recovery.
 const DIRECTORIES: [&str; 5] = ["base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc"];
 
-/// Options that isolate the trial from the real server. PostgreSQL still validates the values in
-/// the file that they override.
+/// Options that isolate the trial from the real server. PostgreSQL still validates a value in the
+/// file even if one of these options overrides it.
 const OVERRIDES: [&str; 12] = [
     "--unix_socket_directories=.",
     "--listen_addresses=",
@@ -45,7 +45,8 @@ const OVERRIDES: [&str; 12] = [
     "--logging_collector=off",
 ];
 
-/// Parameters that refer to files read at startup, possibly relative to the real data directory.
+/// Parameters that name files which PostgreSQL reads at startup. The paths may be relative to the
+/// real data directory.
 const PATH_PARAMETERS: [&str; 2] = ["ssl_crl_file", "ssl_dh_params_file"];
 
 /// The error with which PostgreSQL rejected a file.
@@ -83,7 +84,8 @@ pub(super) async fn find_error(
         }
     }
     if parameters::load(instance)?.contains_key(LIBRARIES) {
-        // The cluster parameter overrides the library list in the files, so do not load that list.
+        // The cluster parameter overrides the libraries listed in the files, so the trial must not
+        // load them.
         command.arg(format!("--{LIBRARIES}="));
     }
     let mut log = Vec::new();

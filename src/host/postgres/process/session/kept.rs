@@ -1,5 +1,5 @@
-//! A pool of open sessions on the local server. They let the node restore its own roles and
-//! terminate blocking lock waits even when new logins are failing.
+//! A pool of open sessions on the local server. Even when new logins are failing, the node can use
+//! these sessions to restore its roles and to terminate backends that are blocking logins.
 
 use std::ops::Deref;
 use std::sync::Arc;

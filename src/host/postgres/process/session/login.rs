@@ -36,24 +36,26 @@ use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError};
 /// How long transmitted data may remain unacknowledged before the kernel closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A local login that takes longer than this may be waiting for a lock on a database that is being
-/// dropped or renamed, so the node tries the next database in parallel.
+/// If a local login takes longer than this, the node tries the next database in parallel. The first
+/// database may be locked because it is being dropped or renamed.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 
 /// Physical replication connections do not name a database.
 const NO_DATABASE: &str = "";
-/// Stands for any database that is not one of [`DATABASES`].
+/// A placeholder name for any database that is not in [`DATABASES`].
 const USER_DATABASE: &str = "of a user";
 
 /// Session options that override anything users have set for the server, a database or a role.
 ///
 /// - Users must not be able to shadow the built-in functions and operators that the node calls.
-/// - The node applies its own timeouts, and server-side ones could cancel work halfway through.
-///   Only `lock_timeout` is short, because other sessions control how long a lock is held.
+/// - Server-side timeouts are disabled, because they could cancel work halfway through and the node
+///   applies its own. The exception is a short `lock_timeout`, because other sessions can hold a
+///   lock indefinitely.
 /// - Keepalives free the connection slot if the node or its host disappears, since
 ///   `wal_sender_timeout` does not apply to these sessions.
-/// - Commits do not wait for standbys. A waiting session would hold its slot for as long as the
-///   standbys are down, and they may need `pg_rewind` to rejoin.
+/// - Commits do not wait for standbys. A waiting session would occupy its connection slot for as
+///   long as the standbys are down, and the standbys may need to run `pg_rewind` before they can
+///   rejoin.
 const OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=on -c role=none \
      -c local_preload_libraries= -c jit=off -c max_parallel_workers_per_gather=0 \
      -c default_transaction_isolation=read\\ committed \
@@ -71,7 +73,8 @@ const SUPERUSER_OPTIONS: &str = "-c session_preload_libraries= -c log_statement=
 const READ_WRITE: &str = "-c default_transaction_read_only=off";
 
 /// The first statement in a local session. It switches to the bootstrap superuser, which cannot be
-/// dropped, so the session keeps its privileges whatever happens to its login role.
+/// dropped. The session therefore keeps its privileges even if its login role is altered or
+/// dropped.
 const BEGIN: &str = "select pg_backend_pid(), \
      (select set_config('role', rolname, false) from pg_authid where oid = 10 and rolsuper)";
 
@@ -83,7 +86,8 @@ pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, Sess
     in_any_database(&DATABASES, LOCAL_TIMEOUT, FALLBACK_DELAY, login).await
 }
 
-/// Logs in to the local server for a health check. The session is read-only if client sessions are.
+/// Logs in to the local server for a health check. The session inherits
+/// `default_transaction_read_only`, just as a client session would.
 pub(crate) async fn connect_for_check(
     instance: &PostgresInstance,
 ) -> Result<Session, SessionError> {
@@ -130,14 +134,15 @@ pub(crate) async fn connect_to_host(
     connect_to_member(instance, address, &DATABASES[..2]).await
 }
 
-/// Logs in to another member for a rewind or base backup, which commits may be waiting for. The
-/// event log database is preferred, because ordinary roles cannot connect to it and lock its
-/// catalogs.
+/// Logs in to another member for a rewind or base backup. Commits may be blocked until that
+/// operation finishes. The event log database is preferred, because ordinary roles cannot connect
+/// to it and lock its catalogs.
 pub(crate) async fn connect_for_copy(
     instance: &PostgresInstance,
     address: &str,
 ) -> Result<Session, SessionError> {
-    /// A connection limit does not apply to this session, but it does apply to `pg_rewind`.
+    /// Checks that `pg_rewind` could use this database. Unlike this session, `pg_rewind` is subject
+    /// to the database's connection limit.
     const IS_USABLE: &str = "select \
          has_function_privilege('pg_read_binary_file(text)', 'execute') \
          from pg_database where datname = current_database() and datconnlimit < 0";
@@ -157,8 +162,8 @@ async fn connect_to_member(
 ) -> Result<Session, SessionError> {
     let server = &address_of(host, port);
     let login = |database| async move {
-        // If even a replication login is hanging, this login would only tie up another connection
-        // slot.
+        // Wait for any pending replication login first. If that login is hanging, ours would also
+        // hang and tie up another connection slot.
         drop(Turn::wait(instance.node, server, NO_DATABASE).await);
         let turn = Turn::wait(instance.node, server, database).await;
         turn.run(dial_member(instance, (host, port), database).await?).await
@@ -166,10 +171,10 @@ async fn connect_to_member(
     in_any_database(databases, REMOTE_TIMEOUT, REMOTE_TIMEOUT / 2, login).await
 }
 
-/// Logs in to another member's server as a WAL receiver does. This is the only login to another
-/// member that a failover needs. It depends on no database and no grant, and allows only the
-/// commands of the replication protocol, such as `SHOW`. It does not wait for a [`Turn`], because
-/// that would delay the failover.
+/// Logs in to another member's server as a WAL receiver does. A failover needs no other kind of
+/// remote login. The connection does not require a database or any grants, and only accepts
+/// replication commands such as `SHOW`. It does not wait for a [`Turn`], because that would delay
+/// the failover.
 pub(crate) async fn connect_for_streaming(
     instance: &PostgresInstance,
     address: &str,
@@ -178,8 +183,8 @@ pub(crate) async fn connect_for_streaming(
     within(REMOTE_TIMEOUT, async { dial_member(instance, address, NO_DATABASE).await?.await }).await
 }
 
-/// Like [`connect_for_streaming`], but waits for a [`Turn`], as periodic checks must. The caller
-/// must apply a timeout.
+/// Like [`connect_for_streaming`], but waits for a [`Turn`] so that periodic checks cannot pile up.
+/// The caller must apply a timeout.
 pub(crate) async fn check_streaming(
     instance: &PostgresInstance,
     address: &str,
@@ -189,14 +194,15 @@ pub(crate) async fn check_streaming(
     turn.run(dial_member(instance, (host, port), NO_DATABASE).await?).await
 }
 
-/// Waits until the postmaster has handled all signals sent before this call. It handles pending
-/// signals before accepting a connection, so any response on a new connection is proof.
+/// Waits until the postmaster has handled all signals sent before this call. The postmaster handles
+/// pending signals before it accepts a connection, so it is enough to wait for a response on a new
+/// connection.
 pub(crate) async fn wait_for_postmaster(instance: &PostgresInstance) -> Result<(), SessionError> {
     within(LOCAL_TIMEOUT, greet(instance)).await
 }
 
-/// Waits for the local server to respond to the first message on a new connection, which requires
-/// no role, database, connection slot or lock.
+/// Waits for the local server to respond to the first message on a new connection. The server can
+/// do this without a role, database, connection slot or lock.
 pub(crate) async fn greet(instance: &PostgresInstance) -> Result<(), SessionError> {
     greet_on(local_stream(instance).await?).await
 }
@@ -225,8 +231,9 @@ fn within<T>(
     async move { timeout(limit, work).await.unwrap_or(Err(SessionError::TimedOut(limit))) }
 }
 
-/// Logs in to the first of `databases` that accepts the connection, within `limit`. There must be
-/// at least two. If the first has not responded after `patience`, the second is tried in parallel.
+/// Tries each database in turn until a login succeeds or `limit` expires. `databases` must have at
+/// least two entries. If the first login takes longer than `patience`, the second database is tried
+/// in parallel.
 ///
 /// On failure, this returns the first database's error, even if time ran out while trying the
 /// others. Reporting a timeout would hide damage to the first database, and the health check would
@@ -324,8 +331,9 @@ fn address_of(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Opens a TCP connection to another member's server, and returns a future that logs in. No slot is
-/// used until that future runs, so the caller may give up and try again.
+/// Opens a TCP connection to another member's server, and returns a future that logs in. No
+/// connection slot is used until that future runs, so the caller can safely cancel this call and
+/// retry.
 async fn dial_member(
     instance: &PostgresInstance,
     (host, port): (&str, u16),
@@ -372,7 +380,8 @@ fn superuser_config(instance: &PostgresInstance, role: &str, options: &str) -> C
 
 fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
     let mut config = Config::new();
-    // This is not part of `session_options`, because `pg_basebackup` does stream WAL.
+    // This option is not in `session_options`, because those options are also used by
+    // `pg_basebackup`, which streams WAL.
     let no_wakeups = "-c pg_replica.never_streams=on";
     config.user(role).options(format!("{} {no_wakeups} {options}", session_options(instance)));
     config

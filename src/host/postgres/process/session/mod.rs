@@ -50,8 +50,8 @@ pub(crate) const LOCAL_TIMEOUT: Duration = OBSERVE_TIMEOUT;
 /// twice, since TCP retransmits after one second and again two seconds later.
 pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Tests whether a session still has its privileges. Without them, PostgreSQL silently hides the
-/// activity of other processes.
+/// Tests whether a session still has its privileges. PostgreSQL silently hides the activity of
+/// other processes from an unprivileged session.
 const HAS_PRIVILEGES: &str = "pg_has_role('pg_read_all_stats', 'usage')";
 
 /// How long a session on [`TEMPLATE`] may be reused. `CREATE DATABASE` waits only 5 s for such
@@ -128,12 +128,12 @@ impl From<SessionError> for PostgresError {
     }
 }
 
-/// One of the node's own connections. As a walsender, it supports only the simple query protocol,
-/// so queries take no parameters and return text.
+/// One of the node's own connections. The backend is a walsender, which supports only the simple
+/// query protocol. Queries therefore take no parameters and return text.
 ///
 /// Dropping the session closes the connection. A backend that is waiting for synchronous standbys
-/// would not notice, and would keep its slot, so a local backend is also terminated if a query is
-/// still outstanding.
+/// would not notice the disconnect, and would keep its connection slot. If a query is still running
+/// on the local server, we therefore also terminate the backend.
 #[derive(Debug)]
 pub(crate) struct Session {
     client: Client,
@@ -233,7 +233,6 @@ impl Row {
         self.0.try_get(column).ok().flatten()
     }
 
-    /// Whether the value of a column is true.
     pub(crate) fn is_true(&self, column: impl RowIndex + Display) -> bool {
         self.text(column) == Some("t")
     }

@@ -1,10 +1,10 @@
 //! Serialises logins to the same server and database.
 //!
 //! A backend that is blocked on disk I/O keeps its connection slot even after the client
-//! disconnects, so a node that kept timing out and retrying would use up all the slots. Instead, a
-//! login continues in the background when its caller gives up, and the next login waits for it. One
-//! more may start after [`PATIENCE`], so at most two are ever stuck. They finish only when the
-//! server responds or disconnects.
+//! disconnects. If the node kept timing out and retrying, it would use up all the slots. Instead, a
+//! login continues in the background when its caller gives up, and the next login waits for it. A
+//! second login is allowed to start after [`PATIENCE`], so at most two logins can be stuck at once.
+//! They finish only when the server responds or disconnects.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -19,7 +19,8 @@ use tokio::time::timeout;
 
 use super::SessionError;
 
-/// After this long, one more login may start, in case only the first login's backend is stuck.
+/// If a login is stuck for this long, a second login is allowed to start, because the problem may
+/// affect only one backend.
 const PATIENCE: Duration = Duration::from_mins(1);
 
 /// The connecting member, the server's address or socket, and the database.
@@ -30,7 +31,8 @@ static QUEUES: Mutex<BTreeMap<Kind, Weak<Queue>>> = Mutex::new(BTreeMap::new());
 #[derive(Default)]
 struct Queue {
     turn: Arc<AsyncMutex<()>>,
-    /// Held by the one stuck login that has given up its turn.
+    /// A stuck login takes this lock before letting the next login start. This limits the number of
+    /// stuck logins to two.
     overdue: AsyncMutex<()>,
 }
 

@@ -1,9 +1,9 @@
 //! Terminates stalled logins that are occupying connection slots.
 //!
-//! PostgreSQL assigns a slot before it authenticates the client, so anyone who can reach the port
-//! can take all the walsender slots, which the members need. If far more logins are in progress
-//! than the members could account for, the node terminates them. It identifies them by process
-//! title, because it may be unable to run a query.
+//! PostgreSQL assigns a connection slot before it authenticates the client. Anyone who can reach
+//! the port can therefore occupy all the walsender slots and lock out the members. If far more
+//! logins are in progress than the members could account for, the node terminates those logins. The
+//! node finds the backends by process title, because it may be unable to run a query.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,10 +18,11 @@ use crate::postgres::files::briefly_blocking;
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::title::Title;
 
-/// Up to this many unfinished walsender logins are tolerated.
+/// The maximum number of unfinished walsender logins to tolerate.
 const WALSENDERS_MAX: usize = 10;
-/// Up to this many connections that have not yet sent a user name are tolerated. They hold no slot,
-/// but the postmaster rejects all connections once it has twice as many children as slots.
+/// The limit on connections that have not yet sent a user name. Such connections do not occupy a
+/// slot. However, the postmaster rejects all new connections once it has twice as many child
+/// processes as slots.
 const UNNAMED_MAX: usize = 64;
 /// The node normally has two sessions on its own server, and occasionally a few more.
 const OWN_SESSIONS_MAX: usize = 12;
@@ -35,7 +36,8 @@ pub(super) struct UnfinishedLogins(Mutex<(Search, Option<Instant>)>);
 /// Process IDs of the postmaster's children.
 #[derive(Default)]
 struct Search {
-    /// Unfinished logins in a category that is over its limit.
+    /// The unfinished logins that are candidates for termination, because there are too many of
+    /// their kind.
     excess: BTreeSet<i32>,
     /// Processes known not to be walsenders. There may be thousands, so their titles are read only
     /// once.
@@ -70,8 +72,8 @@ pub(crate) async fn make_room(data: &Path) -> bool {
 }
 
 /// Whether the node may open another session on its own server. A backend that is blocked on disk
-/// I/O cannot be terminated, so each further attempt would tie up another slot until the disk
-/// recovers.
+/// I/O cannot be terminated. Without a limit, each new session would tie up another slot until the
+/// disk recovers.
 pub(super) async fn has_room_for_node(data: &Path) -> bool {
     search(data, BTreeSet::new()).await.own_sessions < OWN_SESSIONS_MAX
 }
