@@ -46,7 +46,7 @@ pub struct Disks {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "no disk is mounted at {point}, so {directory} would be on the wrong disk; mount the disk, or \
-     remove its line from {listed_in} if it is permanently gone"
+     remove the entry from {listed_in} if the disk is permanently gone"
 )]
 pub struct MissingMount {
     point: PathBuf,

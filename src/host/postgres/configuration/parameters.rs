@@ -189,7 +189,7 @@ pub(crate) async fn check_libraries(
 ) -> Result<(), Diagnostic> {
     match missing_libraries(instance, parameters).await.first() {
         Some(missing) => Err(diagnostic!(
-            "{}, so PostgreSQL would fail; install it on every member first",
+            "{}, so PostgreSQL would fail; install the library on every member first",
             missing
         )),
         None => Ok(()),

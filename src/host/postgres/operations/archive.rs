@@ -129,7 +129,7 @@ impl ArchiveKeeper {
             ),
             Err(why) => tracing::warn!(
                 "the archive may be missing WAL from the former primary ({why}); take a new \
-                 backup to be able to restore past this point"
+                 backup so that you can restore past this point"
             ),
         }
     }

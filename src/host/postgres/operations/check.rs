@@ -171,7 +171,7 @@ async fn check_room_for_slots(session: &Session, node: NodeId) -> Result<(), Che
     let rows = session.rows(IF_FULL, LOCAL_TIMEOUT).await.unwrap_or_default();
     let Some(all) = rows.first().and_then(|row| row.number(0)) else { return Ok(()) };
     Err(CheckFailure::Unfit(diagnostic!(
-        "no standby could follow it, because all its replication slots are in use; {}",
+        "no standby could follow this member, because all its replication slots are in use; {}",
         slots::how_to_make_room(node, all)
     )))
 }
@@ -186,8 +186,8 @@ async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
         Err(SessionError::Refused(SqlState::INVALID_PARAMETER_VALUE, why)) => {
             let locale = why.split('"').nth(3).unwrap_or_default();
             Err(CheckFailure::Unfit(diagnostic!(
-                "a database uses locale {}, which is not installed on its host; install the \
-                 locale and restart PostgreSQL on that member",
+                "a database uses locale {}, which is not installed on the member's host; install \
+                 the locale and restart PostgreSQL on that member",
                 format!("{locale:?}")
             )))
         }

@@ -40,8 +40,8 @@ pub(super) async fn remove_replay_hold(
     };
     if let Some(done) = done {
         tracing::warn!(
-            "{done} because this standby cannot stream until it has replayed its local WAL, \
-             which could hold up commits or a failover; tag the member no_failover to exempt it"
+            "{done} so that this standby can replay its local WAL and start streaming. A delay \
+             could hold up commits or a failover. To exempt this member, tag it no_failover"
         );
     }
     sleep(RESUME_DELAY).await;

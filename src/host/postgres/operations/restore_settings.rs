@@ -101,8 +101,8 @@ async fn remove_overrides(client: &Session) -> Result<(), SessionError> {
         let of = row.text(0).unwrap_or_default();
         let setting = row.text(1).unwrap_or_default();
         tracing::warn!(
-            "removing {setting} from the settings of {of} because commits would not wait for a \
-             standby to flush them. {}",
+            "removing {setting} from the settings for {of} because it lets commits return before a \
+             standby has flushed them. {}",
             hint_for("synchronous_commit")
         );
         client.execute(&format!("alter {of} reset synchronous_commit"), LOCAL_TIMEOUT).await?;

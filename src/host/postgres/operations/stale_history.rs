@@ -120,7 +120,7 @@ fn check_upstream_history(
         None => "the end of this standby's WAL is not known yet".into(),
     };
     Err(PostgresError::Transient(diagnostic!(
-        "cannot follow the upstream because its history leaves {} at {}, and {}",
+        "cannot follow the upstream because it branched off {} at {}, and {}",
         current,
         end,
         why
@@ -138,7 +138,7 @@ fn check_upstream_in_recovery(
     }
     let end = |lsn: Option<Lsn>| lsn.map_or("an unknown position".into(), |lsn| lsn.to_string());
     Err(PostgresError::Transient(diagnostic!(
-        "cannot follow a standby that has less WAL; local WAL ends at {}, and the upstream's \
+        "cannot follow a standby that has less WAL; local WAL ends at {}, and the upstream's WAL \
          ends at {}",
         end(seen.flush_lsn),
         end(wal_end)
@@ -187,8 +187,8 @@ pub(super) async fn discard_before_promotion(
     restart_without(postgres, &unreached).await?;
     // The restart has also reset the synchronous standbys.
     Err(PostgresError::Transient(diagnostic!(
-        "restarted the standby to discard the history of {}, for which it has no WAL; its \
-         synchronous standbys must be set again before the promotion",
+        "restarted the standby to discard the history of {}, for which it has no WAL; \
+         its synchronous standbys must be set again before the promotion",
         newest.timeline
     )))
 }

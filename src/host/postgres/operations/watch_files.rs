@@ -57,8 +57,8 @@ pub(super) async fn watch_server_log(server: Arc<ManagedServer>) {
         if was_emptied && warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
             warned_at = Some(Instant::now());
             tracing::warn!(
-                "truncated {} to keep it from filling the disk; see its last lines in \
-                 postgres.log.1 for the source of the messages",
+                "truncated {} to keep it from filling the disk; to see what was flooding the log, \
+                 check the lines saved in postgres.log.1",
                 server.instance().server_log().display()
             );
         }

@@ -250,8 +250,8 @@ fn write_state(instance: &PostgresInstance, name: &str, state: &[u8]) -> io::Res
 pub(crate) fn remove_unusable(instance: &PostgresInstance) -> io::Result<()> {
     for directory in unusable(instance)? {
         tracing::info!(
-            "removing the logical replication slot in {} because this standby cannot start with \
-             it unless wal_level is logical",
+            "removing the logical replication slot in {} because it requires wal_level = logical \
+             and would prevent this standby from starting",
             directory.display()
         );
         remove_directory(&directory)?;
