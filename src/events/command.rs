@@ -27,7 +27,7 @@ impl History {
         Self(events)
     }
 
-    /// The events of a subject, oldest first.
+    /// Returns the events for one subject, oldest first.
     pub fn of<'a>(&'a self, subject: &'a str) -> impl Iterator<Item = &'a StoredEvent> {
         self.0.iter().filter(move |event| event.subject == subject)
     }

@@ -22,8 +22,8 @@ pub struct NewEvent {
     pub version: u32,
     /// The application-defined payload.
     pub data: Value,
-    /// An idempotency key. If the log already contains an event with this ID, it is not appended
-    /// again. With `None`, every call appends a new event.
+    /// An idempotency key. If the log already contains an event with this ID, the new event is
+    /// skipped. With `None`, every call appends a new event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<Uuid>,
     /// Who caused the event. Defaults to the session user.
@@ -105,7 +105,7 @@ pub struct StoredEvent {
 
 impl StoredEvent {
     /// Deserialises the payload. Fails if the event's version is greater than `newest`, because the
-    /// caller could misinterpret it.
+    /// caller could misinterpret the payload.
     pub fn data<T: DeserializeOwned>(&self, newest: u32) -> Result<T, Error> {
         let Self { position, kind, version, .. } = self;
         if *version > newest {

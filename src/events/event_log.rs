@@ -18,7 +18,6 @@ use super::{Error, NewEvent, StoredEvent};
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a single attempt. Without it, a call to a partitioned server would hang.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait before the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a reader that has caught up polls for new events.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -78,7 +77,7 @@ impl<C: Connect> EventLog<C> {
     }
 
     /// Appends events atomically, and returns the position of the last one. Give every event an ID;
-    /// otherwise a retry after a lost response can append it twice.
+    /// otherwise a retry after a lost response can append the events twice.
     pub async fn append(&mut self, events: &[NewEvent]) -> Result<i64, Error> {
         let mut attempts = Retries::new(self.patience);
         loop {
@@ -142,8 +141,8 @@ impl<C: Connect> EventLog<C> {
         let subjects = command.subjects();
         let history = History::new(events_of(client, &subjects).await?);
         let mut events = command.decide(&history).map_err(CommandError::Refused)?;
-        // The last event gets the command's ID, and earlier events count down from it, so a retry
-        // generates the same IDs.
+        // Derive the event IDs from the command's ID, so that a retry generates the same IDs. The
+        // last event uses the command's ID, the previous event uses that ID minus one, and so on.
         for (before, event) in events.iter_mut().rev().enumerate() {
             event.id = Some(Uuid::from_u128(id.as_u128().wrapping_sub(before as u128)));
             event.actor.get_or_insert_with(|| actor.to_owned());
@@ -172,8 +171,8 @@ impl<C: Connect> EventLog<C> {
         rebuild::<P>(self.client().await?).await
     }
 
-    /// Prepares for another attempt, or returns the error if it is permanent or the deadline has
-    /// passed.
+    /// Prepares for another attempt. Returns the error instead if the failure is permanent or the
+    /// deadline has passed.
     async fn prepare_retry(&mut self, error: Error, attempts: &mut Retries) -> Result<(), Error> {
         if !error.is_transient() || attempts.until <= Instant::now() {
             return Err(error);
@@ -188,7 +187,6 @@ impl<C: Connect> EventLog<C> {
     }
 }
 
-/// The deadline for retrying a call.
 struct Retries {
     until: Instant,
 }

@@ -13,8 +13,8 @@ use super::sql::{literal, texts};
 const SCRIPTS: [&str; 2] =
     [include_str!("migrations/1_events.sql"), include_str!("migrations/2_projections.sql")];
 
-/// The preamble to every migration script. Before using anything in the schema, it checks that the
-/// schema is owned by a superuser, since the owner could tamper with the log.
+/// The preamble to every migration script. The schema's owner could tamper with the log, so the
+/// preamble verifies that the owner is a superuser before anything in the schema is used.
 const BEGIN: &str = "
     IF NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) THEN
         RAISE EXCEPTION 'only a superuser can create or update the event log';
@@ -30,16 +30,17 @@ const BEGIN: &str = "
         applied_at timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (component, version));
 ";
 
-/// The SQL script that creates the event log in a database, or updates it. Run it in a transaction,
-/// as a superuser: the role that runs it owns the log, and the owner can change events.
+/// Returns the SQL script that creates or updates the event log. Run the script in a transaction as
+/// a superuser. The role that runs the script becomes the log's owner and is therefore able to
+/// modify events.
 #[must_use]
 pub fn event_log_script() -> String {
     migration_script("events", &SCRIPTS)
 }
 
-/// Builds a script that applies whichever of `scripts` the database has not applied yet.
-/// `component` names your application; each component is versioned separately. The scripts must
-/// schema-qualify all object names.
+/// Builds a single script that runs `scripts` in order, skipping those that have already been
+/// applied. `component` names your application; each component is versioned separately. The scripts
+/// must schema-qualify all object names.
 #[must_use]
 pub fn migration_script(component: &str, scripts: &[&str]) -> String {
     let component = literal(component);

@@ -1,8 +1,8 @@
 //! Projections, which derive tables from the event log.
 //!
-//! A projection is a pure function from an event and the current rows to a set of row changes.
-//! Because its tables depend only on the events, it can resume after a crash, and rebuilding it
-//! from the start of the log gives the same result.
+//! A projection is a pure function that takes an event and the current rows, and returns a set of
+//! row changes. The tables therefore depend only on the events. As a result, a projection can
+//! resume after a crash, and a rebuild from the start of the log produces the same rows.
 
 use std::collections::BTreeMap;
 
@@ -37,8 +37,8 @@ pub trait Projection {
 
     /// Updates the rows affected by `event`.
     ///
-    /// Always propagate errors from [`Rows::get`] with `?`. It signals a cache miss by returning an
-    /// error, after which the row is loaded and `apply` is called again.
+    /// Always propagate errors from [`Rows::get`] with `?`. That method signals a cache miss by
+    /// returning an error. The missing row is then loaded, and `apply` is called again.
     fn apply(event: &StoredEvent, rows: &mut Rows) -> Result<(), Stop>;
 }
 
@@ -70,7 +70,7 @@ pub struct Rows {
     known: BTreeMap<RowName, Option<Value>>,
     /// The changes made by the event currently being applied.
     changes: BTreeMap<RowName, Option<Value>>,
-    /// The rows that were changed since they were last written.
+    /// Modified rows that have not been written to the database yet.
     unwritten: Vec<RowName>,
     /// Whether the database may contain rows that are not in `known`.
     stored: bool,
@@ -147,7 +147,7 @@ impl Rows {
         Ok(())
     }
 
-    /// Applies an event, and loads the rows that it needs.
+    /// Applies an event, loading rows from the database as needed.
     async fn apply_stored<P: Projection>(
         &mut self,
         client: &impl GenericClient,

@@ -1,7 +1,7 @@
 //! Low-level event log operations that run on a connection supplied by the caller.
 //!
-//! They all use the simple query protocol, so they also work through a transaction-mode pooler and
-//! on replication connections.
+//! All operations use the simple query protocol, so they also work through a transaction-mode
+//! pooler and on replication connections.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -19,8 +19,9 @@ pub fn literal(text: &str) -> String {
 
 /// Appends events atomically, and returns the position of the last one.
 ///
-/// `expected` maps each subject that the caller relied on to its last sequence number. If any of
-/// them has advanced since, nothing is appended and the call fails with [`Error::Conflict`].
+/// `expected` gives the last sequence number that the caller has seen for each relevant subject. If
+/// any of these subjects has newer events, nothing is appended and the call fails with
+/// [`Error::Conflict`].
 ///
 /// Inside a transaction, append as late as possible, because readers cannot see any later events
 /// until the transaction ends.
@@ -51,7 +52,7 @@ pub async fn read_events(
     events(client, &call).await
 }
 
-/// Reads all events of these subjects.
+/// Reads all events for the given subjects.
 pub async fn events_of(
     client: &impl GenericClient,
     subjects: &[String],

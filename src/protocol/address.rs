@@ -40,8 +40,8 @@ impl Address {
         self.host == "localhost" || self.ip().is_some_and(|ip| ip.to_canonical().is_loopback())
     }
 
-    /// Whether this is a wildcard address (`0.0.0.0` or `[::]`), which a server can listen on but
-    /// other hosts cannot connect to.
+    /// Whether this is a wildcard address (`0.0.0.0` or `[::]`). A server can listen on such an
+    /// address, but other hosts cannot use it to connect.
     #[must_use]
     pub fn is_unspecified(&self) -> bool {
         self.ip().is_some_and(|ip| ip.to_canonical().is_unspecified())

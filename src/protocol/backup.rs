@@ -17,20 +17,20 @@ pub struct BackupState {
     pub is_running: bool,
     /// Number of backup requests that the node has accepted since it started.
     pub requests: u64,
-    /// On the primary, why the current state of the database is not safely backed up. On a standby,
-    /// why the member cannot use the repository.
+    /// The current backup problem, if any. The primary reports why its latest data is not safely
+    /// backed up, while a standby reports why it cannot use the repository.
     pub problem: Option<Diagnostic>,
-    /// Damage that does not affect the newest data, and pgBackRest's own warnings.
+    /// Warnings from pgBackRest, and reports of repository damage that affects only older data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Diagnostic>,
-    /// The result of the primary's last repository check; `None` on a standby, or if nothing is
-    /// known to be restorable.
+    /// The result of the primary's last repository check. This is `None` on a standby, and also
+    /// when no backup is known to be restorable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_window: Option<RecoveryWindow>,
 }
 
-/// The range of times to which the database can be restored. For each time in the window, the
-/// repository holds a verified backup and all WAL from that backup up to that time.
+/// The range of times to which the database can be restored. A point in time is restorable if the
+/// repository holds an earlier verified backup and all the WAL in between.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryWindow {
     /// The earliest restorable time.

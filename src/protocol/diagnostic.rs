@@ -1,8 +1,8 @@
 //! Human-readable messages, parts of which may be visible only to admins.
 //!
-//! By default, anyone on the network can read a cluster's status and history. Those pages explain
-//! failures, and the explanation often quotes PostgreSQL or pgBackRest, which may in turn quote a
-//! table name, a row or a password. Explanations are therefore passed around as a [`Diagnostic`]:
+//! By default, anyone on the network can read a cluster's status and history. Those pages often
+//! explain a failure by quoting PostgreSQL or pgBackRest, whose output may contain a table name, a
+//! row or a password. Explanations are therefore passed around as a [`Diagnostic`]:
 //!
 //! ```
 //! # use pg_replica_protocol::{diagnostic, ids::NodeId};
@@ -29,7 +29,7 @@ pub const HIDDEN: &str = "(hidden)";
 pub enum Audience {
     /// Any caller, including anonymous ones.
     Public,
-    /// An admin of the cluster, or a reader of a member's log.
+    /// A cluster admin, or anyone who can read a member's log.
     Admin,
 }
 
@@ -52,7 +52,8 @@ enum Versions {
 #[macro_export]
 macro_rules! diagnostic {
     ($template:literal $(, $argument:expr)* $(,)?) => {{
-        // The compiler checks the number of arguments here. `concat!` rules out `{variable}`.
+        // The compiler checks the number of arguments here. Using `concat!` prevents the template
+        // from capturing variables with `{variable}`.
         let _ = format_args!(concat!($template) $(, stringify!($argument))*);
         $crate::diagnostic::Diagnostic::from_template(
             $template,
@@ -87,7 +88,7 @@ impl Diagnostic {
         Self::join(itertools::interleave(literals, arguments.iter().cloned()), "")
     }
 
-    /// Concatenates messages, and keeps their private parts private.
+    /// Concatenates messages. Any private text remains private in the result.
     pub fn join(parts: impl IntoIterator<Item = Self>, separator: &'static str) -> Self {
         let parts = Vec::from_iter(parts);
         let joined =
@@ -105,7 +106,7 @@ impl Diagnostic {
         }
     }
 
-    /// The full text, for the log and for commands that run on the host itself.
+    /// Returns the unredacted text. Use this only for the log and for commands that run locally.
     #[must_use]
     pub fn reveal(&self) -> &str {
         self.text(Audience::Admin)
@@ -151,7 +152,8 @@ impl<T: ToDiagnostic + ?Sized> ToDiagnostic for &T {
     }
 }
 
-/// The operating system's errors are fixed phrases. Other errors can contain anything.
+/// Operating system errors are public, because their messages are fixed strings. Other errors could
+/// contain anything, so they are private.
 impl ToDiagnostic for io::Error {
     fn to_diagnostic(&self) -> Diagnostic {
         if self.get_ref().is_some() { Diagnostic::private(self) } else { Diagnostic::public(self) }

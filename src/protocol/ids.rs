@@ -10,7 +10,8 @@
 //! | [`Epoch`] | elections of a primary | this project |
 //! | [`Timeline`] | promotions, as PostgreSQL numbers them | PostgreSQL |
 //!
-//! Mixing them up could lose data, so each has its own type and the compiler rejects such mistakes.
+//! Mixing up these counters could cause data loss, so each has its own type and the compiler
+//! rejects such mistakes.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -62,7 +63,7 @@ impl FromStr for NodeId {
 }
 
 number!(
-    /// Numbers the primary elections. Each election increments the epoch, so an epoch has at most
+    /// A counter for primary elections. Each election increments the epoch, so an epoch has at most
     /// one primary (I2). Zero means that no primary has been elected yet.
     Epoch(u64), "e"
 );
@@ -73,8 +74,9 @@ number!(
 number!(
     /// A PostgreSQL timeline ID. Every promotion starts a new timeline.
     ///
-    /// Two standbys that are promoted independently may both choose timeline 2, so a timeline is
-    /// uniquely identified only by its ID together with the [`Epoch`] in which it was created.
+    /// Two standbys that are promoted independently may both choose timeline 2, so the ID alone is
+    /// not unique. To identify a timeline, combine its ID with the [`Epoch`] in which it was
+    /// created.
     Timeline(u32), "tl"
 );
 number!(
@@ -83,16 +85,17 @@ number!(
     SystemId(u64), "sys"
 );
 number!(
-    /// A random number that identifies a member's Raft store, generated when the store is created.
+    /// Identifies a member's Raft store. The ID is generated randomly when the store is created.
     ///
-    /// A member whose disk was replaced comes back with a new store ID. The other members reject
-    /// it, because it has lost its record of Raft votes and could vote twice in the same term (I8).
+    /// A member whose disk was replaced comes back with a new store ID. Such a member has lost its
+    /// Raft voting record and could vote twice in the same term, so the other members reject it
+    /// (I8).
     StoreId(u64), "store-"
 );
 number!(
-    /// A random number that identifies a cluster, fixed at bootstrap. Neither the name nor the
-    /// system identifier would do, because two clusters can share a name, and a new cluster can
-    /// adopt the database of an earlier one.
+    /// Identifies a cluster. The ID is random and is assigned at bootstrap. The cluster name is not
+    /// sufficient, because two clusters can share a name. The system identifier is not sufficient
+    /// either, because a new cluster can adopt an earlier cluster's database.
     ClusterId(u64), "cluster-"
 );
 number!(
@@ -100,7 +103,7 @@ number!(
     /// that the request is executed only once (I10).
     ///
     /// The high bits are a timestamp, so newer requests have higher IDs. The cluster keeps only the
-    /// most recent requests, and reports an unknown outcome for any ID that is older than those.
+    /// most recent requests, and reports an unknown outcome for older IDs.
     CommandId(u64), "c"
 );
 number!(
@@ -167,10 +170,10 @@ impl fmt::Display for Lsn {
 /// The end of the WAL in a data directory. The standby with the highest position is the most
 /// advanced.
 ///
-/// Positions are ordered by epoch first, and only then by LSN. Suppose that n1, the primary of
-/// epoch 4, is partitioned at 0/5000 and keeps writing up to 0/9000. Meanwhile n2 is promoted in
-/// epoch 5 and reaches 0/6000. n2 ranks higher despite its lower LSN, because n1's WAL after 0/5000
-/// is not part of the cluster's history.
+/// Positions are ordered by epoch first, and only then by LSN. Suppose that the primary, n1, is
+/// partitioned at 0/5000 and keeps writing up to 0/9000. Meanwhile, n2 is promoted in the next
+/// epoch and reaches 0/6000. Despite its lower LSN, n2 ranks higher, because the WAL that n1 wrote
+/// during the partition is not part of the cluster's history.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -212,7 +215,8 @@ impl fmt::Display for UnixTime {
     }
 }
 
-/// A string that is not an ISO 8601 timestamp with a time zone, or is earlier than 1970.
+/// The error returned for an invalid timestamp. Timestamps must be in ISO 8601 format, include a
+/// time zone, and not be earlier than 1970.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a valid timestamp with time zone; expected a value such as \"2026-12-24 \
@@ -239,7 +243,7 @@ impl FromStr for UnixTime {
 pub struct Moment(Duration);
 
 impl Moment {
-    /// The instant `since_start` after the clock's origin.
+    /// Creates an instant from its offset relative to the clock's origin.
     #[must_use]
     pub const fn from_origin(since_start: Duration) -> Self {
         Self(since_start)
@@ -264,7 +268,7 @@ impl Moment {
     }
 
     /// The next multiple of `period` on this clock. Aligning periodic tasks to these ticks lets an
-    /// idle node handle all of them in a single wakeup.
+    /// idle node handle all of its tasks in a single wakeup.
     #[must_use]
     pub fn next_tick(self, period: Duration) -> Self {
         let passed = self.0.as_nanos().checked_rem(period.as_nanos()).unwrap_or_default();

@@ -4,10 +4,10 @@
 //! network or a disk. Read the modules in this order:
 //!
 //! 1. [`ids`]: the basic types and vocabulary.
-//! 2. [`ha`]: the protocol in ten steps, as pure functions from an event to actions.
+//! 2. [`ha`]: the protocol's ten steps, implemented as pure functions that map events to actions.
 //! 3. [`control`]: the state that the members agree on through Raft.
 //! 4. [`postgres`]: the protocol's view of a PostgreSQL server.
-//! 5. [`health`]: the checks behind the verdict that operators see.
+//! 5. [`health`]: the health checks shown to operators.
 //!
 //! [`rules`] lists the protocol rules that the simulator can deliberately break.
 

@@ -1,9 +1,10 @@
 //! The named rules of the protocol. The simulator breaks one rule at a time to show that its checks
 //! would catch the corresponding bug.
 //!
-//! The code that implements a rule is conditional on it: `if rules.detach_before_election() { … }`.
-//! In production builds, every rule is the constant `true`. With the `sim` feature, a [`Mutant`]
-//! disables one rule. `docs/internals/proof.md` lists the invariant that catches each mutant.
+//! Each rule's implementation is guarded by a condition such as
+//! `if rules.detach_before_election() { … }`. In production builds, every rule is the constant
+//! `true`. With the `sim` feature, a [`Mutant`] disables one rule. `docs/internals/proof.md` lists
+//! the invariant that catches each mutant.
 
 /// Declares every rule together with the mutant that breaks it.
 macro_rules! rules {
@@ -86,7 +87,8 @@ impl Rules {
         Self { limit_divisor, ..self }
     }
 
-    /// The effective limit on the requests, timelines or history entries kept in the control state.
+    /// Returns the effective retention limit for requests, timelines or history entries. Outside
+    /// the simulator, this is always `usual`.
     #[must_use]
     pub fn limit(self, usual: usize) -> usize {
         #[cfg(feature = "sim")]
@@ -98,16 +100,16 @@ impl Rules {
 }
 
 rules! {
-    /// L4: the next primary is elected only after the former primary's lease has expired, unless
-    /// other evidence shows that the former primary cannot acknowledge commits.
+    /// L4: the next primary is elected only after the former primary's lease has expired. The wait
+    /// is skipped if other evidence shows that the former primary cannot acknowledge commits.
     wait_for_lease_end: SkipLeaseWait,
     /// L1: a lease is measured from when the renewal was requested, not from when the reply
     /// arrived.
     count_lease_from_request: CountLeaseFromReply,
     /// L2: the Raft leader confirms its leadership with a quorum before renewing a lease.
     confirm_leadership_before_renewal: RenewWithoutReadIndex,
-    /// L4: while a lease that a voter has promised is still running, that voter does not accept an
-    /// election that relies on the lease having expired.
+    /// L4: a voter honours any lease that it has promised. Until that lease expires, the voter does
+    /// not accept an election that relies on lease expiry.
     keep_lease_promise: BreakLeasePromise,
     /// I4: a voter that promises a lease saves the primary's WAL position on disk.
     save_primary_position: ForgetPrimaryPosition,
@@ -119,13 +121,14 @@ rules! {
     rank_by_flush_lsn: RankByReplayed,
     /// The candidate with the most WAL is elected.
     elect_most_advanced: PickAnyStandby,
-    /// While the synchronous standbys are changing, an election must satisfy both the old and the
-    /// new set.
+    /// During a change of synchronous standbys, an election must satisfy both the old and the new
+    /// set.
     keep_old_sync_set_until_settled: SyncWithoutJointStep,
-    /// L5: an election needs reports from enough synchronous standbys that at least one of them has
-    /// every acknowledged commit.
+    /// L5: an election needs reports from enough synchronous standbys to guarantee that one of them
+    /// has every acknowledged commit.
     require_enough_reports: ElectWithOneReportTooFew,
-    /// Only WAL from a strictly later epoch proves that a standby has all commits of an epoch.
+    /// A standby's WAL epoch proves that it has all commits from earlier epochs, but proves nothing
+    /// about commits in that same epoch.
     require_later_epoch_as_proof: CoverBySameEpoch,
     /// The guard kills PostgreSQL at the deadline.
     guard_kills_at_deadline: GuardNeverFires,
@@ -149,8 +152,8 @@ rules! {
     keep_replaced_directory: WipeDivergedDirectory,
     /// The range of diverged WAL is logged before the data directory is rewound or replaced (I7).
     announce_diverged_wal: ReplaceWithoutNotice,
-    /// A data directory is replaced only after a quorum has confirmed that the control state is
-    /// current.
+    /// A data directory is replaced only after a quorum has confirmed that the member's control
+    /// state is up to date.
     replace_only_on_current_state: ReplaceOnOutdatedState,
     /// A standby's `application_name` contains the current epoch.
     attach_under_current_epoch: AttachUnderOldEpoch,
@@ -165,35 +168,36 @@ rules! {
     settle_only_confirmed_wal: SettleBeforeWalConfirmed,
     /// A report that arrives after a newer one is ignored.
     ignore_outdated_reports: SettleByLateReport,
-    /// Commits keep waiting for standbys even if too few of them are left.
+    /// Commits keep waiting for confirmation even if too few standbys remain.
     never_degrade_to_async: DegradeWhenStandbysMissing,
-    /// L2: a lease is renewed only for the primary of the current epoch.
+    /// L2: a lease is renewed only for the primary elected in the current epoch.
     renew_only_current_primary: RenewAfterEpochEnd,
     /// The applied control state is synced to disk before it is used.
     persist_applied_state: ForgetAppliedState,
     /// A member whose disk was replaced cannot vote under its old identity.
     refuse_wiped_member: AcceptWipedVoter,
-    /// A request is attributed to a member only after a callback to that member's address has
-    /// confirmed that the member sent it.
+    /// Before a request is attributed to a member, the sender is verified by a callback to that
+    /// member's address.
     confirm_sender: TrustAnySender,
-    /// PostgreSQL is not given an upstream until another member has reached this process at its
+    /// A node does not start replication until another member has reached the node at its
     /// registered address.
     stream_only_as_member: StreamAsCopy,
-    /// On startup, a member compares its state with the other voters' before it takes part in Raft.
+    /// On startup, a member checks its state against the other voters before taking part in Raft.
     recall_before_voting: VoteWithoutRecall,
-    /// On startup, a member is not promoted until it has caught up with the other voters' epoch.
+    /// After startup, a member cannot be promoted until it has reached the same epoch as the other
+    /// voters.
     promote_only_after_recall: PromoteWithoutRecall,
     /// The Raft leader resends entries that a member acknowledged but has since lost.
     resend_lost_entries: NeverResendEntries,
     /// Every election starts a new epoch.
     new_epoch_per_election: ReuseEpoch,
-    /// I4: a failover that loses more than `max_lag_bytes` needs an operator's consent.
+    /// I4: a failover that would lose more than `max_lag_bytes` needs an operator's consent.
     enforce_max_lag: IgnoreMaxLag,
-    /// When measuring lag, a standby's WAL counts only up to the point where the timeline histories
+    /// The lag calculation ignores any WAL that a standby has beyond the point where the timelines
     /// diverge.
     measure_lag_on_common_history: LagAcrossTimelines,
-    /// A primary is considered dead only if its node has stopped reporting to the Raft leader and
-    /// no standby can reach its PostgreSQL either.
+    /// A primary is considered dead only if two conditions hold: its node has stopped reporting to
+    /// the Raft leader, and no standby can reach its PostgreSQL server.
     require_second_failure_signal: OneSignalIsEnough,
     /// If no standby is fit to serve clients, the former primary is given `unresponsive_ms` to come
     /// back.
@@ -203,7 +207,7 @@ rules! {
     /// I10: every request receives a response.
     answer_every_request: DropRequests,
     /// The control state keeps the latest history entries even after they have been written to the
-    /// event log, because a failover in async mode can lose the tail of that log.
+    /// event log. This is necessary because a failover in async mode can lose the tail of that log.
     keep_written_history: DropWrittenHistory,
     /// I9: the node's own commits never wait for a standby. A waiting session would occupy a
     /// walsender slot that the standby needs in order to connect.
@@ -227,25 +231,27 @@ rules! {
     report_after_detaching: ReportBeforeDetached,
     /// Before a planned shutdown, the primary runs a checkpoint while it is still accepting writes.
     checkpoint_before_shutdown: ShutDownWithoutCheckpoint,
-    /// An election after a switchover in async mode waits for the old primary's WAL position, even
-    /// if its shutdown was cut short.
+    /// During a switchover in async mode, the election waits for the old primary to report its WAL
+    /// position. This applies even if the old primary's shutdown was interrupted.
     await_primary_of_switchover: ElectWithoutOldPrimary,
-    /// A member whose configuration still names an upstream does not claim to be detached.
+    /// A member does not report that it is detached while it still has an upstream configured.
     clear_upstream_before_report: ReportWithUpstreamConfigured,
     /// A change to `synchronous_standby_names` is reported only once commits actually wait for the
     /// new standbys.
     verify_sync_is_effective: TrustSyncSetting,
-    /// The health check for load balancers reports a primary only while it has a lease.
+    /// The load balancer health check reports a member as the primary only while that member holds
+    /// a lease.
     health_check_requires_lease: HealthCheckIgnoresLease,
     /// A standby is treated as a primary from the moment its promotion is requested.
     pending_promotion_counts_as_primary: IgnorePendingPromotion,
-    /// Before promotion, a standby discards the history files of timelines for which it has no WAL.
+    /// Before promotion, a standby discards a timeline's history file if it has no WAL from that
+    /// timeline.
     promote_from_own_timeline: PromoteOnStaleHistory,
     /// Before following a new primary, a standby discards the history file of an abandoned
     /// timeline.
     discard_lost_timeline: WaitOnLostTimeline,
-    /// A partially received WAL segment of a new timeline is removed, because PostgreSQL would
-    /// prefer it to the complete segment from the previous timeline.
+    /// A partially received WAL segment on a new timeline is removed. Otherwise PostgreSQL would
+    /// read that segment instead of the complete one from the previous timeline.
     remove_half_copied_wal: ReadHalfCopiedWal,
     /// A primary that is running but cannot serve clients is replaced.
     replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
@@ -253,23 +259,24 @@ rules! {
     switch_over_from_full_disk: StayOnFullDisk,
     /// R10: a lease and an open port are not sufficient evidence that clients can write.
     judge_writes_by_evidence: JudgeWritesByLease,
-    /// R10: streaming from a former primary that is now a standby is not evidence of a live
-    /// primary.
+    /// R10: an active replication stream does not prove that a primary is running, because the
+    /// upstream may have become a standby.
     ignore_stream_from_standby: TrustStreamFromStandby,
     /// If stalled replay keeps a standby's WAL receiver from starting, the node unblocks replay.
     release_replay_for_receiver: WaitForHeldReplay,
-    /// A standby that is stuck in startup, waiting for WAL from a former primary, is restarted.
+    /// A standby is restarted if its startup is stuck waiting for WAL from a former primary.
     restart_standby_of_former_primary: WaitForFormerPrimary,
-    /// A standby that cannot be observed is stopped, so that the problem can be diagnosed from its
-    /// files.
+    /// If the node cannot determine a standby's state, it stops the standby so that the problem can
+    /// be diagnosed from the files on disk.
     stop_unobservable_standby: WaitForObservation,
-    /// L6: a primary that has crashed must be re-elected rather than resume its epoch.
+    /// L6: a primary cannot resume its epoch after a crash. It must win a new election first.
     elect_after_crash: ResumeAfterCrash,
     /// L6: an elected member is promoted only if it still has the WAL that it reported.
     promote_only_reported_wal: PromoteWithLessWal,
-    /// L6: an election ignores the report of a member that has less WAL than was recorded for it.
+    /// L6: an election ignores a member's report if the member is behind its recorded WAL position.
     discount_member_that_went_back: CountMemberThatWentBack,
-    /// L6: an election waits for all members, instead of relying on one that has restarted.
+    /// L6: rather than rely on a report from a recently restarted member, an election waits for all
+    /// members.
     election_wait_after_restart: ElectWithoutGathering,
     /// I3: the number of required confirmations is lowered by at most one per witness.
     spare_one_standby_per_witness: LowerKWithoutWitness,
@@ -287,35 +294,37 @@ rules! {
     /// I1: after most voters have restarted, an election waits for the members on which
     /// `force-quorum` may have been run.
     await_far_zone_after_restart: ElectWithoutFarZone,
-    /// L6: an election keeps waiting for a missing member as long as its crash recovery is making
-    /// progress.
+    /// L6: an election keeps waiting for a missing member as long as that member's crash recovery
+    /// is making progress.
     await_recovery: ElectDuringRecovery,
     /// A promotion does not time out while it is making progress.
     await_advancing_promotion: GiveUpAdvancingPromotion,
-    /// Each promotion that times out doubles the timeout for the next one.
+    /// Whenever a promotion times out, the next promotion is given twice as long.
     double_promotion_limit: KeepPromotionLimit,
     /// A change of voters never makes the majority depend on an unresponsive member.
     keep_majority_when_voters_change: CountOnSilentVoter,
     /// A synchronous standby is removed only after commits have stopped depending on it.
     leave_sync_sets_before_removal: RemoveSyncStandbyAtOnce,
-    /// After an election, standbys tagged `no_sync` confirm commits until other standbys are able
-    /// to.
+    /// After an election, standbys tagged `no_sync` confirm commits until other standbys can take
+    /// over.
     confirm_by_tagged_standbys_at_first: WaitForUntaggedStandby,
-    /// I3: a standby re-links for an upgrade only if it has replayed the shutdown checkpoint.
+    /// I3: a standby relinks for an upgrade only if it has replayed the shutdown checkpoint.
     relink_only_with_checkpoint: RelinkWithoutCheckpoint,
     /// I9: an upgrade is committed only after enough standbys have been upgraded as well.
     upgrade_standbys_first: CommitUpgradeAlone,
-    /// I2: after an upgrade, a data directory of the old version does not report a WAL position.
+    /// I2: after an upgrade, a member does not report a WAL position while its data directory is
+    /// still on the old version.
     discount_former_version: ElectOldVersion,
-    /// I7: before using the upgraded data directory, a member deletes the old one, which shares its
-    /// table files.
+    /// I7: a member deletes the old data directory before using the upgraded one, because the two
+    /// directories share their table files.
     use_one_linked_directory: ReviveLinkedDirectory,
-    /// I8: features of the next format level stay out of the Raft log until the release is
+    /// I8: the Raft log does not use features from the next format level until the release is
     /// finalized.
     use_level_only_after_finish: UseLevelBeforeFinish,
-    /// I8: a member rejects Raft entries of a format level that its binary does not support.
+    /// I8: a member rejects Raft entries if its binary does not support their format level.
     refuse_later_level: AcceptLaterLevel,
-    /// A member that has rejected entries of a later level also rejects that leader's heartbeats.
+    /// If a member rejects a leader's entries because their format level is too new, it also
+    /// rejects that leader's heartbeats.
     leave_leader_of_later_level: FollowLeaderOfLaterLevel,
     /// I12: before retrying a request, a router checks whether the first attempt committed
     /// anything.
@@ -325,6 +334,6 @@ rules! {
     move_only_to_another_start: MoveWithinOneStart,
     /// I12: all remaining statements of a lost transaction fail, including its `COMMIT`.
     fail_lost_transaction: ContinueLostTransaction,
-    /// I12: no session survives a failover that may have lost its commits.
+    /// I12: a session is closed if a failover may have lost any of the session's commits.
     close_sessions_after_loss: MoveAfterLoss,
 }

@@ -8,8 +8,8 @@
 pub(crate) const KEPT_BYTES_MAX: usize = 1 << 20;
 /// One type byte plus a four-byte length.
 pub(crate) const HEADER_BYTES: usize = 5;
-/// PostgreSQL's limit on the startup packet size, minus room for the parameter that the router
-/// adds.
+/// The maximum startup packet size. It is slightly below PostgreSQL's limit, to leave room for the
+/// parameter that the router adds.
 pub(crate) const OPENING_BYTES_MAX: usize = 10_000 - 64;
 
 pub(crate) const VERSION: u32 = 3 << 16;
@@ -190,8 +190,8 @@ pub(crate) struct Startup {
     pub(crate) user: Vec<u8>,
     /// The parameters to forward to the server, as null-terminated names and values.
     pub(crate) parameters: Vec<u8>,
-    /// The `NegotiateProtocolVersion` response if the client requested a version above 3.0 or any
-    /// protocol options; otherwise empty.
+    /// The `NegotiateProtocolVersion` response to send. It is empty unless the client requested
+    /// protocol options or a version above 3.0.
     pub(crate) negotiation: Vec<u8>,
 }
 

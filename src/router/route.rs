@@ -1,4 +1,4 @@
-//! Selects the primary and the usable standbys from the members' responses to `GET /route`. This
+//! Uses the members' responses to `GET /route` to select the primary and the usable standbys. This
 //! module performs no I/O and never reads a clock.
 //!
 //! The router follows the newest control state reported by any data member. If no member responds,
@@ -13,11 +13,10 @@ use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, NodeId};
 
 /// How long a request waits for a primary.
 pub const WAIT_LIMIT: Duration = Duration::from_secs(30);
-/// A standby receives no new connections until it has replayed the WAL that the primary had flushed
-/// this long ago.
+/// A standby receives no new connections while its replay lag exceeds this limit.
 const STANDBY_LAG_MAX: Duration = Duration::from_secs(3);
-/// If no member responds for this long, the router also polls the addresses given in `--members`
-/// again.
+/// If no member responds for this long, the router resumes polling the seed addresses from
+/// `--members`.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// The router's current view of which server is the primary, and whether it is usable.
@@ -32,8 +31,8 @@ pub struct Route {
     pub(crate) pause: Duration,
     /// `None` once the epoch has ended.
     pub primary: Option<Server>,
-    /// Whether the primary has reported that it is accepting clients, and no login has failed
-    /// since.
+    /// Whether the primary has reported that it is accepting clients. A failed login clears this
+    /// flag until the next such report.
     pub is_open: bool,
     /// Whether both the primary's node and its PostgreSQL server have been unreachable for
     /// [`WAIT_LIMIT`].
@@ -49,7 +48,7 @@ pub struct Server {
 }
 
 impl Route {
-    /// Whether the primary of `earlier` is still the primary.
+    /// Whether this route still has the same primary and epoch as `earlier`.
     #[must_use]
     pub fn continues(&self, earlier: &Self) -> bool {
         (self.cluster, self.epoch) == (earlier.cluster, earlier.epoch) && self.primary.is_some()
@@ -83,8 +82,9 @@ impl KnownMembers {
     /// Whether to trust a response from a host whose certificate contains `names`.
     ///
     /// The address proves nothing, because any member could have supplied it. The certificate must
-    /// therefore belong to a known data member of this cluster. The exception is a seed address at
-    /// startup or after a long silence, since all the members may have been replaced by then.
+    /// therefore belong to a known data member of this cluster. Seed addresses are exempt from the
+    /// membership check at startup and after a long loss of contact, since all the members may have
+    /// been replaced in the meantime.
     #[must_use]
     pub fn believes(&self, at: &str, names: &[String], page: &RoutePage, now: Duration) -> bool {
         let is_certified = |cluster: &str| {
@@ -143,8 +143,8 @@ impl KnownMembers {
         while self.positions.get(1).filter(is_due).is_some() {
             self.positions.pop_front();
         }
-        // Just after startup, no sample is `STANDBY_LAG_MAX` old yet, so use the oldest one
-        // available, if any.
+        // Just after startup, all samples are newer than `STANDBY_LAG_MAX`, so use the oldest
+        // sample available.
         let needed = self.positions.front().map(|(_, lsn)| *lsn);
         if answer.is_open && answer.replay_lsn >= needed && (needed.is_some() || now > SILENCE_MAX)
         {

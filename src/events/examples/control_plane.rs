@@ -4,7 +4,7 @@
 //! failover. The example then verifies that every command was executed exactly once, that no
 //! machine was ever overcommitted, and that the tables can be rebuilt from the events.
 //!
-//! Start `cargo run --bin node`, which prints a connection string, and pass it here:
+//! Run `cargo run --bin node` to get a connection string, then pass that string to this example:
 //!
 //! ```text
 //! cargo run -p pg_replica_events --example control_plane -- --database 'postgresql://…'
@@ -116,7 +116,7 @@ impl LogCommand for Deallocate {
     }
 }
 
-/// The cores that each tenant has on a machine.
+/// Counts the cores allocated to each tenant on a machine.
 fn used<'a>(events: impl Iterator<Item = &'a StoredEvent>) -> Result<BTreeMap<String, u64>, Error> {
     let mut used: BTreeMap<String, u64> = BTreeMap::new();
     for event in events.filter(|event| ["allocated", "released"].contains(&event.kind.as_str())) {
@@ -212,7 +212,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Runs the control plane, checks the result, and returns it as text.
+/// Runs the control plane, verifies the results, and returns a summary.
 pub(crate) async fn run(
     database: Config,
     seconds: u64,

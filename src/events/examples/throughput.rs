@@ -1,4 +1,4 @@
-//! Measures append throughput with several concurrent clients, and the lag of a subscriber.
+//! Measures append throughput and subscriber lag with several concurrent clients.
 //!
 //! ```text
 //! cargo run --release -p pg_replica_events --example throughput -- \
@@ -40,7 +40,8 @@ async fn append(database: Config, client: u64, until: Instant) -> Result<u64, Er
     Ok(count)
 }
 
-/// Reads events until none has arrived for a second, and returns their sorted delivery delays.
+/// Reads events until the log has been idle for one second. Returns the delivery delays in
+/// ascending order.
 async fn subscribe(database: Config, mut position: i64) -> Result<Vec<Duration>, Error> {
     let mut log = EventLog::new(database);
     let mut delays = Vec::new();

@@ -2,8 +2,8 @@
 //!
 //! A [`Credential`] is a caller's authenticated identity. [`ControlState::role_of`] maps it to a
 //! role, and [`ClusterRequest::needs`] gives the role that a request requires. The node that
-//! receives a request compares the two, and `apply` repeats the check in case the grants have
-//! changed in the meantime.
+//! receives a request checks that the caller has the required role. `apply` repeats the check in
+//! case the grants have changed in the meantime.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +26,7 @@ const GRANTS_MAX: usize = 500;
 /// Maximum length of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
 
-/// What a caller may do. Each role includes those before it.
+/// What a caller may do. Each role includes the privileges of the roles listed above it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
@@ -41,7 +41,7 @@ pub enum AccessRole {
     Admin,
 }
 
-/// A string that does not name a role that can be granted.
+/// The error returned when a string is not the name of a grantable role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown role {0:?}; expected viewer, operator or admin")]
 pub struct ParseRoleError(String);
@@ -89,10 +89,10 @@ pub enum Credential {
     /// The token configured locally on the node that received the request.
     #[display("the token in api.token_file")]
     TokenOfHost,
-    /// A database role with permission to execute the SQL function that it called.
+    /// A database role that called one of the SQL functions and has permission to execute it.
     #[display("database role {_0:?}")]
     DatabaseRole(String),
-    /// A node acting on its own behalf, for the given reason.
+    /// A node acting on its own behalf. The string gives the reason for the request.
     Node(String),
 }
 
@@ -155,8 +155,8 @@ impl ClusterRequest {
             | Self::RecordStanza { .. }
             | Self::Grant { .. }
             | Self::Revoke { .. } => AccessRole::Admin,
-            // The action has already happened, so record it even if the role has since been
-            // revoked.
+            // The action has already happened, so record it even if the caller's role has since
+            // been revoked.
             Self::RecordMemberRequest { .. } => AccessRole::None,
         }
     }
@@ -165,7 +165,7 @@ impl ClusterRequest {
 impl ControlState {
     /// The effective role of a caller with this credential.
     ///
-    /// Data members are always admins, because their hosts hold the database and may become
+    /// Data members are always admins, because they already hold the database and can become the
     /// primary. This also means that revoking grants cannot lock out every admin. Witnesses are
     /// only viewers.
     #[must_use]

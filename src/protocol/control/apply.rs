@@ -2,8 +2,8 @@
 //!
 //! [`ControlState::apply`] is deterministic: it uses neither a clock nor random numbers, so the
 //! same state and command produce the same result on every member. Members may run different
-//! releases, so its behaviour is also part of the format. Only the wording of messages may differ
-//! between releases (see `release`).
+//! releases, so the behaviour of `apply` must be versioned like a data format. Only the wording of
+//! messages may differ between releases (see `release`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,8 +64,9 @@ impl ControlState {
         applied
     }
 
-    /// Applies a command that was proposed at time `at`. A refused command leaves the state
-    /// unchanged, except that an operator's request is recorded along with its refusal (I10).
+    /// Applies a command that was proposed at time `at`. A refused command normally leaves the
+    /// state unchanged. Operator requests are the exception, because they are recorded even when
+    /// refused (I10).
     pub fn apply(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         #[cfg(feature = "sim")]
         self.assert_consistent(rules);
@@ -233,9 +234,9 @@ impl ControlState {
         Ok(())
     }
 
-    /// Starts a new epoch. This is the only place where a primary is elected, which is what
-    /// guarantees I2: the previous epoch must have ended, the number is incremented, and the new
-    /// epoch gets exactly one primary.
+    /// Starts a new epoch. No other function elects a primary, so the checks here are enough to
+    /// guarantee I2. The previous epoch must have ended, the epoch number is incremented, and the
+    /// new epoch gets exactly one primary.
     fn elect(&mut self, election: &ProposedElection<'_>, rules: Rules) -> Result<(), Refusal> {
         let &ProposedElection { after, primary, sync, sync_version, reports, proof, not_gathered } =
             election;
@@ -261,8 +262,8 @@ impl ControlState {
         if !forced {
             self.check_evidence(election, rules)?;
         } else if *proof == FencingProof::StandbysDetached {
-            // Detached standbys fence the former primary only if enough of them have reported, and
-            // a forced election skips that check.
+            // This fencing proof is valid only if enough standbys have reported that they are
+            // detached. A forced election does not count the reports, so it cannot use this proof.
             return refuse("a failover that accepts data loss must wait for the lease to expire");
         }
         if forced || self.may_lose_commits(election) {
@@ -273,8 +274,8 @@ impl ControlState {
             self.recorded_position = None;
             self.known_wal.clear();
         }
-        // If the new primary fails before it is promoted, the next election measures the loss
-        // against this member's WAL (I4).
+        // Record the new primary's WAL position. If the new primary fails before it is promoted,
+        // the next election measures data loss relative to this position (I4).
         let wal_end = reports.get(&primary).copied().flatten();
         self.recorded_position = self.recorded_position.max(wal_end);
         self.drop_obsolete_sync_configs(sync);
@@ -311,8 +312,8 @@ impl ControlState {
     /// synchronously replicated commit (I3), and that no other candidate reported more WAL (I4).
     ///
     /// The Raft leader checked all this before proposing the election, but the members or the
-    /// synchronous standbys may have changed since. Lease expiry (L4) and lag cannot be rechecked
-    /// here, because they depend on the leader's clock and on earlier reports.
+    /// synchronous standbys may have changed since. Lease expiry (L4) and replication lag cannot be
+    /// rechecked here, because those checks need the leader's clock and earlier reports.
     fn check_evidence(&self, election: &ProposedElection<'_>, rules: Rules) -> Result<(), Refusal> {
         let &ProposedElection { primary, reports, proof, .. } = election;
         if !self.has_had_primary() {
@@ -339,9 +340,9 @@ impl ControlState {
         }
     }
 
-    /// Checks that commits will wait for as many standbys as the mode requires (I3). All of the
-    /// standbys must be electable, because a failover would lose a commit that was confirmed only
-    /// by members that cannot become primary.
+    /// Checks that commits will wait for as many standbys as the mode requires (I3). Every
+    /// synchronous standby must also be eligible for promotion. Otherwise a commit might be
+    /// confirmed only by ineligible standbys, and a failover would lose it.
     fn check_sync(
         &self,
         sync: &SyncStandbys,
@@ -420,8 +421,8 @@ impl ControlState {
         }
         let is_adopted = self.system_id.is_some() && !self.has_had_primary();
         // Other members may be missing part of an adopted database, so they have to catch up first.
-        // This is unnecessary in quorum-sync mode, where clients are not admitted until the
-        // standbys have the data, just as after `initdb`.
+        // This is unnecessary in quorum-sync mode. In that mode, clients are not admitted until the
+        // standbys have the data, whether the database was adopted or created by `initdb`.
         if (is_adopted && self.settings.mode == Mode::Async) || self.quorum_sync_after_copy {
             self.joining = self.data_members().collect();
         }
@@ -473,8 +474,9 @@ impl ControlState {
         Ok(())
     }
 
-    /// Drops every set except the target. The Raft leader proposes this once the target's standbys
-    /// have all the WAL that was acknowledged under the earlier sets (I3).
+    /// Drops every synchronous set except the target set. The Raft leader proposes this once the
+    /// standbys in the target set have all the WAL that was acknowledged under the earlier sets
+    /// (I3).
     fn settle_sync(&mut self, epoch: Epoch, version: u64) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if version != self.sync.version {
@@ -492,12 +494,13 @@ impl ControlState {
     /// Drops the recorded sets that future elections no longer need to satisfy (I3). `next` is the
     /// set for the epoch that is about to start.
     ///
-    /// * A synchronous set is kept only if the promotion of its primary was recorded. Otherwise no
-    ///   client's commit was confirmed under that set.
-    /// * An asynchronous set is kept only if `next` is synchronous. Its primary may have
-    ///   acknowledged commits on its own, even before the promotion was recorded, and the standbys
-    ///   in `next` may be missing those commits until the change is settled. If `next` is also
-    ///   asynchronous, it already records that standbys may be missing commits.
+    /// * A synchronous set is kept only if a promotion was recorded in its epoch. Without a
+    ///   recorded promotion, the set cannot have confirmed any client commits.
+    /// * An asynchronous set is kept only if `next` is synchronous. The primary that used the old
+    ///   set may have acknowledged commits without any standby, even before its promotion was
+    ///   recorded. The standbys in `next` may be missing those commits until the change is settled.
+    ///   If `next` is also asynchronous, the old set is redundant, because `next` itself shows that
+    ///   standbys may be missing commits.
     fn drop_obsolete_sync_configs(&mut self, next: &SyncStandbys) {
         let timelines = &self.timelines;
         self.sync.configs.retain(|old| {
@@ -530,8 +533,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Records how much WAL each member has (L6). A position is not lowered when a member loses
-    /// WAL, so that member's reports are disregarded until it has caught up again.
+    /// Records how much WAL each member has (L6). This command never lowers a recorded position. If
+    /// a member loses WAL, its reports are therefore disregarded until it has caught up again.
     fn note_known_wal(
         &mut self,
         epoch: Epoch,
@@ -554,7 +557,7 @@ impl ControlState {
         self.elected.primary.ok_or_else(|| format!("epoch {} has ended", epoch.0).into())
     }
 
-    /// Whether an operator accepted that the election after `epoch` may lose commits.
+    /// Whether an operator has accepted data loss for the election that follows `epoch`.
     #[must_use]
     pub fn accepts_data_loss(&self, epoch: Epoch) -> bool {
         self.forced_quorum.as_ref().is_some_and(|forced| forced.epoch == epoch)

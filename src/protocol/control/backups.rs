@@ -10,8 +10,8 @@ use super::parameters::{ParameterError, check_value};
 use super::refusal::{Refusal, refuse};
 use super::state::{ControlState, RequestOutcome};
 
-/// The stanza name is appended to this prefix, and each host adds the path of its own configuration
-/// file.
+/// The prefix of the generated `archive_command`. The stanza name is appended first, and each host
+/// then adds the path to its own pgBackRest configuration file.
 const ARCHIVE_COMMAND: &str = "exec pgbackrest archive-push %p --stanza=";
 
 const MINUTE_MS: u64 = 60_000;
@@ -47,7 +47,8 @@ const GENERAL: [&str; 4] = ["archive_async", "compress_level", "compress_type", 
 /// Settings that are interpreted by `pg_replica` rather than passed through to pgBackRest.
 const OWN: [&str; 4] = ["repository", "schedule", "full_every_days", "keep_days"];
 
-/// Why a `backup.*` setting is invalid. The messages never quote a value, which could be a secret.
+/// Why a `backup.*` setting is invalid. The messages never include the setting's value, because it
+/// could be a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each message describes its variant")]
 pub enum BackupSettingError {
@@ -89,15 +90,15 @@ pub fn is_backup_secret(name: &str) -> bool {
     ["_key", "_secret", "_token", "_pass"].iter().any(|ending| name.ends_with(ending))
 }
 
-/// Whether this setting only controls when backups are taken or expired. Such a setting can be
-/// changed without accessing the repository, which may be full.
+/// Whether this setting affects only the backup schedule or retention. Changing such a setting does
+/// not require access to the repository, so it works even when the repository is full.
 #[must_use]
 pub fn is_backup_schedule(name: &str) -> bool {
     OWN.contains(&name) && name != "repository"
 }
 
-/// Describes the protection that would be lost by changing the backup settings from `present` to
-/// `next`.
+/// Returns a warning if changing the settings from `present` to `next` would disable backups or
+/// backup encryption.
 #[must_use]
 pub fn lost_backup_protection(
     present: &BTreeMap<String, String>,
@@ -159,15 +160,17 @@ impl BackupPlan {
         Ok(Some(Self { options, minutes, full_every_days, keep_days }))
     }
 
-    /// Whether a scheduled time has passed since the `last` backup finished. If `last` is in the
-    /// future, a clock was wrong, and backups must not be suspended until then.
+    /// Whether a scheduled backup time has passed since the previous backup finished at `last`. A
+    /// clock error can put `last` in the future, in which case backups must continue rather than
+    /// wait for that time.
     #[must_use]
     pub fn is_due(&self, last: UnixTime, now: UnixTime) -> bool {
         let day = |at: UnixTime, minute: u64| at.0.saturating_sub(minute * MINUTE_MS) / DAY_MS;
         self.minutes.iter().any(|minute| day(last, *minute) != day(now, *minute))
     }
 
-    /// Whether the next backup must be a full backup, given the start time of the `last` one.
+    /// Whether the next backup must be a full backup. `last` is the start time of the previous full
+    /// backup.
     #[must_use]
     pub fn is_full_due(&self, last: UnixTime, now: UnixTime) -> bool {
         now.0 / DAY_MS >= last.0 / DAY_MS + self.full_every_days
@@ -182,7 +185,8 @@ impl BackupPlan {
 
 impl ControlState {
     /// Switches to a new pgBackRest stanza. A fresh name ensures that two clusters never write to
-    /// the same files, and that an archive has no gap for a period in which backups were disabled.
+    /// the same files. It also avoids a gap in the WAL archive when backups are disabled and later
+    /// re-enabled.
     pub(super) fn begin_backup_stanza(&mut self) {
         let number = self.id.0.wrapping_add(self.settings.version) & 0xffff_ffff;
         let is_on = self.settings.backup.contains_key("repository");
@@ -198,8 +202,9 @@ impl ControlState {
         Ok(RequestOutcome::Done(String::new()))
     }
 
-    /// A warning to append when a member is removed, because every member, even a witness, stores
-    /// the settings on its disk. Empty if the backup settings contain no secrets.
+    /// Returns a warning that a removed member's disk still holds backup secrets. This applies even
+    /// to witnesses, because every member stores the settings. The result is empty if the backup
+    /// settings contain no secrets.
     pub(super) fn exposed_backup_secrets(&self) -> String {
         let secrets = self.settings.backup.keys().filter(|name| is_backup_secret(name));
         let secrets = secrets.map(|name| format!("backup.{name}")).join(", ");

@@ -1,7 +1,7 @@
 //! The commands that change the control state, including operator requests.
 //!
-//! Each command carries the epoch, version or request ID that it was proposed for, so that `apply`
-//! can refuse a command that has become stale.
+//! Each command refers to a specific epoch, version or request ID, which allows `apply` to refuse
+//! stale commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,19 +27,19 @@ use super::zones::{cascades_sentence, zone_sentence};
 #[derive(Clone, Debug, PartialEq, Eq, Display, IntoStaticStr, Serialize, Deserialize)]
 #[strum(serialize_all = "snake_case")]
 pub enum EndReason {
-    /// The primary's node stopped reporting, and either no standby could reach its PostgreSQL or
-    /// its lease had definitely expired.
+    /// The primary's node stopped reporting. In addition, either no standby could reach the
+    /// primary's PostgreSQL server, or the lease had definitely expired.
     #[display("the primary stopped responding")]
     Silent,
-    /// The primary's heartbeats were arriving, but the responses that renew its lease were being
-    /// lost.
+    /// The primary's heartbeats reached the Raft leader, but the responses were lost, so the lease
+    /// was not renewed.
     #[display("the primary could not renew its lease")]
     CannotRenew,
     /// The elected member was not promoted in time.
     #[display("the elected primary was not promoted in time")]
     NotPromoted,
     /// PostgreSQL exited on the primary. The server is restarted as a standby, and the election
-    /// waits for its report.
+    /// waits for that member to report its WAL position.
     #[display("PostgreSQL stopped on the primary")]
     PostgresStopped,
     /// PostgreSQL failed on the primary and could not be restarted in time.
@@ -56,23 +56,24 @@ pub enum EndReason {
     /// An operator has declared a majority of the members lost.
     #[display("a majority of the members was lost")]
     MajorityLost,
-    /// A switchover, a failover or an upgrade was requested, by an operator or by a member.
+    /// An operator or a member requested a switchover, failover or upgrade.
     #[display("it was asked to step down")]
     Operator,
 }
 
-/// Why the former primary cannot acknowledge any more commits. An election needs one of these (I1).
+/// Proof that the former primary cannot acknowledge any more commits. Every election requires such
+/// a proof (I1).
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum FencingProof {
-    /// L5: enough synchronous standbys have detached that the former primary can no longer collect
-    /// the confirmations for a commit. This proof does not depend on clocks.
+    /// L5: the former primary cannot get a commit confirmed, because too many of its synchronous
+    /// standbys have detached. This proof does not depend on clocks.
     #[display(
         "the former primary cannot acknowledge commits, because its synchronous standbys no longer \
          follow it"
     )]
     StandbysDetached,
-    /// L4: every lease granted by a Raft leader has expired. Voters that have promised a longer
-    /// lease delay the election until that lease has expired as well.
+    /// L4: every lease granted by a Raft leader has expired. If a voter has promised a longer
+    /// lease, it delays the election until that lease has expired as well.
     #[display("the former primary's lease has expired")]
     LeaseExpired,
     /// The former primary's node has reported that PostgreSQL is no longer running as a primary.
@@ -80,7 +81,7 @@ pub enum FencingProof {
     PrimaryStopped,
 }
 
-/// An operator request that concerns a single member's PostgreSQL.
+/// An operator request that applies to one member's PostgreSQL server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[display(rename_all = "lowercase")]
@@ -114,7 +115,7 @@ pub enum ClusterRequest {
     Failover {
         /// The new primary; `None` means the most advanced standby.
         to: Option<NodeId>,
-        /// Whether commits that the new primary does not have may be lost.
+        /// Whether the operator accepts losing any commits that have not reached the new primary.
         accept_data_loss: bool,
     },
     /// Disable automatic failover.
@@ -140,7 +141,7 @@ pub enum ClusterRequest {
         /// The member to remove.
         node: NodeId,
     },
-    /// Schedule a switchover, replacing any that is already scheduled.
+    /// Schedule a switchover. Any previously scheduled switchover is replaced.
     #[display("switchover{} at {at}", to_member(*to))]
     ScheduleSwitchover {
         /// When the switchover should start.
@@ -153,7 +154,8 @@ pub enum ClusterRequest {
     /// Cancel the scheduled switchover.
     #[display("cancel the scheduled switchover")]
     CancelSwitchover {
-        /// If set, cancel only the switchover scheduled by this request.
+        /// If set, the switchover is cancelled only if it was scheduled by the request with this
+        /// ID.
         scheduled: Option<CommandId>,
     },
     /// Start the scheduled switchover. The Raft leader submits this request when the switchover is
@@ -190,7 +192,7 @@ pub enum ClusterRequest {
     /// Abort the upgrade in progress and keep the old version.
     #[display("cancel the upgrade")]
     CancelUpgrade,
-    /// Raise the format level to that of the release that all members are running.
+    /// Raise the cluster's format level to match the release that all members are running.
     #[display("finalize the release")]
     FinalizeRelease,
     /// Add a [`MemberRequest`] to the history. Such requests are sent directly to the member,
@@ -269,18 +271,21 @@ pub enum Command {
         settings: Settings,
         /// The existing database to adopt; `None` to create a new one.
         adopts: Option<SystemId>,
-        /// Whether an adopted database starts in quorum-sync mode, which makes clients wait for the
-        /// first standby. Otherwise the cluster runs in async mode until a standby has caught up.
+        /// Whether an adopted database starts in quorum-sync mode. If true, clients must wait for
+        /// the first standby. If false, the cluster runs in async mode until a standby has caught
+        /// up.
         waits_for_first_standby: bool,
-        /// The grants of a restored cluster; `None` to use the defaults.
+        /// The grants to carry over when a cluster is restored; `None` to use the defaults.
         grants: Option<BTreeMap<String, Grant>>,
-        /// The members that a restored cluster had removed. Their certificates may still be valid.
+        /// For a restored cluster, the members that had previously been removed. They must be
+        /// remembered because their certificates may still be valid.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         removed_members: BTreeSet<NodeId>,
         /// The oldest release among the initial members.
         release: Release,
     },
-    /// The Raft leader deposes the primary, whose lease is no longer renewed from this point (L2).
+    /// The Raft leader deposes the primary. From this point on, the primary's lease is no longer
+    /// renewed (L2).
     #[display("epoch {} ended: {why}", epoch.0)]
     EndEpoch {
         /// The epoch to end.
@@ -290,7 +295,7 @@ pub enum Command {
         /// Time since the last contact with the primary.
         down_ms: u64,
     },
-    /// The primary's own node ends the epoch, after its PostgreSQL has stopped.
+    /// The primary's own node ends the epoch after PostgreSQL has stopped.
     #[display("the primary of epoch {} stepped down: {why}", epoch.0)]
     StepDown {
         /// The epoch to end.
@@ -300,7 +305,7 @@ pub enum Command {
         /// How long PostgreSQL has been down.
         down_ms: u64,
     },
-    /// Elects the primary of the next epoch.
+    /// Elects the primary for the next epoch.
     #[display(
         "{primary} elected primary for epoch {}: {}; commits wait for {}",
         sync.epoch.0,
@@ -312,7 +317,7 @@ pub enum Command {
         after: Epoch,
         /// The elected member.
         primary: NodeId,
-        /// The synchronous standbys of the new epoch.
+        /// The synchronous standbys for the new epoch.
         sync: SyncStandbys,
         /// The version of [`ControlState::sync`](super::ControlState::sync) against which the
         /// reports were checked.
@@ -322,8 +327,8 @@ pub enum Command {
         reports: BTreeMap<NodeId, Option<WalPosition>>,
         /// Why the former primary cannot acknowledge any more commits.
         proof: FencingProof,
-        /// L6: the members that did not report before the election's wait timed out. Without their
-        /// reports, the election cannot rule out that a disk lost its most recent commits.
+        /// L6: the members that had not reported when the election stopped waiting. Without their
+        /// reports, a disk that has lost its most recent commits could go undetected.
         not_gathered: BTreeSet<NodeId>,
     },
     /// The elected member was promoted.
@@ -340,9 +345,9 @@ pub enum Command {
     /// satisfy both the old and the new set.
     #[display("commits in epoch {} will wait for {}", epoch.0, awaited_standbys(target))]
     ProposeSync {
-        /// The epoch of the primary.
+        /// The primary's epoch.
         epoch: Epoch,
-        /// The version of the synchronous standbys that this command replaces.
+        /// The expected current version of the synchronous standby configuration.
         version: u64,
         /// The new set.
         target: SyncStandbys,
@@ -351,9 +356,9 @@ pub enum Command {
     /// commit, so the earlier sets are dropped.
     #[display("synchronous standby change {version} settled in epoch {}", epoch.0)]
     SettleSync {
-        /// The epoch of the primary.
+        /// The primary's epoch.
         epoch: Epoch,
-        /// The version of the synchronous standbys that the Raft leader verified.
+        /// The version of the synchronous standby configuration that the Raft leader verified.
         version: u64,
     },
     /// A new data member has nearly caught up with the primary, and can now become a synchronous
@@ -388,15 +393,15 @@ pub enum Command {
     /// Sets which members stream from a standby instead of the primary.
     #[display("{}", cascades_sentence(cascades))]
     SetCascades {
-        /// The epoch of the primary.
+        /// The primary's epoch.
         epoch: Epoch,
         /// Maps each downstream member to its upstream standby.
         cascades: BTreeMap<NodeId, NodeId>,
     },
-    /// Records a recent WAL position of the primary.
+    /// Records how much WAL the primary has flushed so far.
     #[display("the primary of epoch {} has flushed WAL to {}", epoch.0, position.flush_lsn)]
     NotePrimaryPosition {
-        /// The epoch of the primary.
+        /// The primary's epoch.
         epoch: Epoch,
         /// The primary's flush position.
         position: WalPosition,
@@ -406,13 +411,13 @@ pub enum Command {
     NoteKnownWal {
         /// The epoch of the primary that wrote the WAL.
         epoch: Epoch,
-        /// For each member, the end of a WAL record that it has flushed.
+        /// Each member's flushed WAL position, which is always the end of a WAL record.
         known: BTreeMap<NodeId, WalPosition>,
     },
     /// Records that clients cannot commit, even though the epoch has not ended.
     #[display("clients cannot write in epoch {}: {why}", epoch.0)]
     WritesStopped {
-        /// The epoch of the primary.
+        /// The primary's epoch.
         epoch: Epoch,
         /// The cause of the outage.
         why: String,
@@ -422,16 +427,17 @@ pub enum Command {
     /// Records that clients can commit.
     #[display("clients can write in epoch {}", epoch.0)]
     WritesResumed {
-        /// The epoch of the primary.
+        /// The primary's epoch.
         epoch: Epoch,
         /// How long ago writes resumed.
         up_ms: u64,
-        /// If the outage began with a switchover, the voters that have been down since then.
+        /// The voters that have been down since the outage began. This applies only to outages that
+        /// began with a switchover.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         absent: BTreeSet<NodeId>,
     },
-    /// Corrects the start of an outage after a partitioned primary has come back and reported that
-    /// it kept committing after its last heartbeat.
+    /// Corrects the recorded start time of an outage. A partitioned primary may keep committing
+    /// after its last heartbeat, but cannot report this until it reconnects.
     #[display("the primary of epoch {} committed after its last report", epoch.0)]
     CorrectOutage {
         /// The former primary's epoch.
@@ -472,7 +478,7 @@ pub enum Command {
     CommitUpgrade {
         /// The ID of the request.
         id: CommandId,
-        /// The electable standbys that are running the new version.
+        /// The failover candidates that are running the new version as standbys.
         standbys: BTreeSet<NodeId>,
     },
     /// Rolls back to the old version.
@@ -553,7 +559,7 @@ pub(super) fn election_basis(
     )
 }
 
-/// `no standby`, `n3`, or `any 1 of n2, n3`.
+/// Describes the standbys that commits wait for, such as `no standby`, `n3` or `any 1 of n2, n3`.
 fn awaited_standbys(sync: &SyncStandbys) -> String {
     match sync.confirmations {
         0 => "no standby".into(),
@@ -562,7 +568,7 @@ fn awaited_standbys(sync: &SyncStandbys) -> String {
     }
 }
 
-/// `n1, n2, n3`.
+/// Formats members as a comma-separated list, such as `n1, n2, n3`.
 pub(super) fn list<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     nodes.into_iter().join(", ")
 }

@@ -1,6 +1,6 @@
-//! Invariants between the fields of the control state, which must hold after any sequence of
-//! commands. They are checked only with the `sim` feature, where they make a simulation fail at the
-//! offending command rather than at some later symptom.
+//! Consistency checks for the control state. These invariants must hold after any sequence of
+//! commands. They are checked only with the `sim` feature, and make a simulation fail at the
+//! offending command rather than when a symptom appears later.
 
 use crate::ids::Epoch;
 use crate::rules::Rules;
@@ -9,8 +9,8 @@ use super::outage::Writes;
 use super::state::{ControlState, ElectedPrimary, RequestOutcome};
 
 impl ControlState {
-    /// Panics if the fields contradict each other. The check is skipped for mutants, which must be
-    /// caught by the simulator invariant that they violate.
+    /// Panics if the fields contradict each other. The check is skipped for mutants, because their
+    /// purpose is to test the simulator's own invariant checks.
     pub(super) fn assert_consistent(&self, rules: Rules) {
         if !rules.are_all_kept() || self.cluster.is_empty() {
             return;

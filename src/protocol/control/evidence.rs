@@ -1,16 +1,16 @@
-//! The evidence that an election needs (L4, L5). It must show that the former primary can no longer
-//! acknowledge commits, and that the new primary has every commit that was acknowledged.
+//! The evidence that an election needs (L4, L5). The evidence must show that the former primary can
+//! no longer acknowledge commits, and that the new primary has every commit that was acknowledged.
 //!
 //! Suppose that n1 was the primary with `ANY 2 (n2, n3, n4, n5)`, and that n2 and n3 have detached
 //! and reported their WAL positions. That proves nothing yet: n1 may still be committing with
 //! confirmations from n4 and n5. A third report, say from n4, settles both questions. Only n5 is
-//! left to confirm commits, so n1 is fenced. And every acknowledged commit is on two of the four
-//! standbys, at least one of which has reported, so the most advanced of the three has them all. In
-//! general, `ANY k (S)` requires `|S| - k + 1` reports.
+//! left to confirm commits, so n1 is fenced. In addition, every acknowledged commit is stored on
+//! two standbys, so it cannot exist on n5 alone. The most advanced standby that has reported
+//! therefore has every acknowledged commit. In general, `ANY k (S)` requires `|S| - k + 1` reports.
 //!
 //! [`missing_evidence`] is evaluated twice: by the Raft leader before it proposes an election
-//! (`ha::coordinator::election`), and by every member that applies it (`apply`). The second check
-//! catches changes to the control state that were committed in between.
+//! (`ha::coordinator::election`), and by every member that applies the election (`apply`). The
+//! second check catches changes to the control state that were committed in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,7 +27,7 @@ use super::state::ControlState;
 pub enum MissingEvidence {
     /// L5: too few members of a synchronous set have reported.
     Reports {
-        /// The set that is not yet covered.
+        /// The synchronous set that needs more reports.
         config: SyncStandbys,
         /// Number of reports required.
         needed: usize,
@@ -40,8 +40,9 @@ pub enum MissingEvidence {
         /// A member of the set that is ahead of the candidate but is tagged `no_vote`.
         without_vote: Option<NodeId>,
     },
-    /// L4: the former primary can acknowledge commits without any standby, so the election must
-    /// wait until its lease expires or it reports that PostgreSQL has stopped.
+    /// L4: the former primary can acknowledge commits without any standby. The election must
+    /// therefore wait until the lease expires or the former primary reports that PostgreSQL has
+    /// stopped.
     LeaseOrStop,
 }
 
@@ -80,14 +81,15 @@ impl fmt::Display for MissingEvidence {
 /// The WAL position of each detached member, or `None` for a member without a database.
 pub type Positions = BTreeMap<NodeId, Option<WalPosition>>;
 
-/// Returns the evidence that is still missing to elect `chosen`, if any.
+/// Returns any evidence that is still needed before `chosen` can be elected.
 ///
 /// The reports are assumed to be truthful. If `proof` is [`FencingProof::LeaseExpired`], the Raft
-/// leader must have verified that against its clock. A result of `None` then guarantees two things:
+/// leader must have verified the expiry using its own clock. A result of `None` then guarantees two
+/// things:
 ///
 /// 1. **The former primary cannot acknowledge any more commits** (I1). Either its lease has
-///    expired, or its node has reported that it stopped, or fewer than `k` of its synchronous
-///    standbys are still able to confirm a commit.
+///    expired, or its node has reported that PostgreSQL has stopped, or fewer than `k` of its
+///    synchronous standbys are still able to confirm a commit.
 ///
 /// 2. **`chosen` has every synchronously replicated commit** (I3). This is established for each
 ///    recorded synchronous set, in one of the three ways listed in `Evidence::is_covered`.
@@ -101,8 +103,8 @@ pub fn missing_evidence(
 ) -> Option<MissingEvidence> {
     let evidence = Evidence::new(control, chosen, reports, None, rules);
     for set in &control.sync.configs {
-        // Without an expired lease or a stopped server, the former primary is fenced only if enough
-        // of its own standbys have detached.
+        // Unless its lease has expired or its server has stopped, the former primary is fenced only
+        // when enough of its standbys have detached.
         let must_fence =
             set.epoch == control.elected.epoch && *proof == FencingProof::StandbysDetached;
         if must_fence && set.confirmations == 0 {
@@ -159,25 +161,25 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// I3: whether the candidate has every commit that was confirmed under `set`, written `ANY k
-    /// (S)` below. With `must_fence`, the reports must also show that the set can no longer confirm
-    /// commits.
+    /// I3: whether the candidate has every commit that was confirmed under `set`. The comments
+    /// below write this set as `ANY k (S)`. If `must_fence` is true, the reports must also show
+    /// that the set can no longer confirm commits.
     fn is_covered(&self, set: &SyncStandbys, must_fence: bool) -> bool {
         if set.confirmations == 0 {
-            // These commits were asynchronous, so only the loss bound of I4 applies.
+            // These commits were asynchronous, so only the limit on data loss (I4) applies.
             return true;
         }
-        // 1. The candidate has WAL from a later epoch, whose primary was itself elected with every
-        //    commit of the earlier epochs.
+        // 1. The candidate has WAL from a later epoch. The primary that wrote this WAL already had
+        //    every commit from earlier epochs when it was elected.
         let has_later_wal = set.epoch < self.chosen.epoch
             || (set.epoch == self.chosen.epoch && !self.rules.require_later_epoch_as_proof());
-        // 2. The candidate has all the WAL of the primary that used this set, and therefore every
-        //    commit that primary acknowledged. (If that primary has since been rewound, it has the
-        //    WAL of its successor, which was elected with all of those commits.)
+        // 2. The candidate has caught up with the primary that used this set, and therefore has all
+        //    of that primary's commits. This holds even if the old primary has since been rewound,
+        //    because it was rewound to a successor that already had those commits.
         let primary = primary_of(self.control, set.epoch);
         let has_wal_of_primary = !must_fence && primary.is_some_and(|primary| self.counts(primary));
-        // 3. The candidate has all the WAL of `|S| - k + 1` members of `S`. Any `k` members that
-        //    confirmed a commit must include at least one of those.
+        // 3. The candidate has at least as much WAL as `|S| - k + 1` members of `S`. Each commit
+        //    was confirmed by `k` members, so the two groups must overlap.
         let has_wal_of_standbys = self.counted_in(set) >= reports_needed(set, self.rules);
         has_later_wal || has_wal_of_primary || has_wal_of_standbys
     }
@@ -188,10 +190,11 @@ impl<'a> Evidence<'a> {
 
     /// Whether a member's report is usable as evidence.
     ///
-    /// The candidate must have all the WAL in the report. If n3 is tagged `no_failover` and is
-    /// ahead of the candidate n2, n3 may be the only standby that confirmed the latest commits, and
-    /// electing n2 would lose them. A report is also unusable if the member has no data, or less
-    /// WAL than was recorded for it (L6), because commits that it confirmed may be gone.
+    /// The candidate must have at least as much WAL as the reporting member. Suppose that n3 is
+    /// tagged `no_failover` and is ahead of the candidate, n2. The latest commits may have been
+    /// confirmed only by n3, so electing n2 would lose them. A report is also unusable if the
+    /// member has no data or is behind its recorded WAL position (L6). Such a member may have lost
+    /// commits that it once confirmed.
     fn counts(&self, node: NodeId) -> bool {
         self.end_of(node).is_some_and(|end| end <= self.chosen)
             && !self.went_back(node)
@@ -207,7 +210,8 @@ impl<'a> Evidence<'a> {
             && self.rules.discount_member_that_went_back()
     }
 
-    /// Explains to the operator why a set is not covered. The result does not affect the election.
+    /// Explains to the operator why the reports from a synchronous set are insufficient. The result
+    /// does not affect the election.
     fn advice(&self, set: &SyncStandbys) -> MissingEvidence {
         let reported = || self.reports.keys().copied();
         let has_more = |node: &NodeId| self.end_of(*node) > Some(self.chosen);
@@ -224,7 +228,8 @@ impl<'a> Evidence<'a> {
 }
 
 impl ControlState {
-    /// Whether the `no_failover` tag is all that prevents this member from being elected.
+    /// Whether the `no_failover` tag is the only thing that prevents this member from being
+    /// elected.
     #[must_use]
     pub fn is_barred(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|member| member.no_failover && !member.tags.no_vote)
@@ -233,8 +238,8 @@ impl ControlState {
 
 /// The candidate's WAL position.
 ///
-/// A mutant that elects a less advanced member should break only the ranking rule, so its evidence
-/// is checked as if it had chosen the most advanced member.
+/// Some mutants deliberately elect a less advanced member. They should break only the ranking rule,
+/// so the evidence is checked as if the most advanced member had been chosen.
 fn position_of_chosen(chosen: NodeId, reports: &Positions, rules: Rules) -> WalPosition {
     let ranks_correctly = rules.elect_most_advanced() && rules.rank_by_flush_lsn();
     if !ranks_correctly {
@@ -243,8 +248,9 @@ fn position_of_chosen(chosen: NodeId, reports: &Positions, rules: Rules) -> WalP
     reports.get(&chosen).copied().flatten().unwrap_or_default()
 }
 
-/// L5: `|S| - k + 1`. Once that many members of `S` have detached, at most `k - 1` can still
-/// confirm a commit, and every commit that `k` members confirmed is covered by at least one report.
+/// L5: the number of reports required, which is `|S| - k + 1`. Once that many standbys have
+/// detached, too few remain to confirm a new commit. In addition, every commit that was already
+/// confirmed is on at least one of the reporting standbys.
 fn reports_needed(config: &SyncStandbys, rules: Rules) -> usize {
     let needed = (config.standbys.len() + 1).saturating_sub(config.confirmations as usize);
     if !rules.require_enough_reports() { needed.saturating_sub(1) } else { needed }

@@ -13,11 +13,12 @@ use super::state::{ControlState, RequestOutcome};
 /// Maximum number of entries buffered while the event log cannot be written. If older entries are
 /// dropped, the event log records the gap.
 pub const HISTORY_MAX: usize = 1_000;
-/// Number of entries kept even after they have been written. In async mode, a failover can lose the
-/// tail of the event log, which the next primary then writes again.
+/// Number of entries that are kept even after they have been written to the event log. In async
+/// mode, a failover can lose the tail of that log, and the next primary must then write those
+/// entries again.
 const WRITTEN_KEPT: usize = 50;
 
-/// The range of entry numbers reserved for each command.
+/// How many entry numbers are reserved for each command.
 const ENTRIES_PER_COMMAND: u64 = 16;
 
 /// Something that happened to the cluster.
@@ -71,7 +72,7 @@ pub enum ClusterEvent {
         /// Whether clients were able to write until the epoch ended.
         begins_outage: bool,
     },
-    /// An outage started `down_ms` before this event, without the epoch ending.
+    /// Writes stopped, but the epoch did not end. The outage started `down_ms` before this event.
     WritesStopped {
         member: String,
         reason: String,
@@ -85,11 +86,13 @@ pub enum ClusterEvent {
         /// The number of the entry that recorded the start of the outage.
         outage: u64,
         up_ms: u64,
-        /// The actual cause, if a planned outage lasted too long to be considered planned.
+        /// If a planned outage lasts too long, it is reclassified as unplanned. This field then
+        /// gives the cause.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         overrun: Option<String>,
     },
-    /// An outage actually started `ago_ms` before this event, which is later than first recorded.
+    /// An outage started later than was first recorded. The corrected start time is `ago_ms` before
+    /// this event.
     OutageCorrected {
         /// The number of the entry that recorded the start of the outage.
         outage: u64,
@@ -155,7 +158,8 @@ impl ControlState {
         self.history.drain(..self.history.len().saturating_sub(rules.limit(HISTORY_MAX)));
     }
 
-    /// Drops old entries up to number `written_history`, which are already in the event log.
+    /// Drops old entries that are already in the event log. `written_history` is the number of the
+    /// last entry written to that log.
     pub(super) fn drop_written_history(&mut self, written_history: u64, rules: Rules) {
         let kept = if rules.keep_written_history() { WRITTEN_KEPT } else { 0 };
         let is_written = |entry: &&HistoryEntry| entry.number <= written_history;

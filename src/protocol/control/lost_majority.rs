@@ -1,8 +1,9 @@
 //! Forced quorum: the surviving members continue after an operator has declared the majority lost.
 //!
-//! Without a majority, this change cannot go through Raft. Instead, one member computes the initial
-//! control state of a new Raft group here, and the others fetch it (`runtime::force_quorum`). Every
-//! survivor gets a new store ID, so the old and new groups cannot talk to each other (I8).
+//! Without a majority, this change cannot go through Raft. Instead, one member uses this module to
+//! compute the initial control state for a new Raft group. The other survivors then fetch that
+//! state (`runtime::force_quorum`). Every survivor gets a new store ID, so the old and new groups
+//! cannot talk to each other (I8).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +17,14 @@ use super::history::ClusterEvent;
 use super::settings::Mode;
 use super::state::{ControlState, ElectedPrimary, MemberKind, RequestOutcome};
 
-/// I2: the lost members may have started epochs that the survivors never saw. Skipping this far
-/// ahead avoids reusing their timeline IDs. Each skipped ID costs one small file.
+/// I2: the lost members may have started epochs that the survivors never saw. A forced quorum skips
+/// this many epochs, so that the corresponding timeline IDs are not reused. Each skipped ID costs
+/// one small file.
 const SKIPPED_EPOCHS: u64 = 100;
-/// Control state versions and Raft log indexes also skip ahead, because routers and the event log
-/// compare versions to determine which state is newer.
+/// A forced quorum also makes control state versions and Raft log indexes jump ahead. This is
+/// necessary because routers and the event log compare versions to determine which state is newer.
 const VERSIONS_PER_FORCED_QUORUM: u64 = 1 << 32;
-/// Raft terms skip ahead of any term that the lost members may have reached.
+/// A forced quorum makes the Raft term jump past any term that the lost members may have reached.
 const TERMS_PER_FORCED_QUORUM: u64 = 1_000_000;
 
 /// The cluster's most recent forced quorum.
@@ -30,8 +32,8 @@ const TERMS_PER_FORCED_QUORUM: u64 = 1_000_000;
 pub struct ForcedQuorum {
     /// Number of times that a quorum has been forced, including this one.
     pub count: u64,
-    /// A random number that distinguishes two partitions in which a quorum was forced
-    /// independently.
+    /// A random identifier. If a quorum is forced on both sides of a network partition, this
+    /// identifier tells the two groups apart.
     pub id: u64,
     /// The epoch that precedes the survivors' first election.
     pub epoch: Epoch,
@@ -72,7 +74,8 @@ impl ControlState {
     ) -> Self {
         let mut next = self.clone();
         let count = self.forced_quorums() + 1;
-        // As when applying a command, the version is incremented only at the end.
+        // Start one below the target version, because the version is incremented at the end, just
+        // as it is for a command.
         next.version = count * VERSIONS_PER_FORCED_QUORUM - 1;
         next.give_up_primary();
         let id = random();
@@ -109,8 +112,8 @@ impl ControlState {
         next
     }
 
-    /// Ends the epoch and drops the synchronous sets, which would make the next election wait for
-    /// the lost members.
+    /// Ends the epoch and drops the synchronous sets. Keeping those sets would make the next
+    /// election wait for the lost members.
     fn give_up_primary(&mut self) {
         if let Some(switchover) = self.switchover.take() {
             let why = "a majority of the members was declared lost".into();
@@ -129,8 +132,8 @@ impl ControlState {
         self.sync.version += 1;
     }
 
-    /// The state to send to a member that was declared lost. Its host may no longer be trustworthy,
-    /// so anything that could be secret is removed.
+    /// The state to send to a member that was declared lost. That member's host may no longer be
+    /// trustworthy, so anything that could be secret is removed.
     #[must_use]
     pub fn for_lost_member(&self) -> Self {
         let mut told = self.clone();

@@ -15,7 +15,7 @@ use super::refusal::{Refusal, refuse};
 use super::settings::{Mode, Settings};
 use super::state::{ControlState, Member, MemberKind, MemberTags, RequestOutcome};
 
-/// PostgreSQL's limit for `recovery_min_apply_delay` is a little above this.
+/// The maximum replay delay, which is just under PostgreSQL's limit for `recovery_min_apply_delay`.
 const DELAY_SECONDS_MAX: u32 = 24 * 86_400;
 
 impl ControlState {
@@ -30,8 +30,8 @@ impl ControlState {
         self.members.get(&node).is_some_and(|m| m.kind == MemberKind::Data)
     }
 
-    /// Whether `node` is a preferred synchronous standby. Other electable members are used only if
-    /// too few preferred ones are connected.
+    /// Whether `node` is a preferred synchronous standby. Other failover candidates are used only
+    /// if too few preferred standbys are connected.
     #[must_use]
     pub fn is_sync_candidate(&self, node: NodeId) -> bool {
         self.is_candidate(node) && self.members.get(&node).is_some_and(|m| !m.tags.no_sync)
@@ -59,9 +59,9 @@ impl ControlState {
         self.members.get(&node).is_some_and(|member| member.tags.no_vote)
     }
 
-    /// The Raft voters. Their number is always odd, because four voters tolerate no more failures
-    /// than three. If an even number of members are eligible, the last one to join remains a
-    /// learner until another member is added.
+    /// The Raft voters. There is always an odd number of voters, because four voters cannot
+    /// tolerate any more failures than three can. If an even number of members are eligible, the
+    /// last one to join remains a learner until another member is added.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let mut voters = self.may_vote();
@@ -74,8 +74,8 @@ impl ControlState {
         self.join_order.iter().copied().filter(|node| !self.has_no_vote(*node)).collect()
     }
 
-    /// A member's PostgreSQL parameters: the cluster-wide parameters, plus those for WAL archiving
-    /// and the member's replay delay.
+    /// Returns a member's PostgreSQL parameters. These are the cluster-wide parameters, extended
+    /// with the settings for WAL archiving and replay delay.
     #[must_use]
     pub fn parameters_of(&self, node: NodeId) -> Cow<'_, BTreeMap<String, String>> {
         let mut parameters = Cow::Borrowed(&self.settings.parameters);
@@ -90,12 +90,12 @@ impl ControlState {
     }
 
     /// I3: the number of standbys that must confirm a commit (`k` in the proof). Together with the
-    /// primary, they make up a majority of the electable voters, so `k` is 1 for three data members
-    /// and 2 for five.
+    /// primary, these standbys form a majority of the voters that are eligible for promotion. For
+    /// example, `k` is 1 in a cluster with three data members, and 2 in a cluster with five.
     ///
-    /// A new member is included only once it votes and has caught up, because waiting for it any
-    /// earlier would block all writes. In `quorum-sync` mode, the result is at least 1 however few
-    /// members there are, so the cluster never silently degrades to `async`.
+    /// A new member is not counted until it is a voter and has caught up, because waiting for it
+    /// any earlier would block all writes. In `quorum-sync` mode, the result is always at least 1,
+    /// so the cluster never silently degrades to `async`.
     #[must_use]
     pub fn confirmations(&self) -> u32 {
         match self.settings.mode {
@@ -109,12 +109,14 @@ impl ControlState {
         }
     }
 
-    /// I3: how far the number of confirmations may be lowered while standbys are down.
+    /// I3: the minimum number of confirmations that a commit requires, even while standbys are
+    /// down.
     ///
-    /// Each witness lets Raft keep its majority with one data member fewer. Take two sites with two
-    /// data members each, and a witness at a third site. Commits normally wait for two standbys. If
-    /// one site is lost, Raft still has three of five votes, but the primary has only one standby,
-    /// so writes can continue only if one confirmation is enough.
+    /// Each witness allows Raft to keep its majority with one fewer data member. Consider two sites
+    /// that each have two data members, plus a witness at a third site. Commits normally wait for
+    /// two standbys. If a data site is lost, Raft still has a majority, but the primary has only
+    /// one standby left. Writes can continue only if the requirement is lowered to one
+    /// confirmation.
     #[must_use]
     pub fn least_confirmations(&self, rules: Rules) -> u32 {
         let witnesses = self.voters().into_iter().filter(|node| !self.keeps_data(*node)).count();
@@ -127,7 +129,7 @@ impl ControlState {
         usual.saturating_sub(spared).max(usual.min(1))
     }
 
-    /// The number of confirmations to require when this many standbys are available.
+    /// The number of confirmations to require, given the number of available standbys.
     #[must_use]
     pub fn confirmations_with(&self, standbys: usize, rules: Rules) -> u32 {
         if !rules.wait_for_fewer_after_site_loss() {
@@ -170,7 +172,7 @@ impl ControlState {
         Ok(RequestOutcome::Done(format!("{node} was added")))
     }
 
-    /// Marks a new member as caught up, which allows commits to wait for it.
+    /// Marks a new member as caught up, so that it can become a synchronous standby.
     pub(super) fn join(&mut self, epoch: Epoch, node: NodeId) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if !self.joining.remove(&node) {
@@ -182,16 +184,17 @@ impl ControlState {
         Ok(())
     }
 
-    /// The settings as the operator configured them. The mode is reported as quorum-sync even while
-    /// the cluster is still running in async mode for lack of a first standby.
+    /// The settings as the operator configured them. A cluster that is temporarily in async mode
+    /// while waiting for its first standby is still reported as quorum-sync.
     #[must_use]
     pub fn configured_settings(&self) -> Settings {
         let mode = if self.quorum_sync_after_copy { Mode::QuorumSync } else { self.settings.mode };
         Settings { mode, ..self.settings.clone() }
     }
 
-    /// Switches a cluster that started with a single copy of the database to its configured
-    /// quorum-sync mode, once an electable standby has caught up.
+    /// Switches to the configured quorum-sync mode once a failover candidate has caught up. This
+    /// applies to clusters that had to start in async mode because only one member had the
+    /// database.
     fn begin_quorum_sync_after_copy(&mut self) {
         if self.quorum_sync_after_copy && self.joined_candidates().count() >= 2 {
             self.quorum_sync_after_copy = false;
@@ -203,10 +206,12 @@ impl ControlState {
         }
     }
 
-    /// Removes a member. The elected primary cannot be removed, and the ID is never reused (I6).
+    /// Removes a member. The elected primary cannot be removed, and a removed member's ID is never
+    /// reused (I6).
     ///
-    /// Members that have the data cannot be removed until a primary has been promoted (I9). The
-    /// promotion may fail, and the next election may then need the member's WAL or its report.
+    /// During a failover, a member that has the data cannot be removed until the new primary has
+    /// been promoted (I9). If the promotion fails, the next election may need that member's WAL or
+    /// its report.
     pub(super) fn remove_member(
         &mut self,
         node: NodeId,
@@ -254,8 +259,8 @@ impl ControlState {
         self.note(ClusterEvent::MemberRemoved { member: node.to_string() }, what);
     }
 
-    /// Records a member's new addresses. They may still be recorded for another member as well,
-    /// because when two hosts swap addresses, one record has to change first.
+    /// Records a member's new addresses. Duplicate addresses are allowed here, because two hosts
+    /// may swap addresses and their records are updated one at a time.
     pub(super) fn member_moved(
         &mut self,
         node: NodeId,
@@ -376,7 +381,8 @@ pub fn check_bootstrap(
     settings: &Settings,
 ) -> Result<(), Refusal> {
     settings.check()?;
-    // Four or six members are fine because, as in a running cluster, the last one does not vote.
+    // Four or six members are acceptable, because the last member simply does not vote. The same
+    // rule applies in a running cluster.
     if members.values().filter(|member| !member.tags.no_vote).count() == 2 {
         return refuse(
             "a cluster with 2 voters cannot tolerate a failure; add a witness, or leave one \
@@ -392,8 +398,8 @@ pub fn check_bootstrap(
     check_identities(members)
 }
 
-/// The other members use this address in `primary_conninfo`, so a mistake might otherwise go
-/// unnoticed until this member becomes primary.
+/// Validates the address that the other members use in `primary_conninfo`. Without this check, a
+/// mistake could go unnoticed until this member becomes the primary.
 fn check_postgres_address(node: NodeId, member: &Member) -> Result<(), Refusal> {
     let postgres = reachable_address(&member.postgres)?;
     let is_remote = member.address.parse().is_ok_and(|node: Address| !node.is_loopback());
@@ -438,7 +444,7 @@ fn check_tags(node: NodeId, member: &Member) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks each member's tags and store ID, and that names and addresses are unique.
+/// Validates each member's tags and store ID, and checks that names and addresses are unique.
 fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
     check_names(members)?;
     let mut addresses = BTreeMap::new();
@@ -446,8 +452,8 @@ fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
     for (node, member) in members {
         check_tags(*node, member)?;
         if member.store_id == StoreId::default() {
-            // I8: without a store ID, there would be no way to detect that a member has lost its
-            // disk, and with it the record of its votes.
+            // I8: a member that loses its disk also loses the record of its votes. The store ID is
+            // needed to detect this.
             return refuse(format!(
                 "{node} has no store ID; start pg_replica on that member first"
             ));

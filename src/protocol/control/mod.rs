@@ -2,14 +2,15 @@
 //!
 //! The Raft log consists of [`Command`]s, which every member applies in the same order to its
 //! [`ControlState`]. Applying a command is deterministic, and does not depend on clocks, random
-//! numbers or the host. Every command carries the epoch, version or request ID that it was proposed
-//! for, so a stale command is refused, whether it was delayed, duplicated or proposed by a former
-//! Raft leader.
+//! numbers or the host. Every command refers to a specific epoch, version or request ID. A stale
+//! command is therefore refused, whether it was delayed, duplicated or proposed by a former Raft
+//! leader.
 //!
 //! The `ha` module decides which commands to propose, and `runtime::raft` implements the log.
 //!
-//! To check the proof, read `evidence` (when may a primary be elected?), then `apply` (what does
-//! each command guarantee?), then `members` (how many standbys must confirm a commit?).
+//! To check the proof, start with `evidence`, which determines when a primary may be elected. Then
+//! read `apply` for what each command guarantees, and `members` for how many standbys must confirm
+//! a commit.
 
 mod access;
 mod apply;

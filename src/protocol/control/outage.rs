@@ -1,8 +1,8 @@
 //! Outages: the periods in which no client can commit.
 //!
 //! An outage starts when an epoch ends, or earlier if the Raft leader detects that commits have
-//! stopped. It lasts until commits are possible again, which may be long after the promotion.
-//! Outages are recorded only for the history and `status`, and never affect a decision.
+//! stopped. The outage lasts until commits are possible again, which may be long after the
+//! promotion. Outages are recorded only for the history and `status`, and never affect a decision.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use super::refusal::Refusal;
 use super::state::ControlState;
 use super::upgrade::UpgradeStep;
 
-/// A switchover that stops writes for longer than this counts as an unplanned outage.
+/// A switchover that stops writes for longer than this is treated as an unplanned outage.
 const SWITCHOVER_PAUSE_MAX_MS: u64 = 5_000;
 
 /// Whether clients can commit.
@@ -85,7 +85,8 @@ impl ControlState {
         }
     }
 
-    /// When the current outage began, if it began with a switchover or a requested failover.
+    /// Returns the start time of the current outage, provided that it was caused by a switchover or
+    /// manual failover.
     #[must_use]
     pub fn switchover_pause_began_at(&self) -> Option<UnixTime> {
         let Writes::Stopped { entry, down_ms } = self.writes else { return None };
@@ -109,9 +110,9 @@ impl ControlState {
         (is_planned && !is_upgrade).then(|| UnixTime(first.at.0.saturating_sub(down_ms)))
     }
 
-    /// Explains why a switchover turned into an unplanned outage, if it did. For example, db1
-    /// switches over because its host is rebooting, db2 reboots a second later, and writes are
-    /// blocked until one of them is back.
+    /// If a switchover turned into an unplanned outage, returns the reason. For example, suppose
+    /// that db1 switches over because its host is rebooting, and db2 reboots a second later. Writes
+    /// are then blocked until one of the two hosts is back.
     fn overrun(&self, ended_at_ms: u64, absent: &BTreeSet<NodeId>) -> Option<String> {
         let lasted_ms = ended_at_ms.saturating_sub(self.switchover_pause_began_at()?.0);
         if lasted_ms <= SWITCHOVER_PAUSE_MAX_MS {

@@ -1,8 +1,8 @@
 //! Validation of cluster-wide PostgreSQL parameters.
 //!
-//! A parameter change reaches every member within a second, so a harmful value could take down all
-//! of them at once. Everything that can be validated without a server is checked here, before the
-//! change is proposed.
+//! A parameter change reaches every member within a second, so a harmful value could take down the
+//! whole cluster at once. Everything that can be validated without a server is checked here, before
+//! the change is proposed.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -66,7 +66,8 @@ pub fn is_own_parameter(name: &str) -> bool {
 pub fn runs_programs(name: &str) -> bool {
     const ENDINGS: [&str; 6] =
         ["command", "_library", "_libraries", "_path", "_provider", "_destdir"];
-    // These can make the logging collector append to any file, including `postgresql.auto.conf`.
+    // These parameters can make the logging collector append to any file, including
+    // `postgresql.auto.conf`.
     const LOG_PATH: [&str; 2] = ["log_directory", "log_filename"];
     let name = name.to_ascii_lowercase();
     ENDINGS.iter().any(|ending| name.ends_with(ending)) || LOG_PATH.contains(&name.as_str())
@@ -74,7 +75,7 @@ pub fn runs_programs(name: &str) -> bool {
 
 /// Directives that make PostgreSQL read another file, which could set any parameter.
 const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
-/// The extension's parameters that operators may set.
+/// The extension parameters that operators are allowed to set.
 const OF_EXTENSION: [&str; 2] = ["pg_replica.commit_fence", "pg_replica.drain_timeout"];
 
 /// The control state is copied on every change, so the number and size of parameters are limited.
@@ -82,10 +83,9 @@ const PARAMETERS_MAX: usize = 500;
 /// See [`PARAMETERS_MAX`].
 const TEXT_BYTES_MAX: usize = 8_192;
 
-/// The minimum for limits on resources that the members themselves use. It does not exceed any of
-/// PostgreSQL's defaults.
+/// The minimum value for the parameters in [`COUNTS`]. PostgreSQL's defaults all meet this minimum.
 const COUNT_MIN: u64 = 10;
-/// See [`COUNT_MIN`].
+/// Parameters that limit resources needed by the cluster itself.
 const COUNTS: [&str; 3] = ["max_connections", "max_replication_slots", "max_wal_senders"];
 
 /// Duration parameters, each with its allowed range in milliseconds and its error message.

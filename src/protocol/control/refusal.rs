@@ -8,7 +8,8 @@ use crate::ids::{CommandId, NodeId};
 
 use super::{InsufficientRole, InvalidSettings, InvalidZone, MemberNameError, ParameterError};
 
-/// A reason has its own variant if code acts on it, or if several commands share it.
+/// The reason for a refusal. A reason gets its own variant only if code needs to match on it or
+/// several commands share it.
 #[derive(Clone, Debug, PartialEq, Eq, Display, From, Serialize, Deserialize)]
 pub enum Refusal {
     /// The request refers to an unknown member ID.
@@ -29,10 +30,11 @@ pub enum Refusal {
     /// The command refers to a request that has already finished.
     #[display("request {} is not in progress", _0.0)]
     NotInProgress(CommandId),
-    /// The command was proposed for an earlier version of the synchronous standbys.
+    /// The command was proposed for an earlier version of the synchronous standby configuration.
     #[display("the synchronous standbys have changed in the meantime")]
     SyncHasChanged,
-    /// A reason that is only displayed. HTTP clients receive every reason in this form.
+    /// Any other reason, as text intended only for display. HTTP clients receive every reason in
+    /// this form.
     #[from]
     Other(Diagnostic),
 }
@@ -49,8 +51,8 @@ impl From<&str> for Refusal {
     }
 }
 
-/// Refusals are stored in the control state. Validation errors are therefore converted to text,
-/// which lets a release change their variants without changing the format.
+/// Refusals are stored in the control state. Validation errors are converted to text first, so that
+/// a new release can change the error types without changing the stored format.
 macro_rules! refusal_from {
     ($($error:ty),*) => {$(
         impl From<$error> for Refusal {

@@ -1,10 +1,10 @@
 //! Rolling updates of pg_replica itself.
 //!
 //! The *level* is a version number that covers all formats: messages, the Raft store, the control
-//! state, and the effect of each command. A release supports every level up to its own. Members
-//! send, store and apply only what exists at the cluster's level, so any member can be rolled back
-//! to the previous release until an operator raises the level with `pg_replica release finalize`.
-//! `docs/internals/formats.md` explains how to change a format.
+//! state, and the effect of each command. A release supports every level up to its own. Members use
+//! only the features that exist at the cluster's current level. Any member can therefore be rolled
+//! back to the previous release until an operator raises the level with
+//! `pg_replica release finalize`. `docs/internals/formats.md` explains how to change a format.
 
 use std::borrow::Cow;
 
@@ -34,14 +34,14 @@ impl Release {
     /// The release of this binary.
     pub const THIS: Self = Self { version: Cow::Borrowed(env!("CARGO_PKG_VERSION")), level: 1 };
 
-    /// Checks that this release supports the level of the release that a cluster `needs`.
+    /// Checks that this release supports the format level required by `needs`.
     pub fn satisfies(&self, needs: &Self) -> Result<(), TooOld> {
         let too_old = || TooOld { runs: self.clone(), needs: needs.clone() };
         if self.level < needs.level { Err(too_old()) } else { Ok(()) }
     }
 }
 
-/// The first release, whose level every binary supports.
+/// Defaults to the first release, because every binary supports its format level.
 impl Default for Release {
     fn default() -> Self {
         Self { version: "0.1.0".into(), level: 1 }
@@ -80,8 +80,9 @@ impl Command {
 }
 
 impl ControlState {
-    /// Runs the checks that may differ between releases. They must not be part of `apply`, where
-    /// they would make the members' control states diverge permanently.
+    /// Runs the checks that may differ between releases. These checks cannot be part of `apply`,
+    /// because members on different releases could get different results and their control states
+    /// would diverge permanently.
     pub fn check_before_proposal(&self, command: &Command, rules: Rules) -> Result<(), Refusal> {
         if command.level() > self.needs.level && rules.use_level_only_after_finish() {
             return refuse(format!(
@@ -140,8 +141,8 @@ mod invented {
     }
 
     impl Command {
-        /// The command as `release` would deserialize it, given that serde silently drops unknown
-        /// fields.
+        /// Returns the command as `release` would deserialize it. Fields that are unknown to that
+        /// release are silently dropped, as they would be by serde.
         #[must_use]
         pub fn as_read_by(&self, release: &Release) -> Self {
             let mut read = self.clone();

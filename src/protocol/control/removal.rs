@@ -1,7 +1,7 @@
 //! Requests that stop a member from confirming commits: removing it, or tagging it `no_vote` or
 //! `no_failover`. This module calls all three a *removal*. A removal stays pending as long as
-//! commits or an election could depend on the member, and is resolved by the Raft leader
-//! (`ha::coordinator::requests`).
+//! commits or an election could depend on the member. The Raft leader eventually completes or
+//! refuses the request (`ha::coordinator::requests`).
 
 use crate::ids::{CommandId, NodeId};
 use crate::rules::Rules;
@@ -33,7 +33,8 @@ impl ControlState {
     ) -> Result<RequestOutcome, Refusal> {
         let is_needed = leaving_member(request).is_some_and(|node| self.is_in_sync_sets(node));
         if is_needed && self.elected.primary.is_some() && rules.leave_sync_sets_before_removal() {
-            // Try the request on a copy first, so that an invalid request does not hold up commits.
+            // Try the request on a copy of the state first, so that an invalid request does not
+            // hold up commits.
             return self.clone().carry_out(id, request, rules).map(|_| RequestOutcome::Pending);
         }
         self.carry_out(id, request, rules)
@@ -61,8 +62,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Called when an epoch ends, because the next election may need the departing members or
-    /// choose one of them.
+    /// Refuses all pending removals when an epoch ends. The next election may need reports from the
+    /// departing members, or may even elect one of those members.
     pub(super) fn refuse_pending_removals(&mut self) {
         while let Some((&RequestRecord { id, .. }, _)) = self.pending_removal() {
             let why =

@@ -17,13 +17,13 @@ use super::switchover::{ScheduledSwitchover, SwitchoverKind};
 
 /// Number of request IDs that are remembered after their outcomes have been dropped.
 const FORGOTTEN_REQUESTS_MAX: usize = 256;
-/// How far the timestamp in a request ID may be ahead of the cluster's time. One year is generous
-/// enough that a clock that is off by hours or days does not prevent requests.
+/// How far the timestamp in a request ID may be ahead of the cluster's time. The limit is one year,
+/// so requests still work if a clock is off by hours or days.
 const ID_AHEAD_MAX_MS: u64 = 365 * 86_400_000;
 
 impl ControlState {
-    /// The later of `by_clock` and the time of the latest history entry. The result is roughly
-    /// correct even if the given clock is far behind.
+    /// Returns `by_clock` or the time of the latest history entry, whichever is later. The result
+    /// is roughly correct even if the given clock is far behind.
     #[must_use]
     pub fn latest_time(&self, by_clock: UnixTime) -> UnixTime {
         self.history.back().map_or(by_clock, |last| last.at.max(by_clock))
@@ -102,7 +102,8 @@ impl ControlState {
         }
     }
 
-    /// The response to a request whose ID has been used before, or is too old to tell.
+    /// Returns the response for a possible duplicate request. Either the ID has been used before,
+    /// or it is so old that earlier use cannot be ruled out.
     fn answer_known_request(
         &self,
         id: CommandId,
@@ -128,7 +129,8 @@ impl ControlState {
         })
     }
 
-    /// Ignores an ID from the future, which would make every correctly generated ID look too old.
+    /// Returns the newest expired request ID, unless its timestamp is in the future. Such an ID
+    /// would make every correctly generated ID look too old.
     fn newest_expired_request_at(&self, at: UnixTime) -> Option<CommandId> {
         self.newest_expired_request.filter(|id| id.wall_ms() <= at.0)
     }
@@ -210,7 +212,7 @@ impl ControlState {
     }
 
     /// Keeps the last [`REQUESTS_MAX`] requests. Pending requests are never dropped, because a
-    /// retry could then start them again (I10).
+    /// retry of a dropped request could execute it again (I10).
     fn remember_request(&mut self, record: RequestRecord, now: UnixTime, rules: Rules) {
         self.requests.retain(|known| known.id != record.id);
         self.requests.push_back(record);

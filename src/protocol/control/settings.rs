@@ -24,8 +24,8 @@ pub enum Mode {
     /// Commits are acknowledged once the primary has flushed them. A failover may lose the most
     /// recent commits (I4).
     Async,
-    /// Commits are acknowledged once enough standbys have flushed them that no failover can lose
-    /// them (I3).
+    /// Commits are acknowledged only after a quorum of standbys has flushed them, so a failover
+    /// cannot lose them (I3).
     #[default]
     QuorumSync,
 }
@@ -61,45 +61,47 @@ impl FromStr for Mode {
 /// Upper limit for every duration setting. One hour is ample in practice, and small enough that
 /// sums of settings cannot overflow.
 const DURATION_MAX_MS: u64 = 3_600_000;
-/// PostgreSQL is observed once per heartbeat, and health checks need a recent observation.
+/// Upper limit for `heartbeat_ms`. PostgreSQL's state is polled once per heartbeat, and the health
+/// checks need recent data.
 const HEARTBEAT_MAX_MS: u64 = 2_000;
-/// A promotion takes a few hundred milliseconds even on an idle host.
+/// Lower limit for `promote_ms`. A promotion takes a few hundred milliseconds even on an idle host.
 const PROMOTE_MIN_MS: u64 = 1_000;
 /// Upper limit for `clock_rate_ppm`. At 20%, it is far beyond the drift of any real clock.
 const CLOCK_RATE_MAX_PPM: u64 = 200_000;
-/// Lower limit for `unresponsive_ms`. A single login or fsync is allowed a quarter of this time.
+/// Lower limit for `unresponsive_ms`. A single login or fsync may take up to a quarter of this
+/// time.
 const UNRESPONSIVE_MIN_MS: u64 = 10_000;
 
 /// The timeouts and intervals that govern leases and failover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timing {
-    /// How long the primary may accept writes after sending a renewal request that succeeds (L1).
+    /// How long the primary may accept writes after a successful lease renewal. The time is
+    /// measured from when the renewal request was sent (L1).
     pub lease_ms: u64,
     /// How often the primary renews its lease and every member sends a report.
     pub heartbeat_ms: u64,
     /// How long the primary's node may be unresponsive before the Raft leader considers a failover.
-    /// The leader then checks whether any standby can still reach the primary's PostgreSQL.
+    /// The leader then checks whether any standby can still reach the primary's PostgreSQL server.
     pub suspect_ms: u64,
-    /// L4: how much faster the clock of one host may run than that of another, in parts per
-    /// million.
+    /// L4: the maximum difference in clock rate between any two hosts, in parts per million.
     pub clock_rate_ppm: u64,
-    /// How long before the lease expires the node stops PostgreSQL.
+    /// The node stops PostgreSQL when the lease has only this much time left.
     pub fence_margin_ms: u64,
-    /// How long before the lease expires the guard kills PostgreSQL. Must be less than
+    /// The guard kills PostgreSQL when the lease has only this much time left. Must be less than
     /// `fence_margin_ms`.
     pub guard_margin_ms: u64,
-    /// How long PostgreSQL may take to restart on the primary after a crash, before another member
-    /// is elected.
+    /// The time allowed for the primary to restart after a PostgreSQL crash. If the restart takes
+    /// longer, another member is elected.
     pub restart_ms: u64,
     /// How long a promotion may stall before another member is elected.
     pub promote_ms: u64,
     /// How long a clean shutdown may take before PostgreSQL is killed.
     pub stop_ms: u64,
-    /// How long a running primary may be unable to serve clients before another member is elected.
+    /// If a running primary cannot serve clients for this long, another member is elected.
     pub unresponsive_ms: u64,
-    /// L6: how long an election waits for all members, if it would otherwise have to rely on one
-    /// that has restarted and not caught up since.
+    /// L6: how long an election waits for all members to report. This wait applies only when the
+    /// election would otherwise rely on a member that has not caught up since it restarted.
     pub election_wait_ms: u64,
 }
 
@@ -174,8 +176,7 @@ impl Timing {
     }
 
     /// L4: how long to wait until a lease of `lease_ms` has definitely expired, even on a host with
-    /// a slower clock. With the default tolerance of 1%, a 1000 ms lease requires a wait of 1010
-    /// ms.
+    /// a slower clock. For example, the default tolerance of 1% adds 10 ms to a one-second lease.
     #[must_use]
     pub fn lease_wait(&self, lease_ms: u64) -> Duration {
         Duration::from_micros(lease_ms * 1_000 + lease_ms * self.clock_rate_ppm / 1_000)
@@ -276,7 +277,7 @@ impl Timing {
     }
 }
 
-/// The settings of the whole cluster.
+/// The cluster-wide settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -292,7 +293,7 @@ pub struct Settings {
     /// I4: how many bytes of WAL an automatic failover may lose in `async` mode.
     pub max_lag_bytes: u64,
     /// I1: whether an election waits for every data member after most voters have restarted. An
-    /// operator may have run `force-quorum` on any of them in the meantime.
+    /// operator may have run `force-quorum` on any data member in the meantime.
     pub wait_for_all: bool,
     /// Whether automatic failover is disabled. A primary whose lease expires is still fenced.
     pub paused: bool,
@@ -304,7 +305,7 @@ pub struct Settings {
     pub backup: BTreeMap<String, String>,
 }
 
-/// Why the cluster's settings, or a change to them, are rejected.
+/// A validation error in the cluster's settings or in a proposed change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each message describes its variant")]
 pub enum InvalidSettings {
@@ -403,7 +404,7 @@ pub struct SettingsChange {
     pub backup: BTreeMap<String, Option<String>>,
 }
 
-/// Lists parameters without their values, which may be secret.
+/// Lists parameter names only, because the values may be secret.
 impl fmt::Display for SettingsChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {

@@ -21,10 +21,11 @@ use super::release::Release;
 use super::switchover::{PendingSwitchover, ScheduledSwitchover};
 use super::upgrade::{FormerVersion, Upgrade};
 
-/// Number of requests kept with their outcomes. The outcome of an older request is reported as
-/// unknown.
+/// Number of recent requests whose outcomes are retained. The outcome of an older request is
+/// reported as unknown.
 pub(super) const REQUESTS_MAX: usize = 64;
-/// Number of timelines kept. A member that has missed more than this needs a new base backup.
+/// Number of timelines retained. A member that falls further behind than the oldest retained
+/// timeline needs a new base backup.
 pub(super) const TIMELINES_MAX: usize = 256;
 
 /// The minimum lease duration while all commits are synchronous.
@@ -32,8 +33,8 @@ const CONFIRMED_LEASE_MIN_MS: u64 = 2_000;
 /// How long a primary may take to restart in quorum-sync mode. The limit is short because a
 /// failover in this mode loses no commits.
 const QUORUM_RESTART_LIMIT: Duration = Duration::from_millis(1_500);
-/// In async mode, the primary's position is recorded in the control state this many times per
-/// `max_lag_bytes` of WAL.
+/// Controls how often the primary's WAL position is recorded in async mode. A new position is
+/// recorded whenever the WAL has advanced by `max_lag_bytes` divided by this value.
 const POSITION_STEPS_PER_MAX_LAG: u64 = 4;
 
 /// Whether a member runs PostgreSQL.
@@ -59,14 +60,14 @@ pub struct Member {
     pub name: Option<String>,
     /// Whether the member stores the data or only votes.
     pub kind: MemberKind,
-    /// The `host:port` at which other nodes reach this member's node.
+    /// The `host:port` that the other members use for peer connections.
     pub address: String,
     /// The PostgreSQL `host:port`; empty for a witness.
     pub postgres: String,
-    /// The ID of the Raft store that the member joined with. A node with the same member ID but a
-    /// different store ID has lost its record of votes, and is rejected (I8).
+    /// The ID of the Raft store that the member joined with. If a node presents this member's ID
+    /// with a different store ID, it has lost its voting record and is rejected (I8).
     pub store_id: StoreId,
-    /// Breaks ties between candidates with the same WAL. The highest priority wins.
+    /// Breaks ties between candidates with the same WAL position. The highest priority wins.
     pub priority: u32,
     /// Excludes the member from elections, unless it was the last primary. Tagging the current
     /// primary does not demote it.
@@ -101,7 +102,7 @@ impl Member {
     }
 }
 
-/// The result of the last election, and whether it is still in force.
+/// The result of the last election, and whether the elected member is still the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ElectedPrimary {
     /// The epoch of the last election; zero before the first one.
@@ -118,7 +119,7 @@ pub struct ElectedPrimary {
     /// The primary's final position, if it shut down for an upgrade. A member that has reached this
     /// position has every commit.
     pub shut_down_at: Option<WalPosition>,
-    /// Whether the primary failed during a switchover, and may have commits that no standby has.
+    /// Whether the primary failed during a switchover and may hold unreplicated commits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub interrupted_switchover: bool,
 }
@@ -134,14 +135,14 @@ pub struct TimelineRecord {
 
 /// The sets of synchronous standbys that an election must satisfy (I3).
 ///
-/// The last set is the target, which PostgreSQL should be using. Earlier sets are kept until the
-/// target's standbys are known to have every commit that was acknowledged under them. See
+/// The last set is the target, which PostgreSQL should be using. An earlier set is kept until every
+/// commit acknowledged under that set is known to have reached the target standbys. See
 /// `ha::coordinator::sync_standbys` for an example.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncConfigs {
     /// Incremented on every change.
     pub version: u64,
-    /// Oldest first. Never empty after the first election.
+    /// The synchronous sets, oldest first. The list is never empty after the first election.
     pub configs: Vec<SyncStandbys>,
     /// The [`ControlState::version`] at which the target was set. Reports from before this version
     /// do not prove that the target is in effect. If the target changes from A to B and back to A,
@@ -156,8 +157,9 @@ impl SyncConfigs {
         self.configs.last()
     }
 
-    /// Whether every acknowledged commit was confirmed by standbys. A single asynchronous set makes
-    /// this `false`, because the primary acknowledged commits on its own under that set.
+    /// Whether every acknowledged commit was confirmed by standbys. This is `false` if any recorded
+    /// set is asynchronous, because the primary did not wait for standbys while that set was in
+    /// use.
     #[must_use]
     pub fn relies_on_standbys(&self) -> bool {
         self.configs.iter().all(|config| config.confirmations > 0)
@@ -231,18 +233,20 @@ pub struct ControlState {
     pub version: u64,
     /// The cluster's name; empty before the bootstrap.
     pub cluster: String,
-    /// The cluster's identity, taken from a member's store ID at bootstrap; zero until then.
+    /// The cluster's identity, which is taken from a member's store ID at bootstrap. It is zero
+    /// before the bootstrap.
     pub id: ClusterId,
-    /// The cluster's format level, and the release that raised it to that level.
+    /// The cluster's format level, together with the release that set the level.
     pub needs: Release,
     /// The current members, including those that are still joining.
     pub members: BTreeMap<NodeId, Member>,
     /// The members in the order in which they were added.
     pub join_order: Vec<NodeId>,
-    /// Data members that were added to a running cluster and do not have its data yet.
+    /// Data members that were added to a running cluster and do not have a copy of the database
+    /// yet.
     pub joining: BTreeSet<NodeId>,
-    /// Whether to switch to quorum-sync as soon as a standby has caught up. Set while only one
-    /// member has the database, when commits cannot wait for standbys.
+    /// Whether to switch to quorum-sync as soon as a standby has caught up. This is set while only
+    /// one member has the database, because there is no standby yet to confirm commits.
     pub quorum_sync_after_copy: bool,
     /// The IDs of removed members, which are never reused (I6).
     pub removed_members: BTreeSet<NodeId>,
@@ -255,7 +259,8 @@ pub struct ControlState {
     /// The cluster's stanza in the backup repository; `None` if backups are disabled.
     pub backup_stanza: Option<String>,
     /// Whether a primary has created the stanza. If the stanza later goes missing, either a disk is
-    /// not mounted or the backups have been lost, and recreating it would hide the problem.
+    /// not mounted or the backups have been lost. Recreating the stanza would only hide that
+    /// problem.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup_stanza_exists: bool,
     /// The roles granted to certificates and tokens, keyed by name.
@@ -263,26 +268,27 @@ pub struct ControlState {
     /// The current epoch and its primary.
     pub elected: ElectedPrimary,
     /// The last epoch whose election may have lost acknowledged commits; zero if there was none.
-    /// Routers close the sessions of earlier epochs.
+    /// Routers close any sessions that predate this epoch.
     pub last_lossy_epoch: Epoch,
-    /// The last epoch that ended because PostgreSQL failed while its node kept running; zero if
-    /// there was none. Routers do not retry a request that may have caused the crash.
+    /// The last epoch that ended because PostgreSQL failed while the node kept running. Zero means
+    /// that this has never happened. Routers do not retry a request that may have caused the crash.
     pub last_crashed_epoch: Epoch,
     /// Whether clients can commit, according to the history.
     pub writes: Writes,
-    /// The last epoch whose primary stopped responding, and the history entry that holds the
-    /// estimated start of that outage. Cleared once the former primary has corrected the estimate.
+    /// When a primary stops responding, the start time of the outage can only be estimated. This
+    /// field holds the epoch and history entry number for the latest such outage. It is cleared
+    /// once the former primary has corrected the estimate.
     pub estimated_outage: Option<(Epoch, u64)>,
-    /// Number of consecutive epochs that ended because the primary could not serve clients. Each
-    /// one doubles the wait before the next such failover.
+    /// Number of consecutive epochs that ended because the primary could not serve clients. The
+    /// wait before failing over for this reason doubles each time.
     pub unserved_epochs: u32,
-    /// Number of promotions that have timed out since the last successful one. Each one doubles the
-    /// next timeout, because promotion may be equally slow on every member.
+    /// Number of consecutive promotions that have timed out. The timeout doubles each time, because
+    /// promotion may be equally slow on every member.
     pub overdue_promotions: u32,
     /// PostgreSQL's system identifier. `None` until the first primary is promoted, unless the
     /// cluster was bootstrapped on an existing database.
     pub system_id: Option<SystemId>,
-    /// The database as it was before each major upgrade, oldest first.
+    /// The database versions that major upgrades have replaced, oldest first.
     pub former_versions: Vec<FormerVersion>,
     /// The `archive_command` values that upgrades have replaced. `None` stands for a command that
     /// was set in the hosts' own configuration files.
@@ -298,15 +304,16 @@ pub struct ControlState {
     pub timeline_history: Vec<TimelineOrigin>,
     /// The synchronous standbys.
     pub sync: SyncConfigs,
-    /// Maps each member that streams from a standby in its zone to that standby. Cleared when the
-    /// epoch ends.
+    /// For cascading replication, maps each downstream member to its upstream standby in the same
+    /// zone. Cleared when the epoch ends.
     pub cascades: BTreeMap<NodeId, NodeId>,
-    /// A recent WAL position of the primary, which lets a new Raft leader bound the data loss of a
-    /// failover even if it never received a report from that primary (I4). See
+    /// The primary's most recently recorded WAL position. A new Raft leader uses this position to
+    /// limit data loss in a failover, even if the primary never reported to that leader (I4). See
     /// [`Self::must_record_position`].
     pub recorded_position: Option<WalPosition>,
-    /// L6: how much WAL each member is known to have on disk, updated every few seconds. A member
-    /// that later reports less has lost writes or was restored from a snapshot.
+    /// L6: how much WAL each member is known to have on disk. The positions are updated every few
+    /// seconds. If a member later reports a lower position, it has either lost writes or been
+    /// restored from a snapshot.
     pub known_wal: BTreeMap<NodeId, WalPosition>,
     /// The switchover or manual failover in progress.
     pub switchover: Option<PendingSwitchover>,
@@ -316,28 +323,30 @@ pub struct ControlState {
     pub requests: VecDeque<RequestRecord>,
     /// The IDs most recently dropped from `requests`, oldest first (I10).
     pub forgotten_requests: VecDeque<CommandId>,
-    /// The highest ID that has also been dropped from `forgotten_requests`. IDs increase over time,
-    /// so a request with this ID or a lower one may already have been executed (I10).
+    /// The highest ID that has been dropped from `forgotten_requests`. IDs increase over time, so a
+    /// request with this ID or a lower one may already have been executed (I10).
     pub newest_expired_request: Option<CommandId>,
     /// Recent cluster events, oldest first. Older entries are in the event log in PostgreSQL.
     pub history: VecDeque<HistoryEntry>,
 }
 
 impl ControlState {
-    /// Whether the last epoch has ended, or the first has not started yet.
+    /// Whether the cluster has no elected primary, either because the epoch has ended or because
+    /// there has not been an election yet.
     #[must_use]
     pub fn has_no_primary(&self) -> bool {
         self.elected.primary.is_none()
     }
 
-    /// Whether a primary was ever promoted. Before that there are no commits that could be lost.
+    /// Whether a primary was ever promoted. Until the first promotion, there are no commits to
+    /// lose.
     #[must_use]
     pub fn has_had_primary(&self) -> bool {
         !self.timelines.is_empty()
     }
 
-    /// Whether a database marked `created_by` was created by this cluster. That cannot be the case
-    /// before the cluster's first election.
+    /// Whether a database's `created_by` marker shows that this cluster created it. This is always
+    /// false before the cluster's first election.
     #[must_use]
     pub fn has_created(&self, created_by: Option<ClusterId>) -> bool {
         created_by == Some(self.id) && self.elected.epoch != Epoch::default()
@@ -349,9 +358,9 @@ impl ControlState {
         !self.has_no_primary() && self.current_timeline().is_some()
     }
 
-    /// The duration of a lease granted now. While all commits are synchronous, a failover does not
-    /// have to wait for the lease, so a longer lease costs nothing and lets the primary ride out
-    /// more packet loss.
+    /// The duration to use for new leases. While all commits are synchronous, a failover does not
+    /// have to wait for the lease to expire. In that case a longer lease costs nothing, and it lets
+    /// the primary ride out more packet loss.
     #[must_use]
     pub fn lease_ms(&self) -> u64 {
         let configured = self.settings.timing.lease_ms;
@@ -365,8 +374,8 @@ impl ControlState {
         self.settings.timing.lease_wait(self.settings.longest_lease_ms)
     }
 
-    /// I4: whether the primary's `position` has advanced far enough past the `recorded` one that it
-    /// must be persisted.
+    /// I4: whether the primary's WAL position must be recorded again, because `position` is too far
+    /// ahead of `recorded`.
     #[must_use]
     pub fn must_record_position(
         &self,
@@ -380,8 +389,8 @@ impl ControlState {
             })
     }
 
-    /// L6: returns the member's recorded position if `position` is behind it, which means that the
-    /// member has lost WAL.
+    /// L6: detects a member that has lost WAL. Returns the member's recorded position if that is
+    /// ahead of `position`.
     #[must_use]
     pub fn went_back_from(&self, node: NodeId, position: WalPosition) -> Option<WalPosition> {
         self.known_wal.get(&node).copied().filter(|known| position < *known)
@@ -409,7 +418,7 @@ impl ControlState {
         self.timelines.last_key_value().map(|(_, record)| record)
     }
 
-    /// The outcome of a request; `None` if the cluster does not remember it.
+    /// The outcome of a request; `None` if the cluster has no record of the request.
     #[must_use]
     pub fn outcome_of(&self, id: CommandId) -> Option<&RequestOutcome> {
         self.requests.iter().find(|known| known.id == id).map(|known| &known.outcome)

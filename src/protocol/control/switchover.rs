@@ -1,16 +1,17 @@
-//! The switchover: moving the primary role to another member on request, without losing a commit.
+//! Switchovers, which move the primary role to another member on request without losing any
+//! commits.
 //!
-//! A switchover is an ordinary change of epoch that the old primary cooperates with, so it relies
-//! on the same election and the same proof as a failover. Suppose that an operator moves the
+//! A switchover is an ordinary epoch change in which the old primary cooperates. It therefore
+//! relies on the same election and the same proof as a failover. Suppose that an operator moves the
 //! primary role from n1 to n2 in epoch 7:
 //!
 //! 1. The request is recorded in the control state as a [`PendingSwitchover`] (this file).
-//! 2. n1 keeps serving until n2 is within `max_lag_bytes`. It then writes a checkpoint, shuts
-//!    PostgreSQL down, which sends the remaining WAL to the standbys, and ends epoch 7
-//!    (`ha/agent/decide/switchover.rs`).
-//! 3. The members detach and report their WAL positions. The election waits for n2, and prefers it
-//!    among the members with the most WAL (`ha/coordinator/election/switchover.rs`). There is no
-//!    need to wait for n1's lease to expire, because n1 has reported that it is stopped.
+//! 2. n1 keeps serving clients until n2's lag is within `max_lag_bytes`. Next, n1 writes a
+//!    checkpoint and shuts PostgreSQL down, which sends the remaining WAL to the standbys. Finally,
+//!    n1 ends epoch 7 (`ha/agent/decide/switchover.rs`).
+//! 3. The members detach and report their WAL positions. The election waits for n2's report, and n2
+//!    wins any tie for the most WAL (`ha/coordinator/election/switchover.rs`). There is no need to
+//!    wait for n1's lease to expire, because n1 has reported that it is stopped.
 //! 4. n2 is promoted in epoch 8, which completes the request (this file). n1 restarts as a standby.
 //!
 //! If a step stalls, the Raft leader times the request out (`ha/coordinator/switchover.rs`).
@@ -31,7 +32,7 @@ use super::command::EndReason;
 use super::refusal::{Refusal, refuse};
 use super::state::{ControlState, MemberKind, RequestOutcome};
 
-/// The two ways in which an operator moves the primary.
+/// The two ways in which an operator can move the primary role.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum SwitchoverKind {
     /// The primary shuts down cleanly first, so that no commit is lost.
@@ -40,7 +41,7 @@ pub enum SwitchoverKind {
     /// The primary is replaced without its cooperation.
     #[display("failover{}", with_data_loss(*accept_data_loss))]
     ManualFailover {
-        /// Whether the operator accepts the loss of commits that the new primary does not have.
+        /// Whether the operator accepts losing any commits that have not reached the new primary.
         accept_data_loss: bool,
     },
 }
@@ -55,13 +56,14 @@ pub struct PendingSwitchover {
     pub kind: SwitchoverKind,
     /// The epoch that the request should end.
     pub from: Epoch,
-    /// The member that was elected in that epoch, even if the epoch had already ended.
+    /// The member that was elected in epoch `from`. This is set even if that epoch ended before the
+    /// request arrived.
     pub former: Option<NodeId>,
     /// The requested new primary; `None` means the most advanced standby.
     pub to: Option<NodeId>,
-    /// Whether the epoch has been ended for this request, or has been followed by an election. From
-    /// then on, the outcome depends on which member becomes primary, so a timeout can no longer
-    /// refuse the request.
+    /// Whether the switchover has passed the point of no return. This happens when the request ends
+    /// the epoch, or when the next election takes place. From then on, the outcome depends on which
+    /// member becomes the primary, so a timeout no longer causes the request to be refused.
     pub begun: bool,
 }
 
@@ -90,7 +92,7 @@ impl fmt::Display for ScheduledSwitchover {
     }
 }
 
-/// ` to n2`, or nothing if the operator named no member.
+/// Returns a suffix such as ` to n2`, or an empty string if the operator did not specify a member.
 pub(super) fn to_member(to: Option<NodeId>) -> String {
     to.map(|node| format!(" to {node}")).unwrap_or_default()
 }
@@ -101,7 +103,7 @@ pub(super) fn with_data_loss(is_accepted: bool) -> &'static str {
 }
 
 impl ControlState {
-    /// The pending switchover, if it is a planned one and no election has followed it yet.
+    /// Returns the pending planned switchover, unless the new primary has already been elected.
     pub(crate) fn planned_switchover(&self) -> Option<&PendingSwitchover> {
         self.switchover.as_ref().filter(|switchover| {
             switchover.from == self.elected.epoch && switchover.kind == SwitchoverKind::Planned
@@ -166,9 +168,9 @@ impl ControlState {
         Ok(RequestOutcome::Done(format!("the switchover {scheduled} was cancelled")))
     }
 
-    /// Two successive Raft leaders may both submit this request, but only the first finds the
-    /// switchover still scheduled. A switchover that cannot start at its scheduled time is
-    /// cancelled, not retried.
+    /// Starts the scheduled switchover. If two successive Raft leaders both submit this request,
+    /// the second request is refused because the switchover is no longer scheduled. A switchover
+    /// that cannot start at its scheduled time is cancelled, not retried.
     pub(super) fn begin_scheduled_switchover(
         &mut self,
         id: CommandId,
@@ -206,9 +208,9 @@ impl ControlState {
 
     /// Updates the pending switchover when its epoch ends. If the primary stepped down as
     /// requested, the switchover continues with an election. If the primary failed, the switchover
-    /// is refused and a failover follows. The switchover's own shutdown may have caused that
-    /// failure, so the election waits for the old primary's WAL, unless the primary was still
-    /// running but unable to serve clients.
+    /// is refused and a failover follows. The failure may have been caused by the shutdown for the
+    /// switchover, so the election waits for the old primary's WAL. This wait is skipped if the
+    /// primary was still running but unable to serve clients.
     pub(super) fn switchover_after_epoch_end(&mut self, epoch: Epoch, why: &EndReason) {
         let Some(switchover) =
             self.switchover.as_mut().filter(|switchover| switchover.from == epoch)
@@ -228,8 +230,8 @@ impl ControlState {
         }
     }
 
-    /// Once the switchover's epoch has been followed by an election, the next promotion determines
-    /// the outcome.
+    /// Marks the switchover as begun after an election. Its outcome now depends on which member is
+    /// promoted next.
     pub(super) fn switchover_after_election(&mut self, after: Epoch) {
         if let Some(switchover) =
             self.switchover.as_mut().filter(|switchover| switchover.from == after)
@@ -238,11 +240,12 @@ impl ControlState {
         }
     }
 
-    /// Completes a switchover when a primary is promoted in a later epoch. The request succeeds
-    /// only if the requested member was promoted or, if no member was named, the primary has
-    /// changed.
+    /// Completes a switchover when a primary is promoted in a later epoch. If the request named a
+    /// member, it succeeds only if that member was promoted. Otherwise it succeeds as long as the
+    /// primary has changed.
     pub(super) fn finish_switchover(&mut self, epoch: Epoch, primary: NodeId) {
-        // A request that arrived between this epoch's election and its promotion stays pending.
+        // If the request arrived after this primary was elected but before it was promoted, the
+        // request stays pending.
         let Some(switchover) = self.switchover.take_if(|switchover| switchover.from < epoch) else {
             return;
         };
@@ -258,9 +261,9 @@ impl ControlState {
         self.record_outcome(switchover.id, outcome);
     }
 
-    /// Abandons a switchover. If the epoch has already been ended, the outcome is reported as
-    /// unknown rather than refused (I10), because the election continues and may still choose the
-    /// requested member.
+    /// Abandons a switchover. If the epoch has already ended, the election continues and may still
+    /// choose the requested member. In that case the outcome is reported as unknown rather than
+    /// refused (I10).
     pub(super) fn end_switchover(
         &mut self,
         id: CommandId,

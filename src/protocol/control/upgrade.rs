@@ -1,14 +1,15 @@
 //! Major version upgrades of PostgreSQL (`docs/tasks/major-upgrade.md`).
 //!
 //! The primary shuts down and runs `pg_upgrade --link`. Each standby then *relinks*: it fetches the
-//! new catalogs and creates hard links to its own table files. At that point these members have two
-//! data directories. Neither receives writes, because no primary can be elected during an upgrade.
+//! new catalogs and creates hard links to its own table files. At that point each of these members
+//! has two data directories. Neither directory receives writes, because no primary can be elected
+//! during an upgrade.
 //!
 //! A single Raft entry determines the outcome.
 //! [`Command::CommitUpgrade`](super::Command::CommitUpgrade) selects the new version, and anything
-//! else that ends the upgrade selects the old one. Each member then deletes the other directory,
-//! and a normal election follows. The steps are driven by `ha::coordinator::upgrade` and carried
-//! out by each member's agent.
+//! else that ends the upgrade selects the old one. Each member then deletes the directory that was
+//! not selected, and a normal election follows. The steps are driven by `ha::coordinator::upgrade`
+//! and carried out by each member's agent.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +31,7 @@ const OLDEST_TARGET: u32 = 18;
 const PAUSE_MAX_S: u64 = 86_400;
 const ARCHIVE_COMMAND: &str = "archive_command";
 
-/// The options of an upgrade request.
+/// The options for an upgrade request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Display, Serialize, Deserialize)]
 #[display("{}upgrade to PostgreSQL {to}", if *check_only { "check the " } else { "" })]
 pub struct UpgradePlan {
@@ -46,7 +47,8 @@ pub struct UpgradePlan {
     pub lose_slots: bool,
     /// The user's own `archive_command` for the new version.
     pub archive_command: Option<String>,
-    /// Whether `pg_upgrade` may run functions owned by ordinary roles with superuser privileges.
+    /// Whether to trust functions owned by ordinary roles. `pg_upgrade` may run such functions with
+    /// superuser privileges.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_functions: bool,
 }
@@ -96,13 +98,13 @@ pub struct FormerVersion {
     pub system_id: SystemId,
     /// The end of the old WAL. A standby can relink only if it has replayed up to this point.
     pub wal_end: WalPosition,
-    /// The member that must not re-link.
+    /// The standby that keeps its old data directory and must not relink.
     pub keep: Option<NodeId>,
 }
 
 impl UpgradePlan {
-    /// The default `max_pause_seconds`, which is shorter than a router's default wait for a
-    /// primary.
+    /// The default for `max_pause_seconds`. It is shorter than the default time that a router waits
+    /// for a primary.
     pub const DEFAULT_PAUSE_S: u64 = 25;
 
     fn settings_change(&self) -> Option<SettingsChange> {
@@ -111,17 +113,17 @@ impl UpgradePlan {
     }
 }
 
-/// How a settings change would undo `upgrade --archive-command`. The usual cause is a settings file
-/// that predates the upgrade.
+/// The ways in which a settings change can undo `upgrade --archive-command`. The usual cause is a
+/// settings file that predates the upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 pub enum FormerArchive {
-    /// The change sets a command that an earlier version used.
+    /// The change restores an `archive_command` that was used with an earlier major version.
     #[display(
         "this archive_command was used before the upgrade, and two major versions must not share \
          an archive; use the command that `pg_replica config show` prints"
     )]
     Restored,
-    /// The change removes the command, which exposes whatever is set in each host's own
+    /// The change removes `archive_command`, so each host falls back to the value in its own
     /// configuration files.
     #[display(
         "this change removes the archive_command set by the upgrade; each member would fall back \
@@ -146,14 +148,15 @@ impl ControlState {
         is_former.then_some(FormerArchive::Restored)
     }
 
-    /// Whether this is the cluster's database from before an upgrade.
+    /// Whether `system_id` identifies a pre-upgrade version of the cluster's database.
     #[must_use]
     pub fn is_former_version(&self, system_id: Option<SystemId>) -> bool {
         self.former_versions.iter().any(|former| Some(former.system_id) == system_id)
     }
 
     /// Number of standbys that must be upgraded before the upgrade is committed. This ensures that
-    /// the first commit can be confirmed, and that the new database survives the loss of a host.
+    /// standbys are available to confirm the first client transaction, and that the new database
+    /// survives the loss of a host.
     #[must_use]
     pub fn standbys_for_upgrade(&self) -> usize {
         let has_standby = self.candidates().any(|it| Some(it) != self.elected.last_primary);
@@ -248,7 +251,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Commits the upgrade, which has completed on the former primary and on `standbys`.
+    /// Commits the upgrade after the former primary and `standbys` have been upgraded.
     pub(super) fn commit_upgrade(
         &mut self,
         id: CommandId,
@@ -276,7 +279,8 @@ impl ControlState {
         self.recorded_position = Some(new_end);
         self.known_wal.clear();
         self.timelines.retain(|of, _| *of == epoch);
-        // I3: each of these standbys has every commit, as if all of them had confirmed it.
+        // I3: each of these standbys has every commit, so record a set in which all of them are
+        // required to confirm.
         let standbys = if self.confirmations() > 0 { standbys.clone() } else { BTreeSet::new() };
         let confirmations = u32::try_from(standbys.len()).unwrap_or(u32::MAX);
         self.sync.configs = vec![SyncStandbys { epoch, confirmations, standbys }];

@@ -1,8 +1,8 @@
 //! Zones, which group members that may fail together, such as those in one data centre.
 //!
 //! The guarantees do not depend on zones, because a commit is stored on a majority of the voting
-//! data members wherever they are. Zones are used to tell the operator what losing a site would
-//! mean, and to reduce traffic between sites.
+//! data members regardless of their location. Zones are used to tell the operator what losing a
+//! site would mean, and to reduce traffic between sites.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,9 +57,9 @@ impl ControlState {
         zones
     }
 
-    /// The standby that this member streams from; `None` if it streams from the primary. A member
-    /// whose `no_vote` tag is removed switches to the primary immediately, because commits may now
-    /// wait for it.
+    /// The standby that this member streams from; `None` if it streams from the primary. If a
+    /// member's `no_vote` tag is removed, the member immediately starts streaming from the primary,
+    /// because it may now be needed to confirm commits.
     #[must_use]
     pub fn cascade_source(&self, node: NodeId) -> Option<NodeId> {
         let via = self.cascades.get(&node).copied();

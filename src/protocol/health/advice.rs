@@ -11,7 +11,8 @@ const START_SERVICE: &str = "systemctl start pg_replica";
 const READ_LOG: &str = "journalctl -u pg_replica -n 50";
 const WATCH: &str = "pg_replica status --watch";
 
-/// Returns the command to suggest for this finding and, if it matters, the member to run it on.
+/// Returns the suggested command for this finding. If the command must run on a particular member,
+/// that member is returned as well.
 pub(super) fn next_command(
     finding: &Finding,
     all: &[Finding],

@@ -33,10 +33,10 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Chooses between UNKNOWN and NO WRITES when the observer cannot reach a majority.
 ///
 /// The observer cannot distinguish dead hosts from a network partition. Suppose that n2 has lost
-/// contact with the Raft leader but is still streaming from the primary n1, as happens during a
-/// Raft leader change. Writes may well be succeeding, so n2 reports only that its view is stale. If
-/// there is no sign of a primary at all, clients on n2's side of the network cannot write. In that
-/// case n2 reports an outage, and the hint explains that the other side may still be running.
+/// contact with the Raft leader but is still streaming from the primary, n1. This is normal during
+/// a Raft leader change. Writes may well be succeeding, so n2 reports only that its view is stale.
+/// If there is no sign of a primary at all, clients on n2's side of the network cannot write. In
+/// that case n2 reports an outage, and the hint explains that the other side may still be running.
 fn without_quorum(view: &ClusterView<'_>, why: &str) -> Vec<Finding> {
     let is_serving = |report: &Report| report.leased && report.runs_as_primary();
     if view.has_sign_of_primary || view.live_reports().any(is_serving) {
@@ -62,8 +62,8 @@ fn writes(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Checks whether the elected primary can commit. The reports take precedence over `write_blocker`,
-/// because the Raft leader waits several seconds before it declares an outage.
+/// Checks whether the elected primary can commit. The members' reports take precedence over
+/// `write_blocker`, because the Raft leader waits several seconds before it declares an outage.
 fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     let Some(report) = view.report_of(primary) else {
         return Some(HealthCode::NoPrimary.on(primary, "elected, but not responding"));
@@ -148,8 +148,8 @@ fn clocks(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Finds members that should no longer vote but are still in the Raft configuration. Removing a
-/// voter takes a few seconds, or longer if members are down.
+/// Finds members that are due to lose their vote but are still voters in the Raft configuration.
+/// Removing a voter takes a few seconds, or longer if members are down.
 fn leaving_voters(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     view.voters.iter().filter_map(|voter| {
         let detail = match view.control.members.get(voter) {

@@ -41,7 +41,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// The verdict if this is the worst severity.
+    /// The cluster's verdict when this is the highest severity among the failing checks.
     #[must_use]
     pub fn verdict(self) -> Verdict {
         match self {
@@ -56,8 +56,8 @@ impl Severity {
 /// The stable name of a check.
 ///
 /// `status` lists checks in this order and uses the first one as its headline, so causes must come
-/// before their effects. For example, a full disk is listed before the stopped standby that results
-/// from it.
+/// before their effects. For example, if a standby has stopped because its disk is full, the full
+/// disk is listed first.
 #[derive(
     Clone,
     Copy,
@@ -133,7 +133,8 @@ impl HealthCode {
         self.quoting(member, Diagnostic::public(detail.into()))
     }
 
-    /// Like [`Self::on`], for a detail that contains external text, which may be private.
+    /// Like [`Self::on`], but the detail may include private text, such as another program's
+    /// output.
     #[must_use]
     pub fn quoting(self, member: NodeId, detail: Diagnostic) -> Finding {
         Finding { code: self, member: Some(member), detail }

@@ -31,7 +31,8 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
 
 fn member_down(member: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     if view.why_stale.is_some() {
-        // The member may be healthy, because it could be the observer that is cut off.
+        // The observer itself may be cut off, so a missing report does not prove that the member is
+        // down.
         return None;
     }
     let detail = match view.reports.get(&member) {
@@ -41,8 +42,9 @@ fn member_down(member: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     Some(HealthCode::MemberDown.on(member, detail))
 }
 
-/// Checks free space. Unlike the write test in `Check::Disk`, this does not need a running server,
-/// so it also covers witnesses and servers that cannot start because their disk is full.
+/// Checks free space. Unlike the write test in `Check::Disk`, this check does not need a running
+/// server. It therefore also works on witnesses, and on members where a full disk prevents
+/// PostgreSQL from starting.
 fn disks(report: &Report) -> impl Iterator<Item = Finding> {
     report.disks.iter().filter(|(_, space)| space.is_low()).map(|(name, space)| {
         let code = if space.is_full() { HealthCode::DiskFull } else { HealthCode::DiskLow };
@@ -133,8 +135,9 @@ fn replication(report: &Report, view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-/// A standby that is not a failover candidate may lag, but must be running and streaming. A delayed
-/// standby need not be streaming, because it connects only after replaying its local WAL.
+/// Checks a standby that is not a failover candidate. Such a standby is allowed to lag, but must be
+/// running and streaming. A delayed standby does not have to be streaming, because it connects only
+/// after replaying its local WAL.
 fn read_replica(report: &Report) -> Option<Finding> {
     let is_delayed = report.replay_hold == Some(ReplayHold::Delayed);
     let why = match report.process.why_not_up() {

@@ -1,12 +1,13 @@
-//! The cluster's health: one list of failing checks, and the verdict that follows from it.
+//! Cluster health, which consists of a list of failing checks and an overall verdict derived from
+//! that list.
 //!
 //! `status`, the web page, the SQL functions, the metrics, the alerts and the log all show this
 //! list. It is built in three steps:
 //!
 //! 1. Each member reports [`Finding`]s about itself. A finding states a fact but gives no advice,
 //!    because the safe action depends on the rest of the cluster. For example, a standby that has
-//!    stopped streaming can be rebuilt if the primary is healthy, but holds the last copy of the
-//!    data if the other hosts are gone.
+//!    stopped streaming can be rebuilt if the primary is healthy. If the other hosts are gone,
+//!    however, that standby holds the last copy of the data.
 //! 2. `cluster` and `members` derive further findings by comparing the reports.
 //! 3. The findings are grouped by [`HealthCode`] into [`HealthCheck`]s, and `advice` adds a command
 //!    and a hint to each.
@@ -115,7 +116,7 @@ impl fmt::Display for HealthCheck {
 pub struct Health {
     /// The worst severity among the failing checks.
     pub verdict: Verdict,
-    /// The failing checks, the most urgent first.
+    /// The failing checks, in order of decreasing urgency.
     pub checks: Vec<HealthCheck>,
 }
 
@@ -178,16 +179,16 @@ fn check(
     }
 }
 
-/// Groups members with identical details on one line, because the same mistake is often made on
-/// every host.
+/// Formats the details, combining members that report the same detail on one line. This is common,
+/// because the same mistake is often made on every host.
 fn details(findings: &[Finding], audience: Audience) -> Vec<String> {
     let mut members_by_detail: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for finding in findings.iter().filter(|finding| !finding.detail.reveal().is_empty()) {
         members_by_detail.entry(finding.detail.text(audience)).or_default().extend(finding.member);
     }
     let lines = members_by_detail.into_iter().map(|(detail, members)| {
-        // A detail can contain a client-supplied name, which must not be able to inject escape
-        // sequences into the operator's terminal.
+        // A detail can contain a client-supplied name. Remove control characters so that a client
+        // cannot inject escape sequences into the operator's terminal.
         let detail = detail.replace(char::is_control, " ");
         if members.is_empty() { detail } else { format!("{}: {detail}", members.iter().join(", ")) }
     });

@@ -52,7 +52,8 @@ impl<'a> ClusterView<'a> {
         self.reports.keys().filter_map(|member| self.report_of(*member))
     }
 
-    /// Returns a forecaster, which predicts the effect of a member failure from the live reports.
+    /// Returns a forecaster, which uses the live reports to predict what would happen if a member
+    /// failed.
     #[must_use]
     pub fn forecaster(&self) -> Forecaster<'a> {
         Forecaster::new(self.control, self.live_reports(), self.primary_position)
@@ -69,7 +70,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Whether a responsive primary is running, which makes it safe to replace a standby's data
-    /// directory. Unless this is true, `pg_replica reinit` is neither suggested nor accepted.
+    /// directory. `pg_replica reinit` is suggested and accepted only when this is true.
     #[must_use]
     pub fn has_sound_primary(&self) -> bool {
         self.running_primary()
@@ -79,8 +80,8 @@ impl<'a> ClusterView<'a> {
 
 /// Returns an explanation if fewer than a majority of the voters are reporting to this Raft leader.
 ///
-/// A partitioned leader keeps its role even though the majority may have elected a new leader, so
-/// being the leader does not prove that a member's view is current.
+/// A partitioned leader keeps its role even though the majority may have elected a new leader.
+/// Leadership alone therefore does not prove that a member's view is current.
 pub fn missing_majority<'a>(
     leader: NodeId,
     voters: &BTreeSet<NodeId>,

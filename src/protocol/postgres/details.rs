@@ -5,18 +5,19 @@ use serde::{Deserialize, Serialize};
 use crate::backup::BackupState;
 use crate::diagnostic::{Audience, Diagnostic};
 
-/// Server details for operators. They are passed unchanged from the host, through the member's
-/// report, to `status`. Elections never depend on them.
+/// Server details for operators. They are included in the member's report and passed unchanged to
+/// `status`. Elections never depend on them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
     /// Whether a base backup is being taken from this server. A shutdown would abort the backup.
     pub serves_backup: bool,
-    /// Number of commits since the node started that were acknowledged without standby
-    /// confirmation, because the client cancelled the wait.
+    /// Number of commits that were acknowledged without standby confirmation because the client
+    /// cancelled the wait. The count resets when the node restarts.
     pub cancelled_waits: u64,
     /// Total size of the data directories and WAL retained after base backups and rewinds.
     pub retained_bytes: u64,
-    /// Estimated promotion time excluding replay, as last measured while the server was a standby.
+    /// The estimated time needed for a promotion, excluding WAL replay. The estimate is updated
+    /// only while the server is a standby.
     pub promotion_ms: u64,
     /// The primary's archiving backlog; `None` if WAL archiving is disabled.
     pub archive: Option<ArchiveState>,
@@ -26,7 +27,8 @@ pub struct Details {
     pub extension: Option<String>,
     /// Parameters whose new values take effect only after a restart.
     pub pending_restart: Vec<String>,
-    /// The file, line and error if PostgreSQL would reject the user's configuration.
+    /// An error that would make PostgreSQL reject the user's configuration. The message includes
+    /// the file name and line number.
     pub broken_file: Option<Diagnostic>,
     /// A binary or library that has been replaced on disk since the server loaded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -39,9 +41,9 @@ pub struct Details {
     pub unlogged_bytes: Option<u64>,
 }
 
-/// A reason why a healthy server rejects connections or writes. These never trigger a failover,
-/// because the next primary would have the same clients, the same data and usually the same
-/// settings.
+/// A reason why a healthy server rejects connections or writes. These conditions never trigger a
+/// failover, because the next primary would have the same clients, the same data and usually the
+/// same settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientLimit {
     /// `default_transaction_read_only` is on for all databases and roles.

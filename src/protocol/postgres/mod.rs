@@ -20,27 +20,27 @@ use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, W
 
 pub use details::{ArchiveState, ClientLimit, Details};
 
-/// How long `observe` waits for the server before reporting [`Process::Hung`]. The agent enforces
-/// the timeouts of the other operations (`ha::agent::decide::limits`) by stopping the server.
+/// How long `observe` waits for the server before reporting [`Process::Hung`]. For all other
+/// operations, the agent enforces the timeout by stopping the server (`ha::agent::decide::limits`).
 pub const OBSERVE_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long `base_backup` and `rewind` wait for data from an unresponsive source.
 pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum interval between a standby's contacts with a running primary.
+/// A standby contacts a running primary at least this often.
 ///
 /// A failover requires two signals: the primary's node is unresponsive, and no standby can reach
-/// its PostgreSQL. The second signal must be independent of the primary's node. An idle replication
-/// connection can be silent for many seconds, so the standby's node probes the primary with small
-/// queries.
+/// the primary's PostgreSQL server. The second signal must be independent of the primary's node. An
+/// idle replication connection can be silent for many seconds, so the standby's node probes the
+/// primary with small queries.
 pub const KEEPALIVE: Duration = Duration::from_millis(300);
 /// PostgreSQL's `wal_sender_timeout`. After this time, the primary drops an unresponsive standby
-/// and frees its replication slot for the next connection. The value is high enough to tolerate
-/// packet loss.
+/// and frees that standby's replication slot for the next connection. The value is high enough to
+/// tolerate packet loss.
 pub const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome<T> {
-    /// The operation succeeded, with whatever durability it guarantees.
+    /// The operation succeeded, and its durability guarantees have been met.
     Done(T),
     /// The operation did not take effect.
     Failed(PostgresError),
@@ -51,8 +51,8 @@ pub enum Outcome<T> {
 
 /// Why an operation failed.
 ///
-/// `Display` includes the private parts, for the log and for commands that run on the host. Convert
-/// the error to a [`Diagnostic`] before sending it anywhere else.
+/// The `Display` output is unredacted, and is meant for the log and for commands that run locally.
+/// Convert the error to a [`Diagnostic`] before sending it anywhere else.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PostgresError {
     /// A retry may succeed, for example once the other server is reachable again.
@@ -107,8 +107,9 @@ pub enum Process {
     Starting,
     /// The server is accepting connections.
     ///
-    /// This state also covers a standby without an upstream that still rejects connections because
-    /// it has not received a snapshot of running transactions. Such a standby can be promoted.
+    /// A standby that has no upstream may still be rejecting connections because it has not
+    /// received a snapshot of running transactions. Such a standby can be promoted, so it is also
+    /// reported as `Up`.
     Up,
     /// The server is shutting down.
     Stopping,
@@ -160,8 +161,8 @@ impl fmt::Display for Process {
     }
 }
 
-/// One entry of a data directory's timeline history: where a timeline starts, and in which epoch it
-/// was created.
+/// An entry in a data directory's timeline history. It records where a timeline starts and the
+/// epoch in which the timeline was created.
 ///
 /// PostgreSQL records the timeline ID and start LSN. The node records the epoch, and makes it
 /// durable before the timeline is created. Any server that receives the timeline, whether by
@@ -170,20 +171,21 @@ impl fmt::Display for Process {
 pub struct TimelineOrigin {
     /// PostgreSQL's timeline ID.
     pub timeline: Timeline,
-    /// The epoch in which a primary of this cluster created the timeline, or zero if it was created
-    /// elsewhere or its origin is unknown. The control state never records a promotion with epoch
-    /// zero.
+    /// The epoch in which this cluster created the timeline. Zero means that the timeline was
+    /// created outside the cluster or that its origin is unknown. The control state never records a
+    /// promotion with epoch zero.
     pub epoch: Epoch,
     /// The LSN at which the timeline branched off from its parent.
     pub start_lsn: Lsn,
 }
 
-/// The timeline that a promotion in `epoch` creates on a server with this history.
+/// Computes the timeline ID for a promotion in `epoch`, given the server's timeline history.
 ///
 /// Each epoch maps to a distinct timeline ID, so promotions never collide and all members can share
-/// one WAL archive. The ID is the epoch plus an offset for the timelines that predate the cluster,
-/// which all members have in common. For example, if a database was adopted on timeline 7, a
-/// promotion in epoch 3 creates timeline 10, whether or not the promotion in epoch 2 completed.
+/// one WAL archive. The ID is the epoch plus an offset. The offset accounts for timelines that
+/// predate the cluster, and is the same on every member. For example, suppose that a database was
+/// adopted on timeline 7. A promotion in epoch 3 then creates timeline 10, whether or not the
+/// previous promotion completed.
 #[must_use]
 pub fn timeline_of_promotion(history: &[TimelineOrigin], epoch: Epoch) -> Timeline {
     let number = |epoch: Epoch| u32::try_from(epoch.0).unwrap_or(u32::MAX);
@@ -199,8 +201,8 @@ pub struct WalReceiver {
     pub upstream: NodeId,
     /// The epoch in the connection's `application_name`.
     pub epoch: Epoch,
-    /// Time since the last contact with the upstream server, which is either a replication message
-    /// or a response to one of this node's probes (see [`KEEPALIVE`]).
+    /// Time since the last contact with the upstream server. Both replication messages and
+    /// responses to this node's probes reset the timer (see [`KEEPALIVE`]).
     pub silent_for: Duration,
     /// The end of WAL last reported by the upstream; `None` until its first message arrives.
     pub upstream_end: Option<Lsn>,
@@ -215,12 +217,13 @@ pub struct Progress {
     pub done_bytes: u64,
     /// The expected total, if known.
     pub total_bytes: Option<u64>,
-    /// Whether the operation is blocked on the disk, as during an fsync, when the byte count does
-    /// not advance. Also set while a shutdown is waiting for the kernel to tear down processes.
+    /// Whether the operation is blocked on disk I/O that does not advance the byte count, such as
+    /// an fsync. This is also set while a shutdown is waiting for the kernel to tear down
+    /// processes.
     pub waits_for_disk: bool,
-    /// A value that changes whenever a recovery or promotion moves on to another table, because
-    /// syncing thousands of files does not advance the byte count. During a shutdown, the value
-    /// changes while large processes are exiting.
+    /// A value that changes whenever a recovery or promotion moves on to another table. It reveals
+    /// progress while the server is syncing thousands of files and the byte count is not advancing.
+    /// During a shutdown, the value changes while large processes are exiting.
     pub open_tables: u64,
 }
 
@@ -299,7 +302,8 @@ pub enum StopMode {
     Immediate,
 }
 
-/// The range of WAL that a rewind removed from the data directory and retained.
+/// The range of diverged WAL that a rewind removed from the data directory. A copy of this WAL is
+/// retained.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewindReport {
     /// The start of the diverged WAL.
@@ -308,8 +312,8 @@ pub struct RewindReport {
     pub diverged_to: Lsn,
 }
 
-/// A periodic probe of something that clients or a failover depend on. Observations cannot detect
-/// these failures, because they neither open a new session nor write to disk.
+/// A periodic probe that tests something needed by clients or for a failover. Ordinary observations
+/// are not enough, because they never open a new session or write to disk.
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Check {
     /// Write and sync a small file on the volumes that hold the data, the WAL and the node's state.
@@ -327,8 +331,8 @@ pub enum Check {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CheckFailure {
     /// The check was explicitly rejected, for example because of too many clients, a wrong password
-    /// or low disk space. This never triggers a failover, because the server is evidently alive and
-    /// a client could provoke the rejection.
+    /// or low disk space. A rejection never triggers a failover, because it shows that the server
+    /// is alive, and because a client could cause one deliberately.
     #[error("{0}")]
     Refused(Diagnostic),
     /// The server is alive and the node can log in, but the server could not serve clients if it
@@ -343,7 +347,8 @@ pub enum CheckFailure {
         /// Whether only a tablespace is affected, so that other tables can still grow.
         is_tablespace: bool,
     },
-    /// The check got no response, or an error that indicates a broken server or disk.
+    /// The check either got no response or failed with an error that indicates a broken server or
+    /// disk.
     #[error("{0}")]
     Dead(Diagnostic),
 }
@@ -358,7 +363,7 @@ impl ToDiagnostic for CheckFailure {
 }
 
 impl CheckFailure {
-    /// Describes the failure of `check`, as a phrase to follow the member's name.
+    /// Describes why `check` failed. The text is worded so that it can follow the member's name.
     #[must_use]
     pub fn sentence(&self, check: &Check) -> Diagnostic {
         match self {
@@ -380,8 +385,9 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Inserts fail before the last byte is gone, because PostgreSQL extends a table by many pages
-    /// at once, and the file system needs blocks for its own metadata.
+    /// A volume with less free space than this is considered full. Inserts start failing before
+    /// free space reaches zero, because PostgreSQL extends a table by many pages at once and the
+    /// file system needs room for metadata.
     pub const FULL_BELOW_BYTES: u64 = 1 << 20;
 
     /// Whether less than 10% is free.
@@ -411,15 +417,15 @@ pub enum ReplayHold {
     Query,
 }
 
-/// Information about a running server that is used only for monitoring.
+/// Monitoring information about a running server. It is not used for any other purpose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerFacts {
     /// The version as a number, such as 150004 for 15.4.
     pub version: u32,
     /// When the server started, in milliseconds since 1970.
     pub started_ms: u64,
-    /// Commit time of the last replayed transaction, in milliseconds since 1970; `None` on a
-    /// primary, or if no transaction has been replayed since startup.
+    /// Commit time of the last replayed transaction, in milliseconds since 1970. This is `None` on
+    /// a primary, or if no transaction has been replayed since startup.
     pub replayed_ms: Option<u64>,
     /// Whether WAL replay is paused.
     pub replay_paused: bool,
@@ -428,8 +434,9 @@ pub struct ServerFacts {
 /// Why PostgreSQL cannot be started on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unusable {
-    /// A rewind ran crash recovery but was interrupted before `pg_rewind` changed anything. Crash
-    /// recovery appended WAL that no primary wrote, so the rewind must be repeated.
+    /// A rewind ran crash recovery but was interrupted before `pg_rewind` changed anything. The WAL
+    /// that crash recovery appended is not part of any primary's history, so the rewind must be
+    /// repeated.
     AwaitsRewind,
     /// `pg_upgrade` is running or was interrupted. [`UpgradeWork::KeepOld`] repairs the directory.
     InUpgrade,
@@ -442,16 +449,17 @@ pub enum Unusable {
 /// The additional data directory that exists during a major upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecondDirectory {
-    /// An empty directory of the new version, with the ID of the upgrade request and the result of
-    /// the pre-upgrade check (`None` while the check is running).
+    /// An empty data directory for the new version. The fields are the upgrade request's ID and the
+    /// result of the pre-upgrade check. The result is `None` while the check is running.
     Empty(CommandId, Option<Result<(), Diagnostic>>),
-    /// The remains of an earlier attempt, which are never used.
+    /// A directory left over from an earlier attempt. It is never used.
     Unfinished,
-    /// The old version's directory. It shares its table files with the new one, which is in use.
+    /// The old version's directory. The new directory is now active, and the two share their table
+    /// files.
     Old,
 }
 
-/// A step of a major upgrade on one member. Each step is durable by the time it returns.
+/// A step of a major upgrade on one member. A step's changes are durable by the time it completes.
 #[derive(Clone, Debug, Display, PartialEq, Eq)]
 pub enum UpgradeWork {
     /// Starts creating and checking a [`SecondDirectory::Empty`] in the background, while the
@@ -478,7 +486,8 @@ pub enum UpgradeWork {
         needs_standbys: bool,
     },
     /// Builds and installs the upgraded database from the upstream's catalogs and the local table
-    /// files. Fails permanently unless the server stopped at the primary's shutdown checkpoint.
+    /// files. This step fails permanently if the standby did not stop at the primary's shutdown
+    /// checkpoint.
     #[display("fetching the new version's catalogs from {}", _0.node)]
     Relink(Upstream, SystemId),
     /// Deletes the new directory. If it is the active directory, PostgreSQL must be stopped first.
@@ -494,11 +503,12 @@ pub enum UpgradeWork {
 pub struct Observation {
     /// The system identifier of the database; `None` if the data directory is empty.
     pub system_id: Option<SystemId>,
-    /// The cluster whose node ran `initdb` for this database; `None` if no node did.
+    /// The cluster that created this database with `initdb`; `None` if the database was not created
+    /// by pg_replica.
     pub created_by: Option<ClusterId>,
-    /// Whether `pg_replica adopt` has prepared the directory. A base backup inherits this.
+    /// Whether `pg_replica adopt` has prepared the directory. A base backup inherits this flag.
     pub is_adopted: bool,
-    /// Why PostgreSQL cannot be started on the directory, if that is the case. An unusable
+    /// The problem, if any, that prevents PostgreSQL from starting on this directory. An unusable
     /// directory has no `flush_lsn`.
     pub unusable: Option<Unusable>,
     /// The additional directory created by a major upgrade, if any.
@@ -518,16 +528,17 @@ pub struct Observation {
     /// Whether the directory has all the WAL it needs to reach consistency. After a rewind, this is
     /// false until the server has streamed the WAL that the source wrote during the rewind.
     pub complete: bool,
-    /// Whether the directory was restored from a backup, or adopted without the latest commits, and
-    /// has not yet caught up with a primary. Such a directory may be missing commits that the
-    /// member once confirmed.
+    /// Whether the directory may be missing commits that this member once confirmed. The flag is
+    /// set when the directory is restored from a backup or adopted without the latest commits. It
+    /// is cleared once the member has caught up with a primary.
     pub restored: bool,
     /// The end of the last complete WAL record on disk.
     ///
-    /// `None` if the position cannot be determined without recovery. That is the case while the
-    /// server is starting, while it is down (except for a cleanly stopped primary), and while a
-    /// standby is still replaying the WAL it had at startup. Reporting too low a value could make
-    /// an election lose commits, whereas `None` only delays the election.
+    /// `None` if the position cannot be determined without recovery. The position is unknown while
+    /// the server is starting, or while a standby is still replaying the WAL it had at startup. It
+    /// is also unknown for a stopped server, unless that server was a primary that shut down
+    /// cleanly. Reporting too low a value could make an election lose commits, whereas `None` only
+    /// delays the election.
     pub flush_lsn: Option<Lsn>,
     /// The replay LSN. On a primary it equals `flush_lsn`.
     pub replay_lsn: Option<Lsn>,
@@ -535,19 +546,20 @@ pub struct Observation {
     pub replay_hold: Option<ReplayHold>,
     /// Whether any session on the primary is waiting for a WAL write or sync.
     pub waits_for_wal_disk: bool,
-    /// Names of user-created replication slots, or of their copies on a standby.
+    /// The names of user-created replication slots. On a standby, these are the copies of the
+    /// primary's slots.
     pub user_slots: BTreeSet<String>,
     /// Whether the server is starting up with an upstream configured.
     pub awaits_upstream: bool,
     /// The WAL receiver, if one is running.
     pub receiver: Option<WalReceiver>,
-    /// The upstream's error message if it will never be able to stream to this server, because the
-    /// required WAL has been removed or this server's position is not in its history. The remedy is
-    /// a base backup. The text is public, since only a fixed list of WAL-related messages is
-    /// recognised.
+    /// The upstream's error message if streaming is permanently impossible. This happens when the
+    /// required WAL has been removed, or when this server's position is not in the upstream's
+    /// history. The remedy is a new base backup. The text is safe to make public, because only a
+    /// fixed list of WAL-related messages is recognised.
     ///
-    /// `None` while the server is streaming or the problem may be temporary, as when the upstream
-    /// is unreachable, is starting, or is not a primary.
+    /// This is `None` while the server is streaming, and also when the problem may be temporary.
+    /// For example, the upstream may be unreachable, still starting, or not a primary.
     pub stream_refusal: Option<String>,
     /// The standbys that are connected to this server.
     pub attached_standbys: Vec<AttachedStandby>,
@@ -569,7 +581,7 @@ pub struct Observation {
 }
 
 impl Observation {
-    /// The observation of an empty data directory.
+    /// Creates an observation for an empty data directory.
     #[must_use]
     pub fn of_empty_directory() -> Self {
         Self {
@@ -604,7 +616,7 @@ impl Observation {
         }
     }
 
-    /// The observation of a directory that must be replaced with a base backup.
+    /// Creates an observation for a damaged directory, which must be replaced with a base backup.
     #[must_use]
     pub fn of_damaged_directory(system_id: SystemId, why: Diagnostic) -> Self {
         Self {
@@ -632,8 +644,8 @@ impl Observation {
     }
 
     /// The end of the local WAL. Returns `None` if the position cannot be determined without
-    /// recovery, if a pending promotion is about to change it, or if the directory was restored and
-    /// is missing commits.
+    /// recovery, or is about to change because of a pending promotion. A restored directory that is
+    /// missing commits has no position either.
     #[must_use]
     pub fn position(&self) -> Option<WalPosition> {
         if self.promoting.is_some() || self.restored {

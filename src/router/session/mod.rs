@@ -1,18 +1,19 @@
-//! The state machine for one client session, which can outlive its server connection. It consumes
-//! bytes and events and produces bytes; the caller performs all I/O.
+//! The state machine for one client session. A session can outlive its server connection. The state
+//! machine takes bytes and events as input and produces bytes as output, while the caller performs
+//! all I/O.
 //!
 //! 1. A *request* is everything a client sends up to the point where the server responds with
 //!    `ReadyForQuery`. The router forwards one request at a time, and keeps a copy until the
 //!    request completes (`request`).
-//! 2. Replies are buffered until the request completes, unless the client needs them sooner or they
-//!    grow too large. If the server crashes, the client has therefore usually seen nothing, and the
-//!    request can be retried transparently (`replies`).
+//! 2. Replies are buffered until the request completes, unless the client is waiting for them or
+//!    the buffer grows too large. When a server crashes, the client has usually not seen any
+//!    replies yet, so the request can be retried transparently (`replies`).
 //! 3. The extension reports the session's settings, and any state that *pins* the session to its
 //!    server, such as a temporary table (`state`).
 //! 4. Sessions move lazily. After losing its server, a session reconnects only once the client has
 //!    a request pending and a primary is available.
-//! 5. The router asks the new server whether the in-flight request committed, restores the session
-//!    state, and then either resends the request or fails it (`moving`).
+//! 5. The router asks the new server whether the in-flight request committed. The router then
+//!    restores the session state, and either resends the request or fails it (`moving`).
 //!
 //! After a move, a session either behaves exactly as it would have on a single server, or receives
 //! an error.
@@ -40,14 +41,15 @@ use statements::Statements;
 /// The SQLSTATE for a request that committed but whose result was lost. The SQL standard reserves
 /// subclasses starting with `R` for implementation-defined conditions.
 pub const HAS_COMMITTED: &str = "08R01";
-/// The SQLSTATE for a request whose outcome is unknown. Every router error other than this one and
-/// [`HAS_COMMITTED`] guarantees that the request did not commit.
+/// The SQLSTATE for a request whose outcome is unknown. Apart from this code and [`HAS_COMMITTED`],
+/// all router errors guarantee that the request did not commit.
 pub const MAY_HAVE_COMMITTED: &str = "08007";
 
-/// The status in `ReadyForQuery` outside a transaction.
+/// The transaction status that `ReadyForQuery` reports when no transaction is open.
 const IDLE: u8 = b'I';
 
-/// The pin reason for a session whose request would take too much memory to track.
+/// The reason given when a session is pinned because tracking its request would use too much
+/// memory.
 const TOO_MANY_CHANGES: &str = "has prepared or removed too many statements in one request";
 
 /// What a session needs from the shell.
@@ -86,8 +88,8 @@ pub struct ClientSession {
     link: Link,
     /// Whether the server has sent a warning that it is about to close the connection.
     is_warned: bool,
-    /// Whether this backend is being terminated deliberately, for example by
-    /// `pg_terminate_backend`, while the server keeps running.
+    /// Whether this backend alone is being terminated, for example by `pg_terminate_backend`. The
+    /// server itself keeps running.
     is_terminated: bool,
     /// The state reported by the server. Until a move completes, this still describes the old
     /// server.
@@ -98,17 +100,18 @@ pub struct ClientSession {
     request: Option<ClientRequest>,
     /// Buffered replies that have not been released to the client yet.
     held: Vec<u8>,
-    /// The error to substitute for the server's next error, unless a statement succeeds first.
+    /// An error to send to the client in place of the server's next error. It is discarded if a
+    /// statement succeeds first.
     next_error: Option<Problem>,
     /// The reason why the router can no longer track this session. Once this is set, the session is
     /// pinned permanently and all messages are passed straight through.
     pin: Option<&'static str>,
-    /// The number of bytes remaining in an oversized message that is being streamed from the client
-    /// or the server, respectively.
+    /// Oversized messages are streamed rather than buffered. These two fields count the bytes still
+    /// to come from the client and from the server.
     rest_of_client: usize,
     rest_of_server: usize,
-    /// Whether client input is blocked until a server is available, because the input cannot be
-    /// buffered.
+    /// Whether the client has sent input that cannot be buffered. That input is not consumed until
+    /// a server is available.
     has_large_input: bool,
     moves: u64,
 }
@@ -189,12 +192,13 @@ impl ClientSession {
         if let Link::Ended(problem) = &self.link { problem.as_ref() } else { None }
     }
 
-    /// Merges in a WAL position observed elsewhere during the same server run, and returns the
-    /// later of the two positions.
+    /// Updates the session's WAL position from one that was observed outside this session, and
+    /// returns the later of the two. The update is skipped if the positions belong to different
+    /// server runs.
     ///
     /// After a failover, the search for a commit marker starts at the position that was known when
-    /// the request was sent. Without sharing, a session that had been idle for an hour would force
-    /// the new primary to scan an hour of WAL.
+    /// the request was sent. If positions were not shared, a session that had been idle for an hour
+    /// would force the new primary to scan an hour of WAL.
     pub fn share_lsn(&mut self, start: ServerStart, lsn: Lsn) -> Lsn {
         if self.server.start != Some(start) {
             return lsn;
@@ -212,9 +216,10 @@ impl ClientSession {
 
     /// Closes the session with a fatal error that states the outcome of the in-flight request.
     ///
-    /// `code` is used only if nothing can have committed. For example, if no primary appears in
-    /// time, a request that was never sent fails with `57P03`. A request that was sent to the old
-    /// primary fails with [`MAY_HAVE_COMMITTED`] instead, because retrying it might not be safe.
+    /// `code` is used only when it is certain that nothing was committed. For example, if no
+    /// primary appears in time, a request that was never sent fails with `57P03`. A request that
+    /// was sent to the old primary fails with [`MAY_HAVE_COMMITTED`] instead, because retrying it
+    /// might not be safe.
     pub fn close(&mut self, code: &'static str, why: &str) {
         let known = if self.pin.is_some() {
             // Requests are no longer being tracked, so assume the worst.

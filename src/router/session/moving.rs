@@ -9,10 +9,10 @@
 //! # Example
 //!
 //! A client runs `BEGIN`, `INSERT` and `COMMIT` on n1, which crashes before acknowledging the
-//! `COMMIT`. Say the `COMMIT` was request 7 of the session with key 42. Before committing, the
-//! extension writes a marker containing (42, 7) to the WAL, so any server that has the commit
-//! record also has the marker. Once n2 has been promoted, the router asks it to search for that
-//! marker.
+//! `COMMIT`. Suppose that the session's key is 42 and the `COMMIT` was request number 7. Before
+//! committing, the extension writes a marker containing (42, 7) to the WAL, so any server that has
+//! the commit record also has the marker. Once n2 has been promoted, the router asks n2 to search
+//! for that marker.
 //!
 //! - If n2 finds that the marked transaction committed, the router opens an empty transaction on n2
 //!   and resends the `COMMIT`. The client receives a normal success response.
@@ -32,18 +32,18 @@ use super::rules::Rule;
 use super::state::{Greeting, SessionState};
 use super::{ClientSession, HAS_COMMITTED, Link};
 
-/// A request is abandoned after this many servers have disappeared while executing it, because the
-/// request itself may be bringing the hosts down.
+/// Maximum number of times that a server may disappear while executing the same request. At this
+/// limit the request is abandoned, because it may be what is crashing the hosts.
 const LOSSES_MAX: u32 = 3;
 
 /// The first `COMMANDS_VERSION` in which the extension supports `pg_replica.repeated_request`.
 const REPEATED_REQUEST_SINCE: u64 = 2;
 
-/// The status in `ReadyForQuery` after an error in a transaction.
+/// The transaction status that `ReadyForQuery` reports in an aborted transaction.
 const FAILED: u8 = b'E';
 
 /// The router uses a named prepared statement so that it does not overwrite the client's unnamed
-/// one.
+/// statement.
 const OWN_STATEMENT: &[u8] = b"pg_replica_router\0";
 
 /// A deliberate syntax error, which fails in any transaction state. The text appears in the server
@@ -55,7 +55,8 @@ const FAILING: &[u8] =
 #[derive(Debug)]
 pub(super) enum Loss {
     Silent,
-    /// The server gave notice. Carries its fatal error, or `None` if there is no error to relay.
+    /// The server announced that it was closing the connection. The value is the server's fatal
+    /// error, or `None` if there is no error to relay.
     Announced(Option<Vec<u8>>),
 }
 
@@ -89,7 +90,7 @@ enum Transaction {
     /// Stands in for a transaction that has already committed. Resending the `COMMIT` then produces
     /// the reply that the client is waiting for, without changing any data.
     Empty,
-    /// Stands in for a transaction that was lost. Only `ROLLBACK` succeeds in it.
+    /// Stands in for a transaction that was lost. Every statement except `ROLLBACK` fails.
     Lost,
     /// Like `Lost`, but already aborted, because the client saw an error in the original
     /// transaction.
@@ -97,8 +98,8 @@ enum Transaction {
 }
 
 impl ClientSession {
-    /// Reacts to a route change. `used` is the route at the session's last login, and `now` is the
-    /// current route.
+    /// Reacts to a route change. `used` is the route that was in effect at the session's last
+    /// login, and `now` is the current route.
     ///
     /// After a failover that may have lost commits, the session is closed rather than moved.
     /// Otherwise a client could insert a row, be moved without noticing, and then find that the row
@@ -163,7 +164,7 @@ impl ClientSession {
         reasons.into_iter().flatten().next()
     }
 
-    /// Starts moving the session to the primary that the shell has just logged in to.
+    /// Starts moving the session after the shell has logged in to the primary.
     pub fn move_to(&mut self, greeting: Greeting) {
         let Link::Lost(loss) = &mut self.link else { return };
         let to = greeting.state;
@@ -205,7 +206,7 @@ impl ClientSession {
         match message.kind() {
             _ if is_shutdown_error(message) => self.lose(Loss::Announced(None)),
             // This syntax error is expected, because `restore` sends `FAILING` to abort the
-            // transaction. If another statement caused it, `next_step` will detect the wrong
+            // transaction. If another statement caused the error, `next_step` will detect the wrong
             // transaction status.
             server::ERROR if message.code() == b"42601" && self.status == FAILED => {}
             server::ERROR => {
@@ -249,10 +250,11 @@ impl ClientSession {
 
     /// Records the result of the commit lookup, and sends the session state to the new server.
     ///
-    /// The result is merged with those of earlier moves. Suppose a `COMMIT` took effect on n1, was
-    /// resent to n2 in an empty transaction, and then n2 crashed as well. The lookup on n3 covers
-    /// only the session on n2, and finds nothing. If the router forgot the first result, it would
-    /// tell the client to retry a transaction that has already committed.
+    /// The result is merged with the results from earlier moves. Suppose that a `COMMIT` took
+    /// effect just before n1 crashed. The router resent the `COMMIT` to n2 in an empty transaction,
+    /// but n2 crashed as well. The lookup on n3 searches only for commits made on n2, and finds
+    /// nothing. If the router forgot the first result, it would tell the client to retry a
+    /// transaction that has already committed.
     fn restore(&mut self, step: Move) {
         if let Some(request) = &mut self.request {
             let earlier = Rule::RememberWhatWasCommitted.holds().then_some(request.committed);
@@ -310,8 +312,8 @@ impl ClientSession {
             Committed::WithState => {
                 close("the request also changed the session state, so the session cannot be moved")
             }
-            // The client saw its transaction end, but the settings report that follows never
-            // arrived.
+            // The client saw its transaction end, but the server was lost before it reported the
+            // session's settings.
             _ if request.seen == Seen::EndOfTransaction => {
                 close("the server connection was lost before the session's settings were reported")
             }
@@ -334,9 +336,9 @@ impl ClientSession {
                 Err(("57P02", "the request may have crashed the server; nothing was committed"))
             }
             Committed::Nothing if is_in_transaction && self.rules.fail_lost_transaction() => {
-                // The transaction's earlier statements are lost. Resend the request if possible
-                // anyway, because it may be a `ROLLBACK`, which should succeed, or a `COMMIT`,
-                // which must fail but still end the transaction.
+                // The transaction's earlier statements are lost. Even so, resend the request if
+                // possible, because it may end the transaction. A `ROLLBACK` should succeed,
+                // whereas a `COMMIT` must fail but still end the transaction.
                 let is_fresh = request.seen == Seen::Nothing && !request.is_cancelled;
                 let kind =
                     if self.status == FAILED { Transaction::Failed } else { Transaction::Lost };
@@ -355,7 +357,8 @@ impl ClientSession {
         }
     }
 
-    /// Verifies the restored settings, then sends either the request or its failing replacement.
+    /// Verifies the restored settings, then either resends the request or sends a deliberately
+    /// failing statement in its place.
     fn resume(&mut self, to: SessionState, mut plan: Plan) {
         if to.settings != self.server.settings && Rule::CompareSettings.holds() {
             return self.close("57P01", "the session's settings differ on the new primary");
@@ -400,9 +403,9 @@ impl ClientSession {
     }
 }
 
-/// Provokes a real error on the server in place of the client's request. PostgreSQL's normal error
-/// handling then skips the rest of the request and aborts any open transaction, so the router only
-/// has to replace the error message.
+/// Sends a statement that causes a real server error, in place of the client's request.
+/// PostgreSQL's normal error handling then skips the rest of the request and aborts any open
+/// transaction, so the router only has to replace the error message.
 fn put_failing_request(to_server: &mut Vec<u8>, ending: Option<u8>) {
     message::put(to_server, client::PARSE, &[OWN_STATEMENT, FAILING, &[0; 2]]);
     if ending.is_some() {

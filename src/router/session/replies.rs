@@ -1,9 +1,9 @@
 //! Buffers the server's replies and forwards them to the client.
 //!
 //! A request can be retried transparently only if the client has seen none of its results, so
-//! replies are held back until `ReadyForQuery` whenever possible. The router's record of the
-//! session is updated when replies are released, not when they arrive, so that it always matches
-//! what the client has seen.
+//! replies are held back until `ReadyForQuery` whenever possible. The router updates its session
+//! state when replies are released rather than when they arrive. That state therefore always
+//! matches what the client has seen.
 
 use crate::message::{self, KEPT_BYTES_MAX, Message, Next, server};
 
@@ -13,12 +13,12 @@ use super::state::REPORT;
 use super::statements::Change;
 use super::{ClientSession, IDLE, Link, TOO_MANY_CHANGES};
 
-/// Replies are released early once they exceed this size, which is twice that of PostgreSQL's send
-/// buffer.
+/// Buffered replies are released to the client as soon as they exceed this limit, which is twice
+/// the size of PostgreSQL's send buffer.
 const HELD_BYTES_MAX: usize = 16 << 10;
 
-/// The SQLSTATEs that mean the server is going away: a shutdown, a crash, a missing lease, and a
-/// commit that the commit fence refused to acknowledge.
+/// The SQLSTATEs that mean the server is going away. In order, they indicate a shutdown, a crash, a
+/// missing lease, and an acknowledgement blocked by the commit fence.
 const SHUTDOWN_CODES: [&[u8]; 4] = [b"57P01", b"57P02", b"57P03", b"08007"];
 
 pub(super) fn is_shutdown_error(message: Message<'_>) -> bool {
@@ -111,7 +111,7 @@ impl ClientSession {
             return self.release();
         }
         // State reports must take effect together with the `ReadyForQuery` that follows them, so a
-        // report never triggers a release.
+        // report never causes the buffered replies to be released.
         let is_due = !is_report && (!can_wait || self.held.len() > HELD_BYTES_MAX);
         if is_urgent || is_due || message.is_fatal() {
             self.release();
@@ -134,8 +134,9 @@ impl ClientSession {
     fn deliver(&mut self, message: Message<'_>) {
         let passes = match message.kind() {
             server::NOTICE | server::NOTIFICATION => true,
-            // The shape report is treated as part of the reply to `Parse`, so a new server must
-            // reproduce it if the request is resent.
+            // The shape report describes a statement's parameters and result columns. It is treated
+            // as part of the reply to `Parse`, so a new server must send the same report if the
+            // request is resent.
             server::PARAMETER if message.text(0) == b"pg_replica.shape" => {
                 self.note_reply(message);
                 false
@@ -193,9 +194,9 @@ impl ClientSession {
             server::COPY_IN | server::COPY_OUT | server::COPY_BOTH => {
                 request.stop_keeping("was in a COPY");
                 request.awaits_copy_end = message.kind() != server::COPY_OUT;
-                // The server ignores a `Sync` that it reads during COPY, but responds to one that
-                // it reads afterwards. The router cannot tell which will happen, so it can no
-                // longer match replies to requests.
+                // The server ignores a `Sync` during COPY, but responds to a `Sync` after COPY has
+                // ended. The router cannot tell which will happen, so it can no longer match
+                // replies to requests.
                 if request.awaits_copy_end && !request.is_simple() {
                     self.pin = Some("has used COPY FROM in the extended protocol");
                 }

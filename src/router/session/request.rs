@@ -31,11 +31,12 @@ pub(super) enum Committed {
 pub(super) struct Sent {
     pub(super) key: u64,
     pub(super) number: u64,
-    /// The WAL had reached this position before the request was sent.
+    /// A WAL position that the server had already reached when the request was sent.
     pub(super) after: Lsn,
 }
 
-/// How much of the response the client has received. This only ever advances, in declaration order.
+/// How much of the response the client has received. The value only moves forward through the
+/// variants, in the order in which they are declared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Seen {
     #[default]
@@ -46,7 +47,8 @@ pub(super) enum Seen {
     Results,
     /// The `CommandComplete` for a `BEGIN`.
     Begin,
-    /// The end of a transaction, which may have changed settings that have not been reported yet.
+    /// The end of a transaction. Settings may have changed as a result, and the server has not
+    /// reported the new values yet.
     EndOfTransaction,
 }
 
@@ -68,25 +70,26 @@ pub(super) struct ClientRequest {
     runs_statement: bool,
     /// The number of `Parse`, `Bind`, `Describe`, `Execute` and `Close` messages in the request.
     steps: usize,
-    /// The number of steps whose replies are complete.
+    /// The number of `steps` for which the server has sent a complete reply.
     answered: usize,
-    /// Whether the router injected an error before the request was complete, leaving the server to
-    /// discard messages until the next `Sync`.
+    /// Whether the router injected an error before the request was complete. If so, the server is
+    /// discarding messages until the next `Sync`.
     pub(super) needs_sync: bool,
     /// Whether the server is reading COPY data and the client has not yet sent `CopyDone` or
     /// `CopyFail`.
     pub(super) awaits_copy_end: bool,
     pub(super) is_cancelled: bool,
-    /// Set while the request has been sent to a server whose outcome is not yet reflected in
-    /// `committed`.
+    /// Set when the request is sent to a server, and cleared once the outcome of that attempt is
+    /// reflected in `committed`.
     pub(super) sent: Option<Sent>,
     /// Whether the request was ever sent to a server, regardless of the outcome.
     pub(super) was_ever_sent: bool,
     pub(super) committed: Committed,
     /// The number of servers that disappeared without warning while executing this request.
     pub(super) losses: u32,
-    /// Whether this request may have crashed PostgreSQL. After a backend crash, PostgreSQL sends a
-    /// warning to all other sessions, so a session that received no warning is the likely cause.
+    /// Whether this request may have crashed PostgreSQL. When a backend crashes, PostgreSQL sends a
+    /// warning to all other sessions. A session that received no warning is therefore the likely
+    /// cause.
     pub(super) is_suspect: bool,
     pub(super) seen: Seen,
     pub(super) has_seen_error: bool,
@@ -94,19 +97,20 @@ pub(super) struct ClientRequest {
     replies: Vec<u8>,
     /// The number of bytes at the end of `replies` that the new server has yet to reproduce.
     to_repeat: usize,
-    /// Prepared statement changes that the server has not acknowledged yet, with their step
-    /// numbers.
+    /// Changes to prepared statements that are awaiting the server's acknowledgement. Each change
+    /// is paired with its step number.
     unconfirmed: VecDeque<(usize, Change)>,
-    /// Prepared statement changes that have been acknowledged to the client.
+    /// Changes to prepared statements for which the client has received an acknowledgement.
     pub(super) changes: Vec<Change>,
     /// Total memory used by this request's prepared statement changes.
     change_bytes: usize,
 }
 
-/// Maximum size of the saved preliminary replies. A request that exceeds it is never resent.
+/// Maximum size of the saved preliminary replies. If the replies exceed this limit, the request is
+/// never resent.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
-/// The message types that complete the reply to a step.
+/// The message types that mark the end of the reply to one extended-protocol message.
 const LAST_REPLIES: [u8; 8] = [
     server::PARSE_COMPLETE,
     server::BIND_COMPLETE,
@@ -133,14 +137,15 @@ impl ClientRequest {
     }
 
     /// Whether the server may need more input, although the request looks complete. After an error
-    /// in the extended protocol, it skips every `Query` until a `Sync`.
+    /// in the extended protocol, the server skips every `Query` until it receives a `Sync`.
     pub(super) fn may_be_stuck(&self) -> bool {
         let ends_with_query = self.is_extended && self.ending != Some(client::SYNC);
         self.awaits_copy_end || (ends_with_query && self.has_seen_error)
     }
 
-    /// Whether the request only prepared statements and all its replies have been delivered. The
-    /// client is then idle even though it has not sent `Sync`; asyncpg behaves this way.
+    /// Whether the request did nothing but prepare statements, and all its replies have been
+    /// delivered. In that case the client is idle even though it has not sent `Sync`. The asyncpg
+    /// driver behaves this way.
     pub(super) fn is_settled(&self) -> bool {
         let is_answered = self.answered >= self.steps;
         !self.runs_statement && is_answered && !self.has_seen_error && !self.needs_sync
@@ -151,10 +156,11 @@ impl ClientRequest {
         self.messages.first() == Some(&client::SYNC)
     }
 
-    /// Returns the request's effect on the prepared statements, assuming that it executes no
-    /// further.
+    /// Returns the changes that the request has made to prepared statements, assuming that
+    /// execution stops here.
     pub(super) fn take_changes(&mut self) -> Vec<Change> {
-        // A `Query` removes the unnamed statement, and so does a `Parse` that fails.
+        // The unnamed statement is destroyed by a `Query`, or by a failed `Parse` that was meant to
+        // replace it.
         let next = self.unconfirmed.front().filter(|(step, _)| *step == self.answered + 1);
         let was_replacing = matches!(next, Some((_, Change::Prepare(name, _))) if name.is_empty());
         if was_replacing || self.ending == Some(client::QUERY) {
@@ -260,10 +266,10 @@ impl ClientRequest {
 
     /// Prepares to suppress the duplicate replies to a resent request.
     ///
-    /// Suppose a client sends `Parse`, `Bind` and `Flush`, receives `ParseComplete` and
-    /// `BindComplete`, and then loses its server. The router resends all three messages, so the new
-    /// server produces both replies again. The duplicates must match the originals and must not
-    /// reach the client.
+    /// Suppose that a client sends `Parse`, `Bind` and `Flush`. The server responds with
+    /// `ParseComplete` and `BindComplete`, and then crashes. The router resends all three messages,
+    /// so the new server produces both replies again. The duplicates must match the originals and
+    /// must not reach the client.
     pub(super) fn expect_replies_again(&mut self, is_sent_again: bool) {
         self.to_repeat = if is_sent_again { self.replies.len() } else { 0 };
     }

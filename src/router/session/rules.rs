@@ -1,10 +1,11 @@
 //! Safety rules that this crate's tests disable one at a time, to prove that each violation is
-//! detected. The rules for invariant I12, which the simulator tests in the same way, are in
-//! `pg_replica_protocol::rules`.
+//! detected. The simulator tests the rules for invariant I12 in the same way. Those rules are
+//! defined in `pg_replica_protocol::rules`.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// A request's commit is remembered even if the new server is lost as well.
+    /// Once a request is known to have committed, the router remembers this even if the new server
+    /// also fails.
     RememberWhatWasCommitted,
     /// A request is never resent once the client has received part of its result.
     NeverRepeatResults,

@@ -17,7 +17,8 @@ pub(super) const REPORT: &[u8] = b"pg_replica.";
 pub struct ServerStart {
     /// An identifier that the server generates at startup.
     pub id: u64,
-    /// The epoch of the server's lease at login time, or zero if it had no lease.
+    /// The epoch for which the server held a lease at login time, or zero if the server had no
+    /// lease.
     pub epoch: Epoch,
 }
 
@@ -33,13 +34,14 @@ pub struct SessionState {
     pub(super) identity: u64,
     /// The extension's `COMMANDS_VERSION`.
     pub(super) commands_version: u64,
-    /// The number of requests the server has completed, counting the login as the first.
+    /// The number of requests the server has completed. The login is treated as the first request.
     pub(super) answered: u64,
     /// A lower bound on the server's current WAL position.
     pub(super) lsn: Lsn,
     /// The session's settings, hex-encoded and opaque to the router.
     pub(super) settings: Vec<u8>,
-    /// Why the session cannot move, such as "has temporary tables"; empty if it can.
+    /// The reason why the session is pinned, such as "has temporary tables". Empty if the session
+    /// can move.
     pub(super) pin: String,
     /// The parameters that PostgreSQL reports to every client.
     parameters: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -71,7 +73,7 @@ impl Greeting {
         greeting
     }
 
-    /// Whether the server is the primary of this epoch.
+    /// Whether the server is the primary for `epoch`.
     #[must_use]
     pub fn is_of_primary(&self, epoch: Epoch) -> bool {
         let is_standby = self.state.parameters.get(&b"in_hot_standby"[..]);

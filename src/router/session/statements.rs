@@ -29,7 +29,8 @@ pub(super) struct Statement {
     pub(super) shape: Vec<u8>,
 }
 
-/// A session's prepared statements, keyed by name. The unnamed statement has the empty name.
+/// A session's prepared statements, keyed by name. The unnamed statement is stored under the empty
+/// string.
 #[derive(Debug, Default)]
 pub(super) struct Statements {
     by_name: BTreeMap<Vec<u8>, Statement>,

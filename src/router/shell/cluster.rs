@@ -1,7 +1,8 @@
 //! Tracks the cluster by polling the members with `GET /route`.
 //!
-//! Polling is slow while the primary is healthy, speeds up when the primary stops responding, and
-//! covers all members at once while clients are waiting for a new primary.
+//! The router polls infrequently while the primary is healthy, and more often when the primary
+//! stops responding. While clients are waiting for a new primary, the router polls all members at
+//! once.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -25,17 +26,18 @@ use super::{Shared, connection};
 /// The period of the polling loop. While clients are waiting for a primary, all members are polled
 /// at this rate.
 const TICK: Duration = Duration::from_millis(25);
-/// The normal interval between polls, shortened if necessary to cover all members within [`ROUND`].
+/// The normal interval between polls. It is shortened if necessary, so that every member is polled
+/// within one [`ROUND`].
 const NORMAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Every member is polled at least once in this period.
 const ROUND: Duration = Duration::from_secs(3);
-/// If requests are in flight and the primary has been silent for a duration in this range, its host
-/// may have failed.
+/// Replies to in-flight requests are considered overdue when the time since the primary's last
+/// response is in this range. Overdue replies suggest that the primary's host has failed.
 const OVERDUE: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_secs(5);
 /// The polling interval while the primary's replies are [`OVERDUE`].
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(75);
-/// After each poll, the router leaves the member alone for this multiple of its response time, so
-/// that a large number of routers cannot overload it.
+/// Before polling a member again, the router waits for the last response time multiplied by this
+/// factor. This prevents a large number of routers from overloading the member.
 const BACKOFF_FACTOR: u32 = 4;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the router refreshes the members' addresses and reloads its certificates.
@@ -47,10 +49,12 @@ pub(super) struct Cluster {
     files: CertificateFiles,
     connectors: Mutex<Connectors>,
     known: Mutex<KnownMembers>,
-    /// Addresses to skip, because a poll is in flight or its backoff has not expired.
+    /// Addresses that must not be polled yet, because the previous poll is still in flight or the
+    /// backoff has not expired.
     busy: Mutex<BTreeSet<String>>,
     last_error: Mutex<String>,
-    /// The latest known WAL position of the server run that accepted the most recent login.
+    /// The server run that accepted the most recent login, and the latest WAL position known for
+    /// that run.
     lsn: Mutex<(ServerStart, Lsn)>,
 }
 
@@ -96,8 +100,8 @@ impl Cluster {
         }
     }
 
-    /// Marks the primary as closed, so that other clients wait until it reports that it is
-    /// accepting connections again.
+    /// Marks the primary as unavailable. Other clients then wait until the primary reports that it
+    /// is accepting connections again.
     pub(super) fn note_failed_login(&self, used: &Route) {
         self.route.send_if_modified(|it| it.continues(used) && std::mem::take(&mut it.is_open));
     }
@@ -147,7 +151,7 @@ impl Cluster {
     }
 
     /// Probes a primary that has stopped responding, and marks it unreachable if the probe fails.
-    /// If no failover happens, its in-flight requests would otherwise hang.
+    /// Without this probe, in-flight requests would hang unless a failover occurred.
     async fn check_silent_primary(&self) {
         let route = self.route.borrow().clone();
         let Some(primary) = &route.primary else { return };

@@ -18,8 +18,7 @@ use crate::message::{self, Next, OPENING_BYTES_MAX, Opening, Problem};
 
 /// Maximum number of bytes per read.
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
-/// An empty buffer with a larger capacity than this is freed, so that idle sessions use little
-/// memory.
+/// Empty buffers are freed if their capacity exceeds this limit, which keeps idle sessions small.
 const IDLE_BYTES_MAX: usize = 2 << 10;
 /// Timeout for establishing a TCP connection.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);

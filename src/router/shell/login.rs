@@ -18,8 +18,8 @@ use crate::session::Greeting;
 use super::Shared;
 use super::connection::{self, CLIENT_LIMIT, Connection};
 
-/// How often to try a primary that has not reported that it is accepting clients. PostgreSQL may be
-/// usable even if its node is down or the HTTP port is blocked.
+/// How often to attempt a login when the primary has not reported that it is accepting clients.
+/// PostgreSQL may be usable even if its node is down or the HTTP port is blocked.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);
 /// The initial backoff between login attempts on the same primary. It doubles up to [`PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -142,8 +142,8 @@ impl SavedLogin {
         shared: &Shared,
         client: Option<&mut Connection>,
     ) -> Result<LoggedIn, Failure> {
-        // The mutex only satisfies the borrow checker. Attempts run sequentially, so it is never
-        // contended.
+        // The mutex exists only to satisfy the borrow checker. Attempts run sequentially, so it is
+        // never contended.
         let both = tokio::sync::Mutex::new((self, client));
         let both = &both;
         with_primary(shared, |route, to| async move {
@@ -285,8 +285,8 @@ fn unsupported(why: impl ToString) -> Failure {
 
 fn refusal(error: Vec<u8>, route: &Route) -> Failure {
     // A server that is not yet ready for clients rejects them through `pg_hba.conf` (28000). The
-    // extension changes that error to 57P03, but only if `log_min_messages` allows the error to be
-    // logged, so both codes can be transient.
+    // extension changes that code to 57P03, but only if `log_min_messages` allows the error to be
+    // logged. Either code can therefore indicate a transient failure.
     let code = Message(&error).code();
     if code.starts_with(b"57P0") || (code == b"28000" && !route.is_open) {
         return Failure::Transient(

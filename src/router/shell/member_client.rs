@@ -1,5 +1,5 @@
 //! An HTTP client for polling the members. Connections stay open between polls, because a TLS
-//! handshake costs a member far more than serving the request does.
+//! handshake is far more expensive for the member than the request itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ impl MemberClient {
             Ok(response)
         };
         let kept = self.idle.lock().remove(address);
-        // A member closes old connections, so a failure here says nothing about its health.
+        // Members routinely close old connections, so a failure here does not mean that the member
+        // is unhealthy.
         if let Some(connection) = kept
             && let Ok(response) = send(connection).await
         {

@@ -16,7 +16,7 @@ use crate::session::{HAS_COMMITTED, MAY_HAVE_COMMITTED};
 
 use super::Shared;
 
-/// How long to wait before logging a new primary, so that sessions have time to move and be
+/// How long to wait before logging a change of primary, so that sessions have time to move and be
 /// counted.
 const LOG_DELAY: Duration = Duration::from_secs(1);
 
@@ -123,8 +123,8 @@ pub(super) async fn log_changes(shared: Arc<Shared>) {
         let is_new = |route: &Route| route.is_open && !route.continues(&logged);
         let new = timeout(LOG_DELAY, routes.wait_for(is_new)).await;
         let Some(route) = new.ok().and_then(Result::ok).map(|route| route.clone()) else {
-            // Idle sessions can move long after a failover, and must not be attributed to the next
-            // failover.
+            // Idle sessions can move long after a failover. Reset the baseline so that these late
+            // moves are not attributed to the next failover.
             if routes.borrow().is_open && counts.waiting.get() == 0 {
                 moved_before = counts.moved.load(Relaxed);
             }

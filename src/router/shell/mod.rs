@@ -45,7 +45,8 @@ pub const SESSIONS_MAX: u32 = 10_000;
 /// Extra connections allowed beyond the session limit, so that clients can still send cancel
 /// requests or receive an error.
 const SPARE_CLIENTS: u64 = 32;
-/// File descriptors reserved for polling the cluster, so that clients cannot use them all up.
+/// File descriptors reserved for polling the cluster, so that polling still works when there are
+/// many clients.
 const OWN_FILES: u64 = 64;
 /// The pause after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -192,7 +193,8 @@ impl Router {
     }
 }
 
-/// Raises the open file limit, and returns the number of sessions it allows, up to `wanted`.
+/// Raises the open file limit, and returns how many sessions the new limit allows. The result is
+/// capped at `wanted`.
 fn possible_sessions(wanted: u64, has_metrics: bool) -> u64 {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });

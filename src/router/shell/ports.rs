@@ -1,8 +1,8 @@
 //! Binds the router's listening sockets.
 //!
 //! Under systemd, TCP sockets are kept in the file descriptor store and outlive the process. New
-//! clients therefore wait while the router restarts, and no other local user can take over the port
-//! to collect their passwords.
+//! clients therefore wait while the router restarts. This also prevents another local user from
+//! taking over the port and collecting client passwords.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -15,11 +15,12 @@ use pg_replica_protocol::address::Address;
 use sd_notify::NotifyState::{FdName, FdStore, FdStoreRemove};
 use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
 
-/// Sockets inherited from the previous router process that have not been reused yet.
+/// Sockets inherited from the previous router process. Each socket is removed from the list when it
+/// is reused.
 pub(super) struct KeptSockets(Vec<std::net::TcpListener>);
 
 impl KeptSockets {
-    /// A process may call this only once.
+    /// Takes ownership of the sockets passed by systemd. Call this at most once per process.
     pub(super) fn take() -> Self {
         let numbers = sd_notify::listen_fds().into_iter().flatten();
         // SAFETY: systemd passed these descriptors to this process, and nothing else in the process
@@ -48,7 +49,7 @@ impl Drop for KeptSockets {
     }
 }
 
-/// Returns the socket's name in systemd's file descriptor store, which does not allow colons.
+/// Returns the socket's name in systemd's file descriptor store. These names cannot contain colons.
 fn name_of(at: SocketAddr) -> String {
     at.to_string().replace(':', "_")
 }
@@ -68,8 +69,8 @@ pub(super) async fn bind_tcp(
         match kept.bind(at).await {
             Ok(socket) => sockets.push(socket),
             Err(why) if why.kind() == ErrorKind::AddrInUse => return Err(listen_error(why)),
-            // `localhost` resolves to ::1 even on hosts without IPv6, so one working address is
-            // enough.
+            // Tolerate this error as long as another address works. For example, `localhost`
+            // resolves to ::1 even on hosts without IPv6.
             Err(why) => last_error = why,
         }
     }

@@ -45,8 +45,8 @@ pub(super) async fn serve(mut client: Connection, shared: &Shared) {
     }
 }
 
-/// Forwards a cancel request, then waits for the server to close the connection, because clients
-/// treat the close as an acknowledgement.
+/// Forwards a cancel request, then waits for the server to close the connection. The wait matters
+/// because clients treat a closed connection as an acknowledgement.
 pub(super) async fn cancel(key: [u8; 8], shared: &Shared) -> Option<()> {
     let session = shared.cancellations.lock().get(&key)?.clone();
     session.wanted.notify_one();
@@ -282,7 +282,7 @@ impl Relay<'_> {
             tracing::info!("closed a session with SQLSTATE {}: {}", problem.code, problem.text);
         }
         // If the router closed the session, discard any unsent requests. The client is being told
-        // that they failed, so they must not execute.
+        // that these requests failed, so the server must not execute them.
         let server = if session.problem().is_none() {
             server
         } else {

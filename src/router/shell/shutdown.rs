@@ -10,8 +10,8 @@ use crate::session::ClientSession;
 
 use super::{Shared, relay};
 
-/// The timeout for each stage. The total must stay under the 10 s after which Docker kills a
-/// container.
+/// The timeout for each stage. The total must stay under 10 s, which is how long Docker waits
+/// before killing a container.
 const STAGES: [(ShutdownStage, Duration); 3] = [
     (ShutdownStage::AwaitsTransactions, Duration::from_secs(4)),
     (ShutdownStage::CancelsRequests, Duration::from_secs(3)),

@@ -30,7 +30,8 @@ pub(super) struct Connectors {
     /// Whether PostgreSQL's certificate is verified against the host name rather than the member
     /// name.
     pub(super) checks_host: bool,
-    /// The file contents that these connectors were built from, used to detect changes.
+    /// The contents of the certificate files when they were last loaded. They are kept in order to
+    /// detect changes.
     pems: Vec<Option<Pem>>,
 }
 
