@@ -142,7 +142,7 @@ rules! {
     require_lease_to_write: PromoteWithoutLease,
     /// The elected primary cannot be removed from the cluster.
     refuse_to_remove_primary: RemovePrimary,
-    /// A former primary cannot be removed until its successor has been elected.
+    /// No member that has the data can be removed until a new primary has been promoted.
     refuse_to_remove_last_primary: RemoveBeforeSuccessor,
     /// Timeline IDs are derived from the epoch, so no ID is used twice.
     number_timelines_by_epoch: ReuseTimelineNumber,

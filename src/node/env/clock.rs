@@ -11,7 +11,7 @@ pub trait Clock: Clone + Send + Sync + 'static {
     fn now(&self) -> Moment;
 
     /// Reads the wall clock, in milliseconds since the Unix epoch. It can jump in either direction,
-    /// so it is used for display and in IDs, but never for decisions.
+    /// so it is used for display, IDs and schedules, but never for leases or timeouts.
     fn wall_ms(&self) -> u64;
 
     /// Sleeps until `deadline` or later, never earlier. This method is cancellation-safe.

@@ -96,7 +96,7 @@ pub struct Timing {
     pub restart_ms: u64,
     /// How long a promotion may stall before another member is elected.
     pub promote_ms: u64,
-    /// How long a clean shutdown may take before PostgreSQL is killed.
+    /// How long a clean shutdown may stall before PostgreSQL is killed.
     pub stop_ms: u64,
     /// If a running primary cannot serve clients for this long, another member is elected.
     pub unresponsive_ms: u64,

@@ -178,7 +178,7 @@ impl MetricsPage<'_> {
         let help = "1 if PostgreSQL must be restarted to apply parameter changes.";
         let pending = observed.is_some_and(|observed| !observed.details.pending_restart.is_empty());
         out.gauge("patroni_pending_restart", help, pending);
-        let help = "Always 0; standbys receive WAL only from the primary.";
+        let help = "Always 0; standbys receive WAL only by streaming.";
         out.gauge("patroni_postgres_in_archive_recovery", help, false);
         let help = "Always 0; a primary never keeps running without a majority.";
         out.gauge("patroni_failsafe_mode_is_active", help, false);
