@@ -17,7 +17,7 @@ use pg_replica_protocol::ids::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::process::server_state::{ServerState, StandbyState};
+use crate::postgres::process::server_state::{ObservedStandby, ServerState};
 use crate::postgres::wal::waldump::WalReader;
 
 /// A generous allowance for the startup process to reread `pg_wal`.
@@ -65,7 +65,7 @@ impl IdleReplay {
         timeline: Timeline,
         has_polled: bool,
     ) -> bool {
-        let is_idle = |it: &&StandbyState| it.waits_for_wal() && it.connection.is_none();
+        let is_idle = |it: &&ObservedStandby| it.waits_for_wal() && it.connection.is_none();
         let Some(standby) = state.standby().filter(is_idle) else {
             *self.0.lock() = None;
             return false;

@@ -15,7 +15,9 @@ use crate::postgres::configuration::conninfo::{address_in, value_of};
 use crate::postgres::configuration::hba::accepts_clients;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::parse_application_name;
-use crate::postgres::process::server_state::{RoleState, ServerState, StandbyState, Walsender};
+use crate::postgres::process::server_state::{
+    ObservedRole, ObservedStandby, ServerState, Walsender,
+};
 use crate::postgres::replication::sync_standbys::SettledSync;
 use crate::postgres::replication::upstream::FollowedUpstream;
 use crate::postgres::wal::completeness::{self, Missing};
@@ -38,8 +40,8 @@ type Stream = (i32, Timeline);
 impl CurrentTimeline {
     pub(super) fn of(&self, data: &Path, state: &ServerState) -> Timeline {
         let standby = match &state.role {
-            RoleState::Primary { timeline, .. } => return *timeline,
-            RoleState::Standby(standby) => standby,
+            ObservedRole::Primary { timeline, .. } => return *timeline,
+            ObservedRole::Standby(standby) => standby,
         };
         let stream = standby.receiver_pid.zip(standby.stream().map(|stream| stream.timeline));
         let cached = self.0.lock().take().filter(|(known, _)| Some(*known) == stream);
@@ -63,8 +65,8 @@ pub(super) fn interpret(
 ) -> io::Result<Observation> {
     let standby = state.standby();
     let (role, flush_lsn) = match &state.role {
-        RoleState::Primary { flush_lsn, .. } => (ServerRole::Primary, Some(*flush_lsn)),
-        RoleState::Standby(standby) => (ServerRole::Standby, end_of_wal(standby, at_end_of_wal)),
+        ObservedRole::Primary { flush_lsn, .. } => (ServerRole::Primary, Some(*flush_lsn)),
+        ObservedRole::Standby(standby) => (ServerRole::Standby, end_of_wal(standby, at_end_of_wal)),
     };
     let history = TimelineHistory::read(&instance.data, timeline)?;
     let epochs = TimelineEpochs::observe(&instance.data, &history, state.in_recovery())?;
@@ -84,10 +86,10 @@ pub(super) fn interpret(
         history: without_unreached_timelines(origins, flush_lsn),
         flush_lsn,
         replay_lsn: standby.map_or(flush_lsn, |standby| standby.replay_lsn),
-        replay_hold: standby.and_then(StandbyState::replay_hold),
+        replay_hold: standby.and_then(ObservedStandby::replay_hold),
         waits_for_wal_disk: matches!(
             state.role,
-            RoleState::Primary { waits_for_wal_disk: true, .. }
+            ObservedRole::Primary { waits_for_wal_disk: true, .. }
         ),
         user_slots: state.user_slots(),
         receiver: standby.and_then(|standby| wal_receiver(standby, upstream)),
@@ -110,7 +112,7 @@ pub(super) fn interpret(
 }
 
 /// The end of the WAL on a standby's disk; `None` while that is unknown.
-fn end_of_wal(standby: &StandbyState, at_end_of_wal: bool) -> Option<Lsn> {
+fn end_of_wal(standby: &ObservedStandby, at_end_of_wal: bool) -> Option<Lsn> {
     if at_end_of_wal {
         // The receive LSN cannot be used, because it may point into the middle of a record.
         standby.replay_lsn
@@ -147,7 +149,7 @@ fn sync_standbys(
     if has_settled { shown.parse().unwrap_or(unknown) } else { unknown }
 }
 
-fn wal_receiver(standby: &StandbyState, upstream: &FollowedUpstream) -> Option<WalReceiver> {
+fn wal_receiver(standby: &ObservedStandby, upstream: &FollowedUpstream) -> Option<WalReceiver> {
     // After `primary_conninfo` changes, the old receiver may keep running briefly.
     let conninfo = &standby.connection.as_ref()?.conninfo;
     let (_, epoch) = parse_application_name(value_of(conninfo, "application_name")?)?;

@@ -22,7 +22,7 @@ use super::process::kill::{KillReason, KillTarget, kill};
 use super::process::observer::ObserverClient;
 use super::process::postmaster::{Postmaster, PostmasterStatus, may_serve_clients, postmaster};
 use super::process::server_end::ServerEnd;
-use super::process::server_state::StandbyState;
+use super::process::server_state::ObservedStandby;
 use super::process::session::SessionError;
 use super::process::{pending_promotion, stuck_startup};
 use super::replication::sync_standbys::SettledSync;
@@ -118,7 +118,7 @@ impl ServerObserver {
             PostmasterStatus::Stopping => Err(SessionError::Stopping),
         };
         let standby = state.as_ref().ok().and_then(|state| state.standby());
-        let is_streaming = standby.and_then(StandbyState::stream).is_some();
+        let is_streaming = standby.and_then(ObservedStandby::stream).is_some();
         let mut seen = match state {
             Ok(state) => {
                 let timeline = self.timeline.of(&instance.data, &state);

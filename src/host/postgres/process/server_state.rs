@@ -26,7 +26,7 @@ pub(crate) struct ServerState {
     sync_epoch: String,
     /// Whether commits wait for standbys at all. The checkpointer maintains this flag.
     pub(crate) commits_wait: bool,
-    pub(crate) role: RoleState,
+    pub(crate) role: ObservedRole,
     pub(crate) walsenders: Vec<Walsender>,
     /// Excludes temporary and invalidated slots.
     pub(crate) slots: Vec<SlotState>,
@@ -34,13 +34,13 @@ pub(crate) struct ServerState {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum RoleState {
+pub(crate) enum ObservedRole {
     Primary { timeline: Timeline, flush_lsn: Lsn, waits_for_wal_disk: bool },
-    Standby(StandbyState),
+    Standby(ObservedStandby),
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct StandbyState {
+pub(crate) struct ObservedStandby {
     /// Also set while the WAL receiver is still connecting.
     pub(crate) receiver_pid: Option<i32>,
     pub(crate) connection: Option<ReceiverConnection>,
@@ -89,10 +89,10 @@ pub(crate) struct SlotState {
 
 impl ServerState {
     /// `None` on a primary.
-    pub(crate) fn standby(&self) -> Option<&StandbyState> {
+    pub(crate) fn standby(&self) -> Option<&ObservedStandby> {
         match &self.role {
-            RoleState::Standby(standby) => Some(standby),
-            RoleState::Primary { .. } => None,
+            ObservedRole::Standby(standby) => Some(standby),
+            ObservedRole::Primary { .. } => None,
         }
     }
 
@@ -118,7 +118,7 @@ fn is_user_slot(name: &str) -> bool {
     !copies_table && !name.starts_with("pg_replica_")
 }
 
-impl StandbyState {
+impl ObservedStandby {
     /// The receiver's connection, if WAL is flowing on it.
     pub(crate) fn stream(&self) -> Option<&ReceiverConnection> {
         self.connection.as_ref().filter(|connection| connection.is_streaming)
