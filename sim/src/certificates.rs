@@ -57,9 +57,9 @@ fn directory_for(target: &Path, members: u64) -> PathBuf {
 /// left alone: another version of this program may use it.
 fn made_in(target: &Path, members: u64) -> io::Result<PathBuf> {
     let directory = directory_for(target, members);
-    // This certificate is written last: if it exists, all of them do.
-    let last = directory.join(format!("n{members}.crt"));
-    if last.exists() {
+    let expected = ["admin.crt".to_owned(), format!("n{members}.crt")];
+    let is_complete = || expected.iter().all(|name| directory.join(name).exists());
+    if is_complete() {
         return Ok(directory);
     }
     let own = target.join(format!("sim-authority-{members}.{}", std::process::id()));
@@ -73,7 +73,7 @@ fn made_in(target: &Path, members: u64) -> io::Result<PathBuf> {
     provide(&wanted).map_err(io::Error::other)?;
     // Renaming makes the directory appear complete, even if two processes do this at the same time.
     if fs::rename(&own, &directory).is_err() {
-        if last.exists() {
+        if is_complete() {
             fs::remove_dir_all(&own)?;
         } else {
             fs::remove_dir_all(&directory)?;
