@@ -67,7 +67,7 @@ pub enum Action {
     Check {
         /// The check to run.
         check: Check,
-        /// The timeout, after which the check fails.
+        /// The check fails if it takes longer than this.
         limit: Duration,
     },
     /// Run an operation on PostgreSQL. Completes with `OperationDone`.
@@ -83,7 +83,7 @@ pub enum Action {
     ArmGuard {
         /// Echoed in the completion event.
         id: ActionId,
-        /// The lease that the deadline enforces.
+        /// The lease from which the deadline was computed.
         lease: Lease,
         /// When the guard kills PostgreSQL.
         deadline: Moment,
@@ -134,8 +134,8 @@ pub enum Action {
         id: ActionId,
         /// Whether the command may be forwarded if another member is the Raft leader. An agent's
         /// commands may be forwarded, because they concern only the local PostgreSQL server. A
-        /// coordinator's commands must never be forwarded, because a deposed leader may have made
-        /// its decision while cut off from the rest of the cluster.
+        /// coordinator's commands must never be forwarded, because a deposed leader may have issued
+        /// them while cut off from the rest of the cluster.
         through_leader: bool,
         /// The command to append to the Raft log.
         command: Box<Command>,

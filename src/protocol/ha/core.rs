@@ -128,16 +128,16 @@ impl Core {
         self.coordinator.as_ref()?.outage_cause(self.cx.now)
     }
 
-    /// Problems that prevent this member from doing what the control state requires.
+    /// The problems that prevent this member from performing its assigned role.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
         self.agent.findings(&self.cx)
     }
 
     /// Whether this member has direct evidence of a working primary. This is used when there is no
-    /// Raft leader. The evidence can be that this member is serving as the primary, is streaming
-    /// from the primary, or was recently asked to renew the lease. A node that has only just
-    /// started also returns true.
+    /// Raft leader. Returns true if this member is serving as the primary, is streaming from the
+    /// primary, or was recently asked to renew the lease. Also returns true if the node has only
+    /// just started.
     #[must_use]
     pub fn has_sign_of_primary(&self) -> bool {
         self.agent.has_sign_of_primary(&self.cx)

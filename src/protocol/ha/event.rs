@@ -20,9 +20,9 @@ use super::report::Report;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// The maximum lag, in Raft log entries, at which a member can become a voter or the leader. A busy
-/// leader has roughly this many entries in flight. A voter that is further behind would weaken the
-/// quorum.
+/// A member can become a voter or the leader only if it is at most this many Raft log entries
+/// behind. A busy leader has roughly this many entries in flight. A voter that is further behind
+/// would weaken the quorum.
 pub const NEAR_ENTRIES_MAX: u64 = 10;
 
 /// This member's view of Raft.
@@ -52,7 +52,7 @@ pub struct RaftView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// The identity is verified. Other members can reach this process at the member's address, and
-    /// its epoch has not gone backwards since before the restart.
+    /// its epoch did not go backwards across the restart.
     Member,
     /// No other member has reached this process yet. If the wait drags on, the field holds a
     /// message for the operator.
@@ -96,7 +96,7 @@ pub enum OperationResult {
 pub enum Event {
     /// The node has started.
     Started {
-        /// The deadline that the guard still holds from before the restart, if any.
+        /// The guard's deadline, if one is still set from before the restart.
         armed: Option<GuardDeadline>,
     },
     /// A timer is due.
@@ -140,7 +140,7 @@ pub enum Event {
     GuardArmed {
         /// The action that sent the deadline.
         id: ActionId,
-        /// The lease that the deadline belongs to.
+        /// The lease from which the deadline was computed.
         lease: Lease,
         /// Whether the guard accepted the deadline.
         ok: bool,
@@ -212,8 +212,8 @@ pub struct HeartbeatReply {
     pub renewed: Option<Epoch>,
     /// The lease duration, measured from when the heartbeat was sent.
     pub lease_ms: u64,
-    /// The version of the control state that was current when a quorum confirmed the leader. `None`
-    /// if the heartbeat asked for nothing.
+    /// The control state version at the time when leadership was confirmed. `None` if the heartbeat
+    /// asked for nothing.
     pub current_version: Option<u64>,
     /// The voter's lease promise, if one was requested and given.
     pub promise: Option<LeasePromise>,

@@ -88,8 +88,8 @@ pub(super) struct GrantedLeases {
     /// The latest epoch that started under this leader. No earlier leader can have granted a lease
     /// for it.
     own_epoch: Option<Epoch>,
-    /// The expiry time of the last lease that this leader granted. `None` if it has not granted a
-    /// lease in the current epoch.
+    /// The expiry time of the last lease that this leader granted. `None` if this leader has not
+    /// granted any in the current epoch.
     over_at: Option<Moment>,
 }
 
@@ -130,8 +130,8 @@ impl GrantedLeases {
     }
 }
 
-/// One voter's part in renewing a lease without the Raft leader. The lease is renewed once a
-/// majority of the voters has promised it.
+/// A voter's agreement to renew a lease without the Raft leader. The renewal needs promises from a
+/// majority of the voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeasePromise {
     /// The voter that made the promise. This can differ from the sender if the promise was relayed.
@@ -150,12 +150,13 @@ pub struct LeasePromise {
 pub(super) struct ReceivedPromises(BTreeMap<NodeId, (Moment, LeasePromise)>);
 
 impl ReceivedPromises {
-    /// Records a promise. If a majority of the voters has now promised the lease, returns its start
-    /// and duration.
+    /// Records a promise. If a majority of the voters has now promised the lease, returns the
+    /// lease's start time and duration.
     ///
-    /// The newest promises that form a majority are used, and the lease starts at the earliest of
-    /// their request times. Suppose that there are five voters, and that promises were requested at
-    /// 100, 200, 300 and 300 ms. The last three form a majority, so the lease starts at 200 ms.
+    /// We take just enough of the newest promises to form a majority. The lease starts when the
+    /// oldest of these was requested. Suppose that there are five voters, and that promises were
+    /// requested at 100, 200, 300 and 300 ms. The last three form a majority, so the lease starts
+    /// at 200 ms.
     pub(super) fn add(
         &mut self,
         requested: Moment,
@@ -202,7 +203,7 @@ impl DecisiveEntry {
 /// Suppose that the primary n1 cannot reach the Raft leader n3, and renews its lease with promises
 /// from itself and n2. n3 is unaware of this lease, so it may propose an election too early. But
 /// the election commits only when a majority has appended it, and every majority includes n1 or n2.
-/// Both hold the entry back until their promise has expired.
+/// Neither of them appends the entry until its own promise has expired.
 ///
 /// Changes to the set of voters are held back as well, because a majority of the new voters might
 /// not overlap with the majority that promised the lease.
@@ -224,8 +225,8 @@ impl PromisedLeases {
         Self { over_at, newest_election: epoch, voter_changes: 0 }
     }
 
-    /// Promises a lease that will definitely have expired by `over_at`. Returns `false` if a later
-    /// election or a pending voter change prevents the promise.
+    /// Promises a lease that will definitely have expired by `over_at`. Returns `false` if this
+    /// member has seen a later election, or if a voter change is pending.
     pub fn promise(&mut self, epoch: Epoch, over_at: Moment) -> bool {
         let is_possible = self.newest_election <= epoch && self.voter_changes == 0;
         if is_possible {
@@ -235,7 +236,7 @@ impl PromisedLeases {
     }
 
     /// Registers an incoming Raft entry and returns the earliest time at which it may be appended.
-    /// From then on, this member refuses any promise that would delay the entry further.
+    /// From then on, this member makes no promise that would delay the entry further.
     pub fn receive(&mut self, entry: DecisiveEntry, rules: Rules) -> Moment {
         let waits = match entry {
             DecisiveEntry::Election { epoch, relies_on_lease } => {
@@ -256,15 +257,15 @@ impl PromisedLeases {
     }
 }
 
-/// The guard's deadline: when it kills PostgreSQL.
+/// The time at which the guard kills PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuardDeadline {
     /// The epoch that the lease is for.
     pub epoch: Epoch,
     /// When the guard kills all PostgreSQL processes on this host.
     pub deadline: Moment,
-    /// When the lease itself expires, slightly after the deadline. The guard does not act on this
-    /// value, but returns it to the node after a restart. The node cannot derive it from the
+    /// When the lease expires. This is slightly later than the deadline. The guard does not act on
+    /// this value, but returns it to the node after a restart. The node cannot derive it from the
     /// deadline, because the configured margin may have changed.
     pub until: Moment,
 }

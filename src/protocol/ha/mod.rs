@@ -71,8 +71,8 @@
 //!
 //! In quorum-sync mode, safety does not depend on clocks. In async mode, the lease is what prevents
 //! two primaries, so the hosts' clock rates must not differ by more than `clock_rate_ppm`. If a
-//! host is frozen along with its clock, two primaries can briefly coexist when the host resumes. If
-//! both the node and its guard fail, only the commit fence inside PostgreSQL
+//! host is suspended and its clock stops, two primaries can briefly coexist when the host resumes.
+//! If both the node and its guard fail, only the commit fence inside PostgreSQL
 //! (`extension/commit_fence.c`) stops the server from committing. A client that turns off
 //! `synchronous_commit` forfeits the durability guarantee for its own commits.
 

@@ -106,14 +106,14 @@ pub struct Report {
     pub origin: Option<TimelineOrigin>,
     /// The end of the local WAL; `None` if it cannot be determined without crash recovery.
     pub position: Option<WalPosition>,
-    /// L6: whether the member is known to still have all the WAL that it ever wrote or confirmed.
+    /// L6: whether we are certain that the member has not lost any WAL that it wrote or confirmed.
     /// After the node restarts, this becomes true once the member has caught up with a primary.
     pub has_caught_up: bool,
     /// How far the WAL has been replayed.
     pub replay_lsn: Option<WalPosition>,
     /// What is blocking WAL replay, if anything.
     pub replay_hold: Option<ReplayHold>,
-    /// Whether replay has made no progress for several seconds, with no known cause.
+    /// Whether replay has been stalled for several seconds for no known reason.
     pub is_replay_stalled: bool,
     /// The recent rate at which WAL has been arriving, in bytes per second, if known.
     pub receive_speed: Option<u64>,
@@ -144,8 +144,8 @@ pub struct Report {
     /// Time since this primary was last seen accepting connections; zero if it has not accepted any
     /// in this epoch.
     pub down_ms: u64,
-    /// An outage that is missing from the history, although a Raft leader reported it to this
-    /// primary. The first value is the reported duration, and the second is the age of that report.
+    /// Set if a Raft leader told this primary about an outage that is still missing from the
+    /// history. The first value is the reported duration, and the second is the age of that report.
     /// Both are in milliseconds.
     pub unrecorded_outage: Option<(u64, u64)>,
     /// Set if this member kept committing while its lease renewals were failing. The values are the
@@ -171,7 +171,7 @@ pub struct Report {
     /// Members that this node cannot reach. Used only by the forecast.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<NodeId>,
-    /// Whether the node is about to shut down, along with PostgreSQL.
+    /// Whether both the node and PostgreSQL are about to shut down.
     pub leaving: bool,
     /// The zone in the member's configuration.
     pub zone: Option<String>,
@@ -185,8 +185,8 @@ pub struct Report {
     pub details: Details,
     /// The URL of the member's HTTP API, such as `https://10.0.0.1:8008`.
     pub api: Option<String>,
-    /// How far this member has copied the history to the event log. The values are the epoch of the
-    /// last write and the number of the last entry.
+    /// This member's progress in copying the history to the event log. The values are the epoch of
+    /// the last write and the number of the last entry.
     pub written_history: (Epoch, u64),
 }
 
@@ -220,7 +220,7 @@ impl Report {
         self.findings.iter().find(|finding| finding.code == HealthCode::ParametersRejected)
     }
 
-    /// A problem that prevents the member from doing what the control state requires.
+    /// A problem that prevents the member from performing its assigned role.
     #[must_use]
     pub fn blocker(&self) -> Option<&Finding> {
         self.findings.iter().find(|finding| finding.code.blocks_member())

@@ -16,7 +16,7 @@ use super::lease::Lease;
 use super::report::Report;
 use super::timers::Timer;
 
-/// The time allowed for a follower to apply an entry that the Raft leader has already applied.
+/// How long a follower is given to apply an entry after the Raft leader has applied it.
 const APPLY_DELAY: Duration = Duration::from_millis(10);
 /// When the primary's node has just died, the Raft leader polls its own replication stream at this
 /// interval.

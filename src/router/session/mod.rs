@@ -48,8 +48,7 @@ pub const MAY_HAVE_COMMITTED: &str = "08007";
 /// The transaction status that `ReadyForQuery` reports when no transaction is open.
 const IDLE: u8 = b'I';
 
-/// The reason given when a session is pinned because tracking its request would use too much
-/// memory.
+/// The reason shown when a session is pinned for exceeding the per-request memory limit.
 const TOO_MANY_CHANGES: &str = "has prepared or removed too many statements in one request";
 
 /// What a session needs from the shell.
@@ -88,7 +87,7 @@ pub struct ClientSession {
     link: Link,
     /// Whether the server has sent a warning that it is about to close the connection.
     is_warned: bool,
-    /// Whether this backend alone is being terminated, for example by `pg_terminate_backend`. The
+    /// Whether only this backend is being terminated, for example by `pg_terminate_backend`. The
     /// server itself keeps running.
     is_terminated: bool,
     /// The state reported by the server. Until a move completes, this still describes the old
@@ -192,9 +191,8 @@ impl ClientSession {
         if let Link::Ended(problem) = &self.link { problem.as_ref() } else { None }
     }
 
-    /// Updates the session's WAL position from one that was observed outside this session, and
-    /// returns the later of the two. The update is skipped if the positions belong to different
-    /// server runs.
+    /// Merges a WAL position observed elsewhere with the session's own position, and returns the
+    /// later of the two. The update is skipped if the positions belong to different server runs.
     ///
     /// After a failover, the search for a commit marker starts at the position that was known when
     /// the request was sent. If positions were not shared, a session that had been idle for an hour
@@ -214,7 +212,8 @@ impl ClientSession {
         }
     }
 
-    /// Closes the session with a fatal error that states the outcome of the in-flight request.
+    /// Closes the session with a fatal error. The error tells the client what happened to its
+    /// in-flight request.
     ///
     /// `code` is used only when it is certain that nothing was committed. For example, if no
     /// primary appears in time, a request that was never sent fails with `57P03`. A request that

@@ -32,8 +32,8 @@ use super::rules::Rule;
 use super::state::{Greeting, SessionState};
 use super::{ClientSession, HAS_COMMITTED, Link};
 
-/// Maximum number of times that a server may disappear while executing the same request. At this
-/// limit the request is abandoned, because it may be what is crashing the hosts.
+/// A request is abandoned after this many servers have been lost while executing it. The request
+/// itself may be causing the crashes.
 const LOSSES_MAX: u32 = 3;
 
 /// The first `COMMANDS_VERSION` in which the extension supports `pg_replica.repeated_request`.
@@ -92,7 +92,7 @@ enum Transaction {
     Empty,
     /// Stands in for a transaction that was lost. Every statement except `ROLLBACK` fails.
     Lost,
-    /// Like `Lost`, but already aborted, because the client saw an error in the original
+    /// Like `Lost`, but already aborted. This is used if the client saw an error in the original
     /// transaction.
     Failed,
 }
@@ -121,8 +121,8 @@ impl ClientSession {
         }
     }
 
-    /// Detaches the session from its server, because the connection was closed or the server is no
-    /// longer the primary.
+    /// Detaches the session from its server. This is called when the connection closes or when the
+    /// server is no longer the primary.
     pub fn lose_server(&mut self) {
         self.lose(if self.is_warned { Loss::Announced(None) } else { Loss::Silent });
     }
@@ -206,8 +206,8 @@ impl ClientSession {
         match message.kind() {
             _ if is_shutdown_error(message) => self.lose(Loss::Announced(None)),
             // This syntax error is expected, because `restore` sends `FAILING` to abort the
-            // transaction. If another statement caused the error, `next_step` will detect the wrong
-            // transaction status.
+            // transaction. If another statement caused the error, `next_step` will notice that the
+            // transaction status is wrong.
             server::ERROR if message.code() == b"42601" && self.status == FAILED => {}
             server::ERROR => {
                 let why = String::from_utf8_lossy(message.field(b'M'));
@@ -403,9 +403,9 @@ impl ClientSession {
     }
 }
 
-/// Sends a statement that causes a real server error, in place of the client's request.
-/// PostgreSQL's normal error handling then skips the rest of the request and aborts any open
-/// transaction, so the router only has to replace the error message.
+/// Replaces the client's request with a statement that causes a real server error. PostgreSQL's
+/// normal error handling then skips the rest of the request and aborts any open transaction, so the
+/// router only has to replace the error message.
 fn put_failing_request(to_server: &mut Vec<u8>, ending: Option<u8>) {
     message::put(to_server, client::PARSE, &[OWN_STATEMENT, FAILING, &[0; 2]]);
     if ending.is_some() {

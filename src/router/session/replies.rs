@@ -110,8 +110,8 @@ impl ClientSession {
             self.pin = Some(TOO_MANY_CHANGES);
             return self.release();
         }
-        // State reports must take effect together with the `ReadyForQuery` that follows them, so a
-        // report never causes the buffered replies to be released.
+        // Never release the buffered replies when a state report arrives. The report must take
+        // effect together with the next `ReadyForQuery`.
         let is_due = !is_report && (!can_wait || self.held.len() > HELD_BYTES_MAX);
         if is_urgent || is_due || message.is_fatal() {
             self.release();

@@ -35,8 +35,8 @@ pub(super) struct Sent {
     pub(super) after: Lsn,
 }
 
-/// How much of the response the client has received. The value only moves forward through the
-/// variants, in the order in which they are declared.
+/// How much of the response the client has received. The variants are ordered, and the value never
+/// decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Seen {
     #[default]
@@ -57,7 +57,7 @@ pub(super) enum Seen {
 pub(super) struct ClientRequest {
     /// A copy of the client's messages, for resending. Empty if `not_kept` is set.
     pub(super) messages: Vec<u8>,
-    /// The reason why the request could not be buffered, and therefore cannot be resent.
+    /// Why the request could not be buffered. Such a request cannot be resent.
     pub(super) not_kept: Option<&'static str>,
     /// The type of the request's final message (`Sync`, `Query` or `FunctionCall`), once it has
     /// arrived.
@@ -79,8 +79,8 @@ pub(super) struct ClientRequest {
     /// `CopyFail`.
     pub(super) awaits_copy_end: bool,
     pub(super) is_cancelled: bool,
-    /// Set when the request is sent to a server, and cleared once the outcome of that attempt is
-    /// reflected in `committed`.
+    /// Set when the request is sent to a server. Cleared once the outcome has been recorded in
+    /// `committed`.
     pub(super) sent: Option<Sent>,
     /// Whether the request was ever sent to a server, regardless of the outcome.
     pub(super) was_ever_sent: bool,
@@ -136,8 +136,8 @@ impl ClientRequest {
         self.is_simple() || (self.ending == Some(client::SYNC) && !self.has_flush)
     }
 
-    /// Whether the server may need more input, although the request looks complete. After an error
-    /// in the extended protocol, the server skips every `Query` until it receives a `Sync`.
+    /// Whether the request looks complete but the server may still be waiting for input. After an
+    /// error in the extended protocol, the server skips every `Query` until it receives a `Sync`.
     pub(super) fn may_be_stuck(&self) -> bool {
         let ends_with_query = self.is_extended && self.ending != Some(client::SYNC);
         self.awaits_copy_end || (ends_with_query && self.has_seen_error)
@@ -159,8 +159,8 @@ impl ClientRequest {
     /// Returns the changes that the request has made to prepared statements, assuming that
     /// execution stops here.
     pub(super) fn take_changes(&mut self) -> Vec<Change> {
-        // The unnamed statement is destroyed by a `Query`, or by a failed `Parse` that was meant to
-        // replace it.
+        // Any `Query` destroys the unnamed statement. So does a `Parse` for the unnamed statement,
+        // even if it fails.
         let next = self.unconfirmed.front().filter(|(step, _)| *step == self.answered + 1);
         let was_replacing = matches!(next, Some((_, Change::Prepare(name, _))) if name.is_empty());
         if was_replacing || self.ending == Some(client::QUERY) {

@@ -1,6 +1,6 @@
-//! Safety rules that this crate's tests disable one at a time, to prove that each violation is
-//! detected. The simulator tests the rules for invariant I12 in the same way. Those rules are
-//! defined in `pg_replica_protocol::rules`.
+//! The session's safety rules. The tests in this crate disable them one at a time and check that
+//! each violation is detected. The simulator tests the rules for invariant I12 in the same way.
+//! Those rules are defined in `pg_replica_protocol::rules`.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {

@@ -27,7 +27,8 @@ pub struct ServerStart {
 pub struct SessionState {
     /// The random key that identifies this session in commit markers.
     pub key: u64,
-    /// The server run that the backend belongs to, or `None` if the server has not reported it.
+    /// The server instance that the backend belongs to, or `None` if the server has not reported
+    /// it.
     pub start: Option<ServerStart>,
     /// The session's role and database OIDs. A commit lookup matches only markers with the same
     /// OIDs.

@@ -36,8 +36,8 @@ const ROUND: Duration = Duration::from_secs(3);
 const OVERDUE: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_secs(5);
 /// The polling interval while the primary's replies are [`OVERDUE`].
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(75);
-/// Before polling a member again, the router waits for the last response time multiplied by this
-/// factor. This prevents a large number of routers from overloading the member.
+/// The backoff between polls of a member, as a multiple of its last response time. This
+/// prevents a large number of routers from overloading the member.
 const BACKOFF_FACTOR: u32 = 4;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the router refreshes the members' addresses and reloads its certificates.
@@ -53,8 +53,8 @@ pub(super) struct Cluster {
     /// backoff has not expired.
     busy: Mutex<BTreeSet<String>>,
     last_error: Mutex<String>,
-    /// The server run that accepted the most recent login, and the latest WAL position known for
-    /// that run.
+    /// Identifies the server instance that accepted the most recent login, and holds its latest
+    /// known WAL position.
     lsn: Mutex<(ServerStart, Lsn)>,
 }
 
@@ -123,8 +123,8 @@ impl Cluster {
     }
 
     async fn try_poll(&self, address: &str, path: &str) -> anyhow::Result<()> {
-        // Note the server run before polling. If a new run is discovered while the poll is in
-        // flight, the returned WAL position might belong to the old run and must be ignored.
+        // Record the `ServerStart` before polling. If it changes while the poll is in flight, the
+        // returned WAL position might come from the previous server instance and must be ignored.
         let start = self.lsn.lock().0;
         let api = self.connectors.lock().api.clone();
         let answer = timeout(RESPONSE_TIMEOUT, api.get(address, path, RESPONSE_TIMEOUT)).await;
@@ -151,7 +151,7 @@ impl Cluster {
     }
 
     /// Probes a primary that has stopped responding, and marks it unreachable if the probe fails.
-    /// Without this probe, in-flight requests would hang unless a failover occurred.
+    /// Without this probe, in-flight requests would hang until there was a failover.
     async fn check_silent_primary(&self) {
         let route = self.route.borrow().clone();
         let Some(primary) = &route.primary else { return };

@@ -24,8 +24,8 @@ const IDLE_BYTES_MAX: usize = 2 << 10;
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// The TCP keepalive idle time and probe interval. Three failed probes close the connection.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Timeout for a client to send its startup packet or password, or to read the router's final
-/// output.
+/// How long a client may take to send its startup packet or password. The same limit applies to
+/// reading the router's final output.
 pub(super) const CLIENT_LIMIT: Duration = Duration::from_secs(10);
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -43,8 +43,8 @@ pub(super) async fn serve(mut client: Connection, prefers_standby: bool, shared:
 }
 
 async fn refuse(mut client: Connection, problem: &Problem, shared: &Shared) {
-    // Wait for the startup packet, because clients do not display an error sent in response to an
-    // `SSLRequest`.
+    // Wait for the startup packet before sending the error. Clients do not display errors that
+    // arrive in response to an `SSLRequest`.
     let _ = timeout(CLIENT_LIMIT, client.opening(None)).await;
     shared.refuse(client, problem).await;
 }

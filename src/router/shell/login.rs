@@ -18,8 +18,8 @@ use crate::session::Greeting;
 use super::Shared;
 use super::connection::{self, CLIENT_LIMIT, Connection};
 
-/// How often to attempt a login when the primary has not reported that it is accepting clients.
-/// PostgreSQL may be usable even if its node is down or the HTTP port is blocked.
+/// How often to attempt a login while the primary is not known to be accepting clients. PostgreSQL
+/// may be usable even if its node is down or the HTTP port is blocked.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);
 /// The initial backoff between login attempts on the same primary. It doubles up to [`PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(10);

@@ -115,8 +115,8 @@ impl Shared {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Service {
     Sessions,
-    /// Plain TCP proxying for a listener that other hosts can reach. Moving those sessions would
-    /// require clients to send cleartext passwords over the network.
+    /// Plain TCP proxying for a listener that other hosts can reach. To support session moves on
+    /// such a listener, clients would have to send cleartext passwords over the network.
     CopyToPrimary,
     CopyToStandby,
 }

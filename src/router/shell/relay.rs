@@ -22,8 +22,8 @@ use super::connection::{CHUNK_BYTES, CLIENT_LIMIT, Connection, shrink};
 use super::login::{self, Failure, LoggedIn, SavedLogin};
 use super::metrics::GaugeGuard;
 
-/// How long a cancelled request keeps waiting for a primary. A short wait is worthwhile because
-/// only a primary can tell whether the request committed.
+/// How long the router keeps waiting for a primary after a request is cancelled. A short wait is
+/// worthwhile because only a primary can tell whether the request committed.
 const CANCEL_LIMIT: Duration = Duration::from_secs(2);
 
 /// The handle through which another task can cancel a session's request.
@@ -112,7 +112,7 @@ struct Relay<'a> {
     cancellation: Arc<Cancellation>,
     /// Counts this session in the `busy` gauge while a request is in flight.
     busy: Option<GaugeGuard<'a>>,
-    /// The label under which this session is currently counted in the pinned sessions metric.
+    /// This session's current label in the metric that counts pinned sessions.
     counted_pin: Option<String>,
 }
 

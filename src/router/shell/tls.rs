@@ -15,8 +15,8 @@ use super::member_client::MemberClient;
 pub struct CertificateFiles {
     /// The cluster's CA certificate, used to verify the members.
     pub ca: PathBuf,
-    /// The CA for PostgreSQL's server certificates, if the servers do not use their member
-    /// certificates.
+    /// The CA for PostgreSQL's server certificates. It is needed only if the servers do not use
+    /// their member certificates.
     pub server_ca: Option<PathBuf>,
     /// The client certificate and key to present when logging in to PostgreSQL.
     pub own: Option<(PathBuf, PathBuf)>,

@@ -61,11 +61,11 @@ impl Agent {
         }
     }
 
-    /// A primary normally keeps renewing its lease while PostgreSQL is down, so that it can restart
-    /// the server or step down without delay. However, a stalled disk can prevent PostgreSQL from
-    /// starting or stopping, and can even block this member's Raft writes. As a last resort, the
-    /// member lets its lease expire, so that the guard kills PostgreSQL and another member can take
-    /// over.
+    /// The elected member normally keeps renewing its lease while PostgreSQL is down. This allows
+    /// the member to restart the server or step down without delay. However, a stalled disk can
+    /// prevent PostgreSQL from starting or stopping, and can even block this member's Raft writes.
+    /// As a last resort, the member lets its lease expire, so that the guard kills PostgreSQL and
+    /// another member can take over.
     fn wants_lease(&self, cx: &Context) -> bool {
         let Some(primary) = self.state.primary() else { return false };
         if self.postgres.why_unobservable(cx.now).is_some() {

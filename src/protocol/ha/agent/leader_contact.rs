@@ -23,8 +23,8 @@ pub(in crate::ha) struct LeaderContact {
     /// When this standby last received anything from its upstream. If this member becomes the
     /// leader, it uses this time to determine when an outage began.
     pub(in crate::ha) stream_heard_at: Moment,
-    /// When the primary last reported to this member that it was running and held a lease. While
-    /// there is no leader, the primary reports to every voter.
+    /// When this member last received a report showing that the primary was running with a lease.
+    /// While there is no leader, the primary reports to every voter.
     pub(in crate::ha) primary_leased_at: Option<Moment>,
     /// The number of consecutive heartbeats that went unanswered or failed to renew the lease.
     pub(super) unanswered: u32,
@@ -61,9 +61,9 @@ impl LeaderContact {
         others.get(self.relay_turn % others.len().max(1)).copied().or(leader)
     }
 
-    /// When the primary last appeared to hold a lease, or `None` while this member is in contact
-    /// with a leader. A reply from the leader is only weak evidence, because the leader takes a
-    /// while to notice that the primary has failed.
+    /// When the primary last appeared to hold a lease. Returns `None` while this member is in
+    /// contact with a leader. A reply from the leader is only weak evidence, because the leader
+    /// takes a while to notice that the primary has failed.
     pub(in crate::ha) fn last_sign_of_lease(&self, cx: &Context) -> Option<Moment> {
         let answered = self.unheard_since?;
         let suspect = Duration::from_millis(cx.timing().suspect_ms);

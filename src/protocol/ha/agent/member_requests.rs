@@ -52,8 +52,8 @@ impl Agent {
         is_down && !matches!(self.operation(), Some(Operation::Start(_)))
     }
 
-    /// A primary can keep serving with a full volume. After a restart, however, it could not accept
-    /// clients again, because that requires writing `hba.conf` and other files.
+    /// A primary can keep serving clients when a volume is full. After a restart, however, it could
+    /// not accept clients again, because that requires writing `hba.conf` and other files.
     fn could_not_reopen(&self, cx: &Context) -> bool {
         let failure = self.checks.disk_failure();
         let is_unwritable =

@@ -52,7 +52,7 @@ const SIGN_OF_PRIMARY_LASTS: Duration = Duration::from_secs(3);
 /// The agent's in-memory state. None of it needs to survive a restart of the node.
 #[derive(Debug, Default)]
 pub(crate) struct Agent {
-    /// The role that the control state assigns, with the state specific to that role.
+    /// This member's assigned role and the state specific to that role.
     pub(super) state: RoleState,
     /// When this node last learned that an epoch had started or ended.
     epoch_since: Moment,
@@ -72,9 +72,9 @@ pub(crate) struct Agent {
     checkpoint_since: Option<Moment>,
     /// Operator requests that have been accepted but not yet carried out.
     pub(super) member_requests: BTreeSet<MemberRequest>,
-    /// The parameters that PostgreSQL rejected, with its error.
+    /// The parameters that PostgreSQL rejected, and the error it returned.
     rejected_parameters: Option<(BTreeMap<String, String>, Diagnostic)>,
-    /// Why this member cannot do what the control state requires.
+    /// Why this member cannot perform its assigned role.
     problem: Option<Diagnostic>,
 
     // The member's place in the cluster.
@@ -92,8 +92,8 @@ pub(crate) struct Agent {
     disarmed_at: ActionId,
     /// Whether this member has taken part in an election since the node started.
     has_stood_for_election: bool,
-    /// When an asynchronous primary last wrote WAL after missing a lease renewal. The Raft leader
-    /// uses this to work out when the outage really began.
+    /// In async mode, a primary can keep writing WAL after a missed lease renewal. This is the time
+    /// of the last such write. The Raft leader uses this to work out when the outage really began.
     unheard_commit: Option<(Epoch, Moment)>,
 }
 
@@ -166,8 +166,9 @@ impl Agent {
         is_serving || is_streaming || cx.now.since(last_sign) < SIGN_OF_PRIMARY_LASTS
     }
 
-    /// Whether PostgreSQL is known to be down, because it was either observed to be down or has
-    /// been stopped since. A node that has just restarted may have no observation at all.
+    /// Whether PostgreSQL is known to be down. Either the last observation showed this, or the
+    /// server has been stopped since then. A node that has just restarted may have no observation
+    /// at all.
     fn is_down(&self, cx: &Context) -> bool {
         (self.postgres.is_stopped && cx.rules.remember_stopped_postgres())
             || self.postgres.last().is_some_and(|seen| seen.process.is_down())
@@ -196,7 +197,7 @@ impl Agent {
         })
     }
 
-    /// Whether PostgreSQL may receive WAL, now or after its next attempt to connect.
+    /// Whether PostgreSQL may be receiving WAL, or could start receiving it when it next connects.
     fn may_receive(&self, seen: &Observation, cx: &Context) -> bool {
         let configured = match self.instructions.upstream {
             ConfiguredUpstream::Unknown => cx.rules.clear_upstream_before_report(),

@@ -183,8 +183,8 @@ impl Agent {
             && let RoleState::Primary(primary) = &mut self.state
             && primary.down_since.is_some()
         {
-            // A hung server could not be restarted until it had been killed, so the restart timeout
-            // starts now.
+            // The restart timeout starts now, because the hung server had to be killed before it
+            // could be restarted.
             primary.down_since = Some(now);
         }
         self.postgres.note_stopped();

@@ -18,9 +18,9 @@ use crate::ha::role::Role;
 
 /// After this many consecutive failures, the problem is unlikely to be transient.
 const TRANSIENT_FAILURES_MAX: u32 = 3;
-/// How long an operation may go without progress before it fails a health check.
+/// A health check fails if an operation makes no progress for this long.
 const REPORT_STUCK_AFTER: Duration = Duration::from_mins(1);
-/// How long a standby may be stalled before it fails a health check.
+/// A health check fails if a standby is stalled for this long.
 const REPORT_STALL_AFTER: Duration = Duration::from_secs(15);
 /// The shorter limit that applies if the standby is still stalled after a restart. With the normal
 /// limit, each restart would hide the problem for a while.
@@ -30,8 +30,8 @@ impl Agent {
     pub(crate) fn report(&self, cx: &Context) -> Report {
         let now = cx.now;
         let seen = self.postgres.last();
-        // A stale observation cannot be trusted for the WAL position, or as evidence that the
-        // upstream is alive. Omitting the position ensures that this member is not elected.
+        // A stale observation may show the wrong WAL position, and does not prove that the upstream
+        // is alive. Omitting the position ensures that this member is not elected.
         let trusted = self.postgres.trusted(now);
         let counted = if self.has_former_version(cx) { None } else { trusted };
         let position = counted.and_then(Observation::position);
@@ -119,7 +119,7 @@ impl Agent {
         Some((millis(downtime.duration), millis(cx.now.since(downtime.received_at))))
     }
 
-    /// Why this member cannot do what the control state requires.
+    /// The problems that prevent this member from performing its assigned role.
     pub(crate) fn findings(&self, cx: &Context) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.blocker(cx));
         if let Some((rejected, why)) = &self.rejected_parameters

@@ -1,4 +1,4 @@
-//! The state that belongs to one role, and lasts only as long as the member holds that role.
+//! Role-specific state, which is discarded when the member's role changes.
 //!
 //! The control state assigns the role. Whenever a primary is elected or an epoch ends, the agent
 //! replaces its [`RoleState`] with a fresh one. Information about the previous primary therefore
@@ -25,7 +25,7 @@ pub(crate) enum RoleState {
 
 #[derive(Debug, Default)]
 pub(crate) struct PrimaryState {
-    /// Why PostgreSQL cannot be promoted, if the failure is permanent.
+    /// The reason for a permanent promotion failure.
     pub(super) refused_promotion: Option<String>,
     /// Where the WAL ended when PostgreSQL left recovery. Clients cannot connect until the
     /// synchronous standbys have confirmed this LSN (I3). The field is cleared once clients are
@@ -63,7 +63,7 @@ pub(crate) struct ElectingState {
     restarts: u32,
 }
 
-/// The promise that an election relies on (L3). Until the next epoch, this member will neither
+/// A guarantee that elections depend on (L3). Until the next epoch, this member will neither
 /// receive WAL nor run a primary, so its WAL position is final.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Detached {
@@ -78,7 +78,7 @@ impl Default for RoleState {
 }
 
 impl RoleState {
-    /// Fresh state for the role that the control state assigns to this member.
+    /// Creates the initial state for this member's assigned role.
     pub(super) fn assigned(cx: &Context) -> Self {
         match cx.control.elected.primary {
             Some(primary) if primary == cx.me => Self::Primary(PrimaryState::default()),
@@ -99,7 +99,8 @@ impl RoleState {
         if let Self::Electing(electing) = self { electing.detached } else { None }
     }
 
-    /// How many times a restart has been tried as a remedy. A primary steps down instead.
+    /// How many times a restart has been tried as a remedy. This does not apply to a primary, which
+    /// steps down instead of restarting.
     pub(super) fn restarts(&self) -> u32 {
         match self {
             Self::Primary(_) => 0,
@@ -118,9 +119,9 @@ impl RoleState {
 }
 
 impl PrimaryState {
-    /// Records the end of WAL after recovery, when the server is running as a primary but is not
-    /// yet accepting clients. The position of a stopped server is of no use here, because its data
-    /// directory could be replaced before the next start.
+    /// Records the end of WAL after recovery. At that point, the server is running as a primary but
+    /// is not yet accepting clients. The position of a stopped server is of no use here, because
+    /// its data directory could be replaced before the next start.
     pub(super) fn note_recovered_wal(&mut self, seen: &Observation) {
         let is_closed_primary = seen.process == Process::Up
             && seen.role == ServerRole::Primary

@@ -1,5 +1,6 @@
 //! Conclusions drawn from the combined reports of all live members. One failed check could mean
-//! either a dead server or a broken link. Comparing the results from all members shows which it is.
+//! either a dead server or a broken link. We can tell the two apart by comparing the results from
+//! all members.
 //!
 //! The election, `cannot_serve` and the forecast all share this logic.
 
@@ -20,8 +21,8 @@ const REPLAY_BYTES_PER_SECOND: u64 = 32 << 20;
 /// The minimum rate used in estimates. A lower measurement probably reflects a pause or an idle
 /// primary.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-/// If the standbys' backlog would delay a failover by more than this, `status` does not promise
-/// that writes would continue.
+/// If the standbys' backlog would delay a failover by more than this, `status` does not report that
+/// writes would continue.
 pub(super) const DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// The live members and their latest reports.
@@ -88,7 +89,7 @@ impl<'a> Alive<'a> {
         own.chain(self.unreachable(node)).max_by_key(|trouble| trouble.lasts)
     }
 
-    /// How long this server has not been responding to logins. If logins fail in both directions
+    /// How long logins to this server have gone unanswered. If logins fail in both directions
     /// between this member and the others, the fault may lie only in the links between them. In
     /// that case, only local logins are considered.
     pub(super) fn no_login_for(&self, node: NodeId) -> Duration {
@@ -99,14 +100,14 @@ impl<'a> Alive<'a> {
         own.max(others.map(|trouble| trouble.lasts)).unwrap_or_default()
     }
 
-    /// Whether this member has been failing its checks for at least `unresponsive_ms`, the timeout
-    /// after which a primary is replaced. The election avoids such a member if possible.
+    /// Whether this member has been failing its checks for at least `unresponsive_ms`. A primary
+    /// would be replaced after that long. The election avoids such a member if possible.
     pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
         let limit = self.control.settings.timing.unresponsive_ms;
         self.trouble(node).is_some_and(|trouble| millis(trouble.lasts) >= limit)
     }
 
-    /// Whether none of the other servers responds to this member's login attempts.
+    /// Whether all of this member's logins to the other servers are going unanswered.
     pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
         let Some(report) = self.get(node) else { return true };
         self.checkers_of(node).all(|other| failed_login(report, other.node).is_some_and(is_dead))
@@ -132,8 +133,8 @@ impl<'a> Alive<'a> {
         standbys.filter_map(describe).collect()
     }
 
-    /// Returns evidence if no other member gets a response from this server. A single broken link
-    /// is not enough.
+    /// Returns `Some` if none of the other members can reach this server. A single broken link is
+    /// not enough.
     fn unreachable(&self, node: NodeId) -> Option<Trouble> {
         let dead = |other| failed_login(other, node).filter(|failed| is_dead(failed));
         let failures: Option<Vec<_>> = self.checkers_of(node).map(dead).collect();

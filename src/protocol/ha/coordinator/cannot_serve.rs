@@ -1,5 +1,5 @@
-//! Replaces a primary that is running but has been unable to serve clients for `unresponsive_ms`,
-//! provided that a standby passes the same checks.
+//! Replaces a primary that is running but has been unable to serve clients for `unresponsive_ms`.
+//! The failover happens only if a standby is passing its own checks.
 
 use std::time::Duration;
 
@@ -78,8 +78,8 @@ impl Coordinator {
             longest = longest.min(now.since(outages.advanced_at));
         }
         let successors = || alive.reporting_standbys().filter(|it| self.could_succeed(it, &alive));
-        // A full disk is handled by a switchover, which loses no commits in either mode
-        // (`full_disk`).
+        // A full disk is handled in `full_disk`. That module uses a switchover, so no commits are
+        // lost in either mode.
         let outage = outages.ongoing().filter(|outage| outage.why != OutageCause::DiskFull);
         let stalled = outage.filter(|outage| {
             // If too few standbys are healthy, commits would stall on the next primary as well.

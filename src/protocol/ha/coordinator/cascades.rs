@@ -20,8 +20,8 @@ use crate::ha::report::{Report, report_limit};
 const RETURN_AFTER: Duration = Duration::from_secs(3);
 /// How long the member keeps streaming from the primary after falling back.
 const STAY_FOR: Duration = Duration::from_mins(1);
-/// The maximum WAL distance between a member and a cascading standby at the time of assignment. The
-/// standby then has all the WAL that the member needs, or will have it shortly.
+/// A member is assigned to a cascading standby only if their WAL positions are at most this far
+/// apart. The standby then has all the WAL that the member needs, or will have it shortly.
 const NEAR_BYTES: u64 = 16 << 20;
 
 /// The coordinator's per-epoch state for cascading replication.

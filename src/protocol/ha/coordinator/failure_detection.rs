@@ -1,9 +1,9 @@
-//! Failure detection: when to end the epoch of a primary that has not stepped down.
+//! Failure detection: decides when to end the epoch if the primary does not step down on its own.
 //!
-//! Until the primary's lease has expired, two independent signals are required: its node has
-//! stopped reporting, and no standby can reach its PostgreSQL server. Restarting the node therefore
-//! does not cause a failover. Neither does a broken link between two members, because heartbeats
-//! are then relayed through the others.
+//! While the primary's lease is valid, a failover requires two independent signals. The primary's
+//! node must have stopped reporting, and its PostgreSQL server must be unreachable from every
+//! standby. Restarting the node therefore does not cause a failover. Neither does a broken link
+//! between two members, because heartbeats are then relayed through the others.
 //!
 //! If both processes have died but the host is still up, both signals arrive immediately. The
 //! kernel refuses connections to the node and closes the replication streams.
@@ -71,8 +71,8 @@ impl Coordinator {
             return Some(EndReason::Silent);
         }
         if silence <= silence_limit {
-            // The primary's heartbeats are arriving, but it may still be without a lease, for
-            // example because the responses are being lost.
+            // The primary's heartbeats are arriving, but that does not prove that it holds a lease.
+            // For example, our responses could be getting lost.
             let no_lease_since = self.current.no_lease_since;
             let cannot_renew = no_lease_since.is_some_and(|since| now.since(since) > long_wait);
             return cannot_renew.then_some(EndReason::CannotRenew);
@@ -137,8 +137,8 @@ impl Coordinator {
         refuses && !was_refused
     }
 
-    /// Whether the primary's node has only just died, in which case PostgreSQL may be about to exit
-    /// as well.
+    /// Whether the primary's node has only just died. If so, PostgreSQL may be about to exit as
+    /// well.
     pub(in crate::ha) fn is_newly_refused(&self, now: Moment) -> bool {
         let heartbeat = Duration::from_millis(self.control.settings.timing.heartbeat_ms);
         self.current.refuses_since.is_some_and(|since| now.since(since) < heartbeat)

@@ -37,7 +37,7 @@ pub struct Forecaster<'a> {
 pub enum Forecast {
     /// Writes would resume after roughly this long.
     WritesContinue(Duration),
-    /// Writes might not resume, for these reasons.
+    /// Writes might not resume. The findings explain why.
     Blockers(Vec<Finding>),
 }
 
@@ -122,8 +122,8 @@ impl<'a> Forecaster<'a> {
         Forecast::WritesContinue(noticed.max(lease) + ELECTION_TIME + delay)
     }
 
-    /// A new primary admits clients only once enough standbys have all its WAL. Returns the time
-    /// that the slowest of those standbys would need, with an explanation.
+    /// A new primary admits clients only once enough standbys have all its WAL. Returns how long
+    /// the slowest of those standbys would take to catch up, and why.
     fn slowest_catching_up(&self, ready: &[&Report]) -> Option<(Duration, String)> {
         let best = ready.iter().max_by_key(|report| self.flush_lsn_of(report))?;
         let others = ready.iter().filter(|report| report.node != best.node).map(|report| {
@@ -152,7 +152,8 @@ impl<'a> Forecaster<'a> {
         seen.map(|it| it.flush_lsn).or(standby.position.map(|it| it.flush_lsn)).unwrap_or_default()
     }
 
-    /// What would happen if these members failed now, in addition to any that are already down.
+    /// What would happen if these members failed now. Members that are already down are assumed to
+    /// stay down.
     #[must_use]
     pub fn loss_of(&self, zone: &BTreeSet<NodeId>, raft_voters: &BTreeSet<NodeId>) -> ZoneLoss {
         let control = self.control;
@@ -226,8 +227,8 @@ impl<'a> Forecaster<'a> {
             return Some("no standby is ready to become primary".into());
         }
         if ready <= confirmations {
-            // Suggest a new member only if there are too few in total. A standby that is merely not
-            // ready has its own finding, and usually recovers on its own.
+            // Suggest a new member only if there are too few in total. If a standby is just not
+            // ready, it is reported separately and usually recovers on its own.
             let lacks_members = self.standbys().count() <= confirmations;
             let advice = if lacks_members { "; add another data member" } else { "" };
             return Some(format!(
@@ -302,7 +303,7 @@ impl<'a> Forecaster<'a> {
     }
 
     /// Chooses a switchover target, assuming that the old primary may not come back as a standby.
-    /// `None` unless enough other standbys would be left to confirm the new primary's commits.
+    /// Returns `None` if too few other standbys would be left to confirm the new primary's commits.
     pub(super) fn self_sufficient_successor(&self) -> Option<NodeId> {
         let successor = self.successor_for_shutdown()?;
         let others = self.alive.standbys().filter(|it| it.node != successor && !it.leaving);
@@ -403,14 +404,14 @@ impl<'a> Forecaster<'a> {
         self.alive.standbys().count()
     }
 
-    /// Describes the problem if this member's PostgreSQL server is running but one of its checks is
-    /// getting no response.
+    /// Describes the problem if this member's PostgreSQL server is running but a check is going
+    /// unanswered.
     #[must_use]
     pub fn why_unresponsive(&self, node: NodeId) -> Option<Diagnostic> {
         self.alive.trouble(node).map(|trouble| trouble.why)
     }
 
-    /// Why clients cannot connect to the elected primary and commit. Returns `None` if the latest
+    /// Explains why the elected primary is unavailable for writes. Returns `None` if the latest
     /// reports show no problem.
     #[must_use]
     pub fn why_no_commits(&self, primary: &Report) -> Option<String> {
@@ -445,8 +446,8 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// Whatever prevents a standby from streaming from this primary would probably affect the next
-    /// primary as well.
+    /// If a standby cannot stream from this primary, it probably could not stream from the next one
+    /// either.
     fn no_stream(&self, report: &Report) -> Option<String> {
         let primary = self.alive.get(self.control.elected.primary?)?;
         let is_attached = primary.attached_standbys.iter().any(|it| it.node == report.node);

@@ -1,9 +1,9 @@
 //! Starts a switchover when the primary is out of disk space and a standby has free space.
 //!
-//! Such a primary still serves reads and lets a DBA drop a table, but once stopped, it may be
-//! unable to start again. The primary is therefore left running unless the remaining members could
-//! accept writes on their own. In particular, nothing happens when the database has outgrown the
-//! disks of all members.
+//! A primary with a full disk still serves reads, and a DBA can still drop a table. Once stopped,
+//! however, the server may be unable to start again. The primary is therefore left running unless
+//! the remaining members could accept writes on their own. In particular, nothing happens when the
+//! database has outgrown the disks of all members.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use super::{Coordinator, Forecaster, note_since};
 
 /// The requester shown in the history.
 const AUTHOR: &str = "the disk space check";
-/// The delay before the first switchover. If a query has filled the disk with temporary files, this
-/// gives it time to fail and release the space. The delay also lets every standby recheck its own
+/// The delay before the first switchover. If a query has filled the disk with temporary files, the
+/// query has time to fail and release the space. The delay also lets every standby recheck its own
 /// disks, which may have filled up at the same time.
 const FIRST_WAIT: Duration = Duration::from_secs(6);
 /// A client can fill the disk of one primary after another, for example with temporary tables. Each
@@ -58,7 +58,8 @@ impl Coordinator {
 }
 
 /// Returns the delay before the next switchover. Earlier attempts are read from the control state,
-/// because a switchover often changes the Raft leader and so discards the coordinator's state.
+/// because a switchover often changes the Raft leader. The coordinator's own state is lost when
+/// that happens.
 fn wait(control: &ControlState, time: UnixTime) -> Duration {
     let attempts = control.requests.iter().filter(|request| {
         request.by.as_deref() == Some(AUTHOR)

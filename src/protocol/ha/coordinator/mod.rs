@@ -48,8 +48,8 @@ pub(in crate::ha) use election::LostEpoch;
 pub use forecast::{Forecast, Forecaster, ZoneLoss};
 pub(in crate::ha) use sync_standbys::SyncProgress;
 
-/// How long a former primary loses election ties after a local failure. Most transient failures
-/// clear within this time.
+/// After a local failure, a former primary ranks below otherwise equal candidates for this long.
+/// Most transient failures clear within this time.
 const FAILURE_REMEMBERED: Duration = Duration::from_mins(1);
 
 /// The coordinator's in-memory state, which is valid for a single Raft term.
@@ -62,7 +62,8 @@ pub(super) struct Coordinator {
     leads_since: Moment,
     /// L4: the leases that this leader has granted.
     leases: GrantedLeases,
-    /// Heartbeats waiting for a quorum to confirm this leader.
+    /// Heartbeats that cannot be answered until this member has confirmed its leadership with a
+    /// quorum.
     unconfirmed: BTreeMap<RequestId, (NodeId, Ask)>,
     last_reports: BTreeMap<NodeId, LastReport>,
     current: CurrentEpoch,
@@ -115,7 +116,8 @@ struct CurrentEpoch {
     no_lease_since: Option<Moment>,
     /// When the primary's node started refusing Raft connections.
     refuses_since: Option<Moment>,
-    /// When the primary became replaceable, meaning that it cannot serve clients but a standby can.
+    /// When the coordinator first saw that the primary could not serve clients and that a standby
+    /// could take over.
     replaceable_since: Option<Moment>,
     /// When the coordinator first saw that the primary's disk was full and that a standby could
     /// take over.
@@ -190,7 +192,8 @@ impl Coordinator {
         if let Some(end) = self.end_failed_epoch(now, primary) {
             return Some(end.into());
         }
-        // Resolve a removal that was waiting for the synchronous standbys to change (`requests`).
+        // Resolve a member removal that was waiting for a change of synchronous standbys
+        // (`requests`).
         if let Some(end) = self.end_removal(now, primary) {
             return Some(end.into());
         }
@@ -297,7 +300,7 @@ impl Coordinator {
     }
 
     /// Panics if the coordinator's state contradicts itself or the control state. The check is
-    /// skipped for mutants, because their purpose is to test the simulator's own invariant checks.
+    /// skipped for mutants, which exist to test the simulator's own invariant checks.
     #[cfg(feature = "sim")]
     pub(super) fn assert_consistent(&self, now: Moment) {
         if !self.rules.are_all_kept() {

@@ -1,7 +1,7 @@
-//! Measures outages, the periods during which clients cannot connect and commit.
+//! Measures outages. An outage is a period during which clients cannot connect or cannot commit.
 //!
 //! This module supplies every `down_ms` and `up_ms` that the Raft leader records in the history. It
-//! never ends an epoch itself, but `cannot_serve` bases that decision on these measurements.
+//! never ends an epoch itself, but `cannot_serve` uses its measurements to decide when to do so.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -19,8 +19,8 @@ use crate::ha::report::{Report, report_limit};
 
 /// If commits make no progress for this long, the stall is treated as an outage.
 const STALL_MIN: Duration = Duration::from_secs(1);
-/// The delay before an ongoing outage is recorded. Most failovers finish within this time. The
-/// outage is then recorded when the epoch ends, which gives it a more specific reason.
+/// The delay before an ongoing outage is recorded. Most failovers finish within this time. In that
+/// case, the outage is recorded at the end of the epoch, when a more specific reason is known.
 const RECORD_AFTER: Duration = Duration::from_secs(2);
 /// Outages that resolve on their own in less than this time are not recorded. Reports are too
 /// infrequent to measure them.
@@ -51,14 +51,15 @@ pub(super) struct OutageMeter {
     committed: Lsn,
     /// When `committed` last changed.
     pub(super) advanced_at: Moment,
-    /// When `committed` last changed twice within `report_limit`. A single change is not evidence
-    /// of client activity, because PostgreSQL occasionally writes WAL on its own.
+    /// The last time that `committed` changed twice in quick succession (within `report_limit`). A
+    /// single change is not evidence of client activity, because PostgreSQL occasionally writes WAL
+    /// on its own.
     pub(super) busy_at: Moment,
     /// The most recent times at which `committed` changed, newest first.
     advances: [Option<Moment>; ADVANCES_OF_CLIENTS],
     /// The number of the latest history entry, and when that entry appeared.
     last_event: (u64, Moment),
-    /// The last time that commits were known not to be stalled.
+    /// The last time we knew that commits were not stalled.
     pub(super) unblocked_at: Moment,
     /// When clients became able to commit. This is `None` during an outage and before the first
     /// report.
@@ -138,9 +139,9 @@ impl Coordinator {
         self.current.outages.next_record(now, &self.control, absent)
     }
 
-    /// Why commits have stopped, unless the outage is very recent. The verdict cannot rely on the
-    /// history for this, because nothing is recorded while the Raft leader's disk is full or
-    /// stalled.
+    /// Why commits have stopped. Returns `None` if the outage has only just started. `status`
+    /// cannot get this from the history, because nothing is recorded while the Raft leader's disk
+    /// is full or stalled.
     pub(in crate::ha) fn outage_cause(&self, now: Moment) -> Option<String> {
         if self.current.outages.backlog.is_overdue(now) {
             return Some("commits are waiting for the synchronous standbys to catch up".into());
@@ -150,9 +151,9 @@ impl Coordinator {
         (is_recorded || now.since(since) >= RECORD_AFTER).then(|| why.to_string())
     }
 
-    /// The voters that are down or have restarted since a switchover stopped writes. This leader
-    /// may itself have restarted, so the result is derived from the reports rather than from local
-    /// state.
+    /// The voters that are down, or that restarted after writes were stopped for a switchover. This
+    /// leader may itself have restarted, so the result is derived from the reports rather than from
+    /// local state.
     fn absent_during_switchover(&self, now: Moment) -> BTreeSet<NodeId> {
         let Some(began_at) = self.control.switchover_pause_began_at() else {
             return BTreeSet::new();
@@ -315,8 +316,8 @@ impl OutageMeter {
         (lasted >= limit || continues).then(|| since.max(self.open_since.unwrap_or_default()))
     }
 
-    /// Takes over an outage that the previous Raft leader measured but could not record because of
-    /// a disk problem.
+    /// Continues tracking an outage from the previous Raft leader. That leader measured the outage,
+    /// but could not record it because of a disk problem.
     fn inherit_outage(&mut self, report: &Report, now: Moment) {
         let Some((down_ms, ago_ms)) = report.unrecorded_outage else { return };
         if self.outage.is_none() && down_ms >= millis(STALL_MIN) {
@@ -349,7 +350,8 @@ impl OutageMeter {
     }
 
     /// Called when failover is paused and the primary has been unresponsive for longer than its
-    /// lease. Returns the command that records the outage, unless it is already in the history.
+    /// lease. Returns the command that records the outage, or `None` if the outage is already in
+    /// the history.
     pub(super) fn record_silence(
         &mut self,
         now: Moment,
@@ -412,8 +414,8 @@ impl OutageMeter {
         self.heard_at + Duration::from_millis(control.lease_ms())
     }
 
-    /// Clients can commit only while they can connect, and can connect only while PostgreSQL is
-    /// running.
+    /// Checks two invariants: clients can commit only if they can connect, and they can connect
+    /// only if PostgreSQL is running.
     #[cfg(feature = "sim")]
     pub(super) fn assert_consistent(&self) {
         let holds_within = |inner: Option<Moment>, outer: Option<Moment>| {
@@ -444,9 +446,9 @@ pub(super) fn why_closed(report: &Report, control: &ControlState) -> Option<Outa
     }
 }
 
-/// The LSN up to which the primary's WAL is flushed and confirmed by enough standbys; `None` if too
-/// few are connected. During a change of synchronous standbys, both sets are considered until the
-/// primary reports which one is in effect.
+/// The highest LSN that the primary has flushed and enough standbys have confirmed. Returns `None`
+/// if too few standbys are connected. During a change of synchronous standbys, both sets are
+/// considered until the primary reports which one is in effect.
 fn committed_lsn(report: &Report, control: &ControlState) -> Option<Lsn> {
     let flushed = report.position?.flush_lsn;
     let sets = control.sync.configs.iter().filter(|set| set.epoch == control.elected.epoch);

@@ -1,6 +1,6 @@
 //! Keeps Raft's configuration in step with the cluster membership, changing one voter at a time
-//! (I6). Also moves Raft leadership off the primary's host, so that losing one host requires either
-//! a Raft election or a failover, but not both.
+//! (I6). Also moves Raft leadership off the primary's host. That way, losing one host does not
+//! cause both a Raft election and a failover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -104,8 +104,8 @@ impl Coordinator {
         // A removed leader no longer receives reports, so it cannot make decisions.
         let is_removed = !control.members.contains_key(&me);
         let should_move = control.elected.primary == Some(me) || !voters.contains(&me);
-        // Let any promotion finish first, because the transfer triggers a Raft election if its
-        // target has just died.
+        // Let any promotion finish first. If the intended leader has just died, the transfer would
+        // trigger a Raft election.
         let is_settled = control.primary_is_promoted()
             && (self.current.outages.accepts_since).is_some_and(|at| now.since(at) >= SETTLED_FOR);
         let may_move = should_move && is_settled && control.switchover.is_none();

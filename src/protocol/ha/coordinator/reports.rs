@@ -16,8 +16,8 @@ use crate::ha::report::{Report, report_limit};
 pub(super) struct LastReport {
     pub(super) report: Report,
     pub(super) at: Moment,
-    /// The epoch in which the member lost its replication stream from the primary, if it has lost
-    /// the stream.
+    /// Set if the member has lost its replication stream from the primary. The value is the epoch
+    /// in which that happened.
     pub(super) lost_stream: Option<Epoch>,
     pub(super) recovery: CrashRecovery,
 }
@@ -30,9 +30,9 @@ impl LastReport {
 }
 
 impl Coordinator {
-    /// Handles a heartbeat. If the heartbeat requests anything, the response is deferred until a
-    /// Raft quorum has confirmed this leader. `nothing` is the empty response that a non-leader
-    /// would send.
+    /// Handles a heartbeat. If the heartbeat requests anything, the response is deferred until this
+    /// member has confirmed its leadership with a quorum. `nothing` is the empty response that a
+    /// non-leader would send.
     pub(in crate::ha) fn on_heartbeat(
         &mut self,
         (request, ask): (RequestId, Ask),
@@ -56,9 +56,9 @@ impl Coordinator {
     }
 
     /// Completes the response to a heartbeat. A lease is renewed only for the elected primary of
-    /// the current epoch, and only if a quorum confirmed this leader after the request arrived
-    /// (L2). Without that confirmation, a deposed leader on the primary's side of a partition could
-    /// keep renewing the lease while the majority elects a new primary.
+    /// the current epoch. In addition, this member must have confirmed its leadership with a quorum
+    /// after the request arrived (L2). Without that confirmation, a deposed leader on the primary's
+    /// side of a partition could keep renewing the lease while the majority elects a new primary.
     pub(in crate::ha) fn on_confirmed(
         &mut self,
         request: RequestId,

@@ -1,8 +1,8 @@
 //! Resolves two kinds of pending request: finalizing a release, and removing a member.
 //!
-//! A removed member can never report to an election again. Before a synchronous standby is removed
-//! or tagged `no_vote`, the remaining standbys must therefore have every commit (I9). The request
-//! stays pending until the member has safely left the synchronous set.
+//! A removed member can never take part in an election again. Before a synchronous standby is
+//! removed or tagged `no_vote`, the remaining standbys must therefore have every commit (I9). The
+//! request stays pending until the member has safely left the synchronous set.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::postgres::Process;
 use super::Coordinator;
 use crate::ha::report::report_limit;
 
-/// How long to wait for the other standbys to catch up. The time allowed for their reports is added
-/// to this limit. The limit is short because commits wait for those standbys in the meantime.
+/// How long to wait for the other standbys to catch up. Extra time is allowed for their reports to
+/// arrive. The limit is short because commits wait for those standbys in the meantime.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(4);
 
 impl Coordinator {
@@ -68,8 +68,8 @@ impl Coordinator {
         if now.since(since) <= CATCH_UP_LIMIT + report_limit(&control.settings.timing) {
             return None;
         }
-        // A disconnected member must be removable, because commits may be blocked until it is
-        // removed.
+        // It must be possible to remove a disconnected member, because commits may be blocked until
+        // it is gone.
         let is_gone = self.recent_report(primary, now).is_some_and(|it| {
             it.process == Process::Up && it.attached_standbys.iter().all(|it| it.node != node)
         });

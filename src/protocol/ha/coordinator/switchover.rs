@@ -9,9 +9,10 @@ use crate::postgres::Process;
 
 use super::Coordinator;
 
-/// A switchover times out if the primary makes no progress for `stop_ms` plus this duration.
+/// A switchover times out if the primary stops making progress. The timeout is `stop_ms` plus this
+/// value.
 const SWITCHOVER_LIMIT: Duration = Duration::from_secs(8);
-/// How long a manual failover may wait for the evidence that an election needs.
+/// How long a manual failover may wait for proof that an election is safe.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
 
 impl Coordinator {
@@ -36,7 +37,7 @@ impl Coordinator {
         let stop = Duration::from_millis(self.control.settings.timing.stop_ms);
         match switchover.kind {
             // Allow more time once the shutdown has begun, because refusing the request would not
-            // undo it. The primary's agent enforces its own shutdown timeout.
+            // bring the server back. The primary's agent enforces its own shutdown timeout.
             SwitchoverKind::Planned if !switchover.begun && self.is_primary_stopping() => {
                 stop + FAILOVER_LIMIT
             }

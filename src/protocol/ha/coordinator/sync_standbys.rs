@@ -42,7 +42,7 @@ pub(in crate::ha) struct SyncProgress {
     /// When each synchronous standby was first seen to be disconnected.
     missing_since: BTreeMap<NodeId, Moment>,
     /// The version of the pending change, and the LSN that the new standbys must reach to complete
-    /// it. This is the primary's flush LSN from the first report that showed the new set in effect.
+    /// it. The LSN is the primary's flush position when it first reported using the new set.
     pending: Option<(u64, Lsn)>,
 }
 
@@ -92,9 +92,8 @@ impl SyncProgress {
         (target != *current).then_some(Command::ProposeSync { epoch, version, target })
     }
 
-    /// I3: whether the new standbys have every commit that was acknowledged under the old set. This
-    /// is the case once enough of them have flushed all the WAL that existed when the new set took
-    /// effect.
+    /// I3: whether the new standbys have every commit acknowledged under the old set. Enough of
+    /// them must have flushed all the WAL written before the new set took effect.
     fn is_settled(
         &mut self,
         control: &ControlState,
@@ -160,8 +159,8 @@ impl SyncProgress {
             .copied()
             .filter(is_eligible)
             .collect();
-        // PostgreSQL takes seconds to notice a lost site, so a member whose node is not responding
-        // is treated as gone immediately.
+        // PostgreSQL takes seconds to notice that a site is down. If a member's node is not
+        // responding, treat that member as disconnected right away.
         let confirmations = control.confirmations_with(connected.difference(silent).count(), rules);
         let mut standbys = connected.clone();
         let leaving = control.pending_removal().map(|(_, node)| node);

@@ -103,8 +103,7 @@ impl Coordinator {
         })
     }
 
-    /// Finds a member that is down, or that would not receive the last WAL written before the
-    /// primary shuts down.
+    /// Finds a member that is down or would miss the primary's final WAL records at shutdown.
     fn absent(&self, now: Moment) -> Option<NodeId> {
         let control = &self.control;
         let primary = control.elected.primary?;

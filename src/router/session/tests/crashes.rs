@@ -32,7 +32,7 @@ struct World {
     session: ClientSession,
     database: Database,
     backend: Backend,
-    /// A backend whose connection is broken, with the messages that it has not read yet.
+    /// A backend that has lost its connection, and its unread messages.
     orphan: Option<(Backend, Vec<u8>)>,
     start: u64,
     logins: u64,
@@ -157,8 +157,8 @@ impl World {
             |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned();
         for reply in message::messages(&std::mem::take(&mut self.session.to_client)) {
             match reply.kind() {
-                // An error after `ReadyForQuery` closes the idle session, and is not part of this
-                // response.
+                // An error that follows `ReadyForQuery` is not part of this response. It means that
+                // the idle session was closed.
                 server::ERROR if answer.status.is_some() => {}
                 b'D' => answer.rows.push(text(reply.body())),
                 server::COMMAND_COMPLETE => answer.tags.push(text(reply.text(0))),
@@ -302,7 +302,8 @@ fn run(seed: u64, faults: &[(usize, Fault)]) -> anyhow::Result<World> {
     Ok(world)
 }
 
-/// Runs a seed with a fault at every possible step, both alone and followed by a second crash.
+/// Runs a seed repeatedly, injecting a fault at each possible step. Each fault is tested both with
+/// and without a subsequent crash.
 fn check(seed: u64) -> anyhow::Result<()> {
     for step in 1..=run(seed, &[])?.steps {
         let single = [Fault::Crash, Fault::BrokenConnection, Fault::CrashAndRevoke];

@@ -1,5 +1,6 @@
-//! Tests message sequences that the protocol allows but common drivers never send. They must not
-//! hang, and a session that the router can no longer track must be closed when its server is lost.
+//! Tests message sequences that the protocol allows but common drivers never send. These sequences
+//! must not cause a hang. If the router can no longer track a session, it must close that session
+//! when the server is lost.
 
 use crate::message;
 use crate::session::{ClientSession, Greeting, Need};

@@ -18,8 +18,8 @@ use crate::ha::context::Context;
 /// Why PostgreSQL must no longer accept writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum FenceReason {
-    /// The server was promoted in a different epoch. The fields are the server's epoch and the
-    /// cluster's current epoch.
+    /// The server was promoted in a different epoch. The first field is the server's epoch, and the
+    /// second is the cluster's current epoch.
     #[display("it was the primary of epoch {}, but the current epoch is {}", _0.0, _1.0)]
     OtherEpoch(Epoch, Epoch),
     /// The epoch has ended, and no successor has been elected yet.
@@ -31,7 +31,7 @@ pub enum FenceReason {
     /// The lease is about to expire, and the remaining time is needed to stop the server.
     #[display("its lease expires in {} ms and was not renewed", _0.as_millis())]
     LeaseEnds(Duration),
-    /// The lease has expired. The field is the time elapsed since then.
+    /// The lease has expired. The field says how long ago it expired.
     #[display("its lease expired {} ms ago and was not renewed", _0.as_millis())]
     LeaseEnded(Duration),
     /// The node holds no lease for this epoch.
@@ -40,7 +40,7 @@ pub enum FenceReason {
 }
 
 impl Agent {
-    /// Returns the reason if PostgreSQL must be killed now.
+    /// Returns why PostgreSQL must be killed now, or `None` if no fencing is needed.
     pub(crate) fn must_fence(&self, cx: &Context) -> Option<FenceReason> {
         if !cx.rules.node_fences() {
             return None;
@@ -72,8 +72,8 @@ impl Agent {
         writes.then(|| seen.promoting.or_else(|| self.newest_epoch()).unwrap_or_default())
     }
 
-    /// Whether the data directory belongs to another cluster. We never use such a directory or stop
-    /// a server that is running on it.
+    /// Whether the data directory belongs to another cluster. We never use such a directory. If a
+    /// server is running on it, we leave that server alone.
     ///
     /// The control state records the cluster's system identifier at the first promotion, or at
     /// bootstrap if an existing database is adopted. A database created by this cluster's own

@@ -18,8 +18,8 @@ pub(super) const SLOW_FSYNC: Duration = Duration::from_secs(5);
 /// Once `pg_basebackup` has failed this many times, each retry is delayed by [`COPY_BACKOFF`].
 pub(crate) const QUICK_COPIES_MAX: u32 = 6;
 /// The delay between retries of a base backup that keeps failing. The normal backoff would be too
-/// short, because each attempt forces a checkpoint on the primary. An election or an operator's
-/// request cancels the delay.
+/// short, because each attempt forces a checkpoint on the primary. The delay is cancelled after an
+/// election or an operator request.
 pub(crate) const COPY_BACKOFF: Duration = Duration::from_secs(30);
 
 /// How long an operation may go without observable progress.
@@ -94,8 +94,8 @@ impl Agent {
     }
 
     /// Extends a timeout if the server appears hung but is waiting for its disk. Opening a session
-    /// requires disk access, so a single slow fsync looks like a hang when the node has to
-    /// reconnect.
+    /// requires disk access. If the node has to reconnect, a single slow fsync can therefore look
+    /// like a hang.
     pub(super) fn extend_for_slow_fsync(&self, limit: Duration) -> Duration {
         if self.postgres.is(Process::Hung) && self.is_waiting_for_disk() {
             limit.max(SLOW_FSYNC)

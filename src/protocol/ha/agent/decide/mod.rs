@@ -42,7 +42,7 @@ impl Agent {
             // I9 (liveness): a problem with PostgreSQL has not cleared within its timeout.
             self.apply(due, cx);
         } else if let Some(step) = self.reconcile(cx) {
-            // Take one step towards the role that the control state assigns.
+            // Take one step towards this member's assigned role.
             self.take(step, cx);
         } else if cx.now < self.retry.at {
             // Set the timer again. It stores only its earliest deadline, so it may have fired
@@ -51,8 +51,8 @@ impl Agent {
         }
     }
 
-    /// Whether a new operation can start, which requires that none is running and that any backoff
-    /// has expired.
+    /// Whether a new operation can start. The previous operation must have finished, and any
+    /// backoff must have expired.
     fn is_free(&self, cx: &Context) -> bool {
         self.running.is_none() && cx.now >= self.retry.at
     }

@@ -17,7 +17,7 @@ use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
 
-/// The history of the elected primary's server in this epoch, up to the point where it stopped.
+/// What happened to the elected primary's server in this epoch before it stopped.
 enum LastRun {
     /// The server has not been promoted and has not crashed.
     NeverPromoted,
@@ -54,8 +54,8 @@ impl Situation<'_> {
         if agent.has_other_system_id(cx) {
             return self.step_down("its data directory belongs to another cluster");
         }
-        // I1: a quorum may have been forced on other members while this host was powered off. Only
-        // an election checks for a forced quorum, so step down to trigger a new election.
+        // I1: an operator may have run `force-quorum` elsewhere while this host was powered off.
+        // Only an election checks for a forced quorum, so step down to trigger a new election.
         let awaits_promotion = cx.control.has_had_primary() && !cx.control.primary_is_promoted();
         if cx.control.settings.wait_for_all && awaits_promotion && !agent.has_stood_for_election {
             return self.step_down("pg_replica has restarted since the election");
@@ -99,8 +99,9 @@ impl Situation<'_> {
             LastRun::StoppedCleanly => self.sync_standbys().map_or(NextStep::Nothing, |sync| {
                 NextStep::Run(Operation::Start(StartMode::Primary { epoch: sync.epoch, sync }))
             }),
-            // After an ordinary crash, the election waits for this member to restart. Here the last
-            // start was already too slow, so report a failure to skip that wait.
+            // After an ordinary crash, the election waits for this member to restart. In this case
+            // the last start already took too long. Report a failure, so that the election does not
+            // wait.
             LastRun::Crashed if state.start_was_too_slow => {
                 self.step_down("PostgreSQL did not start in time")
             }
@@ -116,8 +117,8 @@ impl Situation<'_> {
         }
     }
 
-    /// Whether a restarted node is still waiting for the Raft leader to tell it when the outage
-    /// began. The node can hold a lease before the leader replies, because the voters can grant
+    /// Whether a restarted node is still waiting to get the outage's start time from the Raft
+    /// leader. The node can hold a lease before the leader replies, because the voters can grant
     /// leases directly.
     fn awaits_start_of_outage(&self, state: &PrimaryState) -> bool {
         state.last_served.is_none()
@@ -227,10 +228,10 @@ impl Situation<'_> {
 
     /// I3: clients must never see a row that could be lost in the next failover.
     ///
-    /// Suppose that n2 is promoted with a commit that only n2 had received. Recovery makes that
-    /// commit visible without waiting for any standby. If a client read it and n2 then failed, the
-    /// row would vanish. Clients are therefore kept out until enough synchronous standbys have all
-    /// the recovered WAL.
+    /// Suppose that n2 is the only standby to receive a commit, and is then promoted. Recovery
+    /// makes that commit visible without waiting for any standby. If a client read it and n2 then
+    /// failed, the row would vanish. Clients are therefore kept out until enough synchronous
+    /// standbys have all the recovered WAL.
     fn is_recovered_wal_confirmed(&self, state: &PrimaryState, target: &SyncStandbys) -> bool {
         if target.confirmations == 0 || !self.cx.rules.confirm_recovered_wal_first() {
             return true;
@@ -264,8 +265,8 @@ impl Situation<'_> {
 
 impl Agent {
     /// Tracks how long PostgreSQL has been down on the primary. The clock keeps running during
-    /// attempts to bring the server back, but not during a planned shutdown, which has its own
-    /// timeout.
+    /// attempts to bring the server back. Planned shutdowns are not counted, because they have
+    /// their own timeout.
     pub(super) fn note_primary_down(&mut self, cx: &Context) {
         let is_up = self.postgres.is(Process::Up)
             || self.operation() == Some(&Operation::Stop(StopMode::Fast));

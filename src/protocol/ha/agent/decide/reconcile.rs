@@ -40,7 +40,7 @@ pub(super) enum NextStep {
     Nothing,
     /// Wait for PostgreSQL, and observe it again after this pause.
     Observe(Duration),
-    /// Run an operation on PostgreSQL, other than a stop.
+    /// Run an operation on PostgreSQL. This variant is not used to stop the server.
     Run(Operation),
     /// Shut PostgreSQL down cleanly.
     ShutDown(StopReason),
@@ -62,12 +62,12 @@ impl NextStep {
 pub(super) struct Situation<'a> {
     pub(super) agent: &'a Agent,
     pub(super) cx: &'a Context,
-    /// An observation that shows the effect of every earlier operation.
+    /// An observation taken after all earlier operations took effect.
     pub(super) seen: &'a Observation,
 }
 
 impl Agent {
-    /// Returns `None` while an operation is running, and until an observation reflects its result.
+    /// Returns `None` if an operation is running or its result has not been observed yet.
     pub(super) fn reconcile(&self, cx: &Context) -> Option<NextStep> {
         if !self.is_free(cx) {
             return None;
@@ -123,9 +123,9 @@ impl Agent {
         self.postgres.is_stopped.then(|| NextStep::Run(base_backup(primary, cx)))
     }
 
-    /// Whether to postpone this operation during a failover, when every extra connection slows down
-    /// the new primary. If the primary can commit without this member, the member waits until
-    /// writes resume or a timeout expires.
+    /// Whether to postpone this operation because a failover is in progress. Every extra connection
+    /// slows down the new primary at that point. If the primary can commit without this member, the
+    /// member waits until writes resume or a timeout expires.
     fn gives_way_to_failover(&self, operation: &Operation, cx: &Context) -> bool {
         let limit = if matches!(operation, Operation::Follow(_)) && cx.control.has_no_vote(cx.me) {
             FAILOVER_POSTPONES
@@ -186,8 +186,7 @@ impl Situation<'_> {
         }
     }
 
-    /// The next step for a node that is not a member, because it has been removed or has not been
-    /// added yet.
+    /// The next step for a node that has been removed from the cluster or has not been added yet.
     fn as_non_member(&self) -> NextStep {
         let was_removed = self.cx.control.removed_members.contains(&self.cx.me);
         let is_running = !self.seen.process.is_down();
@@ -264,10 +263,10 @@ impl Situation<'_> {
     }
 
     /// Whether to unblock WAL replay. PostgreSQL does not start a WAL receiver until it has
-    /// replayed all local WAL. After a restart, it cannot report its WAL position until then
-    /// either. Replay can be blocked indefinitely by a pause, an apply delay or a conflicting
-    /// query. On a failover candidate we override all three, because commits and elections may be
-    /// waiting for this member.
+    /// replayed all local WAL. A restarted server also has to finish that replay before it can
+    /// report its WAL position. Replay can be blocked indefinitely by a pause, an apply delay or a
+    /// conflicting query. On a failover candidate we override all three, because commits and
+    /// elections may be waiting for this member.
     fn must_release_replay(&self) -> bool {
         let is_held = self.seen.replay_hold.is_some() && self.seen.receiver.is_none();
         let has_upstream =

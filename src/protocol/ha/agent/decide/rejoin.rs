@@ -74,16 +74,16 @@ pub(super) fn compare(
 
 /// Returns the LSN at which the `later` timelines leave the common history. This is their lowest
 /// start LSN, which is not always the first in the list. A standby can be promoted before its
-/// replay has reached the newest timeline in its history files. The resulting timeline then starts
-/// before its own parent (docs/internals/postgres.md).
+/// replay has reached the newest timeline in its history files. In that case, the new timeline
+/// starts before its own parent (docs/internals/postgres.md).
 fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
     later.iter().map(|origin| origin.start_lsn).min()
 }
 
 impl Agent {
     /// I7: logs the range of WAL that a rewind or base backup is about to move out of the data
-    /// directory. This is done up front because the node could crash during the operation. A retry
-    /// logs again only if something has changed.
+    /// directory. This is done up front because the node could crash during the operation. On a
+    /// retry, the message is repeated only if something has changed.
     pub(crate) fn announce_replacement(&mut self, is_base_backup: bool, cx: &mut Context) {
         let announcement = self.announcement(is_base_backup, cx);
         if self.directory.announced.as_ref() != Some(&announcement) {

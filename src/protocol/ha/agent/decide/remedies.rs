@@ -63,7 +63,7 @@ const RECONNECT_AFTER: Duration = Duration::from_secs(15);
 const SLOW_BACKOFF: Duration = Duration::from_secs(45);
 /// The initial restart backoff for a standby that is known not to be confirming commits.
 const FAST_BACKOFF: Duration = Duration::from_secs(3);
-/// The restart backoff doubles at most this many times, reaching 48 minutes.
+/// The maximum number of times that the restart backoff doubles. The longest backoff is 48 minutes.
 const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Debug)]
@@ -140,8 +140,8 @@ fn kill_unobservable_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.unobservable_for(ANSWER_LIMIT, cx).map(Remedy::Kill)
 }
 
-/// Steps down if observations still fail after the server has been killed, which means that its
-/// files are unreadable.
+/// Steps down if observations still fail after the server has been killed. Such failures mean that
+/// the server's files are unreadable.
 fn step_down_if_unobservable(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.is_free(cx) {
         return None;
@@ -191,7 +191,7 @@ fn kill_if_logins_hang(agent: &Agent, cx: &Context) -> Option<Remedy> {
 }
 
 /// I3: a cloned host must not confirm commits. This rule handles a server that is not accepting
-/// connections. Otherwise `reconcile` simply detaches the server.
+/// connections. If the server does accept connections, `reconcile` simply detaches it.
 fn kill_clone_with_upstream(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if agent.is_free(cx) && agent.receives_as_clone(cx) && !agent.postgres.is(Process::Up) {
         return Some(agent.kill_now(Symptom::CloneHasUpstream, cx));
@@ -199,8 +199,8 @@ fn kill_clone_with_upstream(agent: &Agent, cx: &Context) -> Option<Remedy> {
     None
 }
 
-/// Kills a server that has stopped responding. Also kills a server that is stuck shutting down, if
-/// the agent is not tracking that shutdown as an operation.
+/// Kills a server that has stopped responding. This includes a stuck shutdown that the agent is not
+/// tracking as an operation.
 fn kill_hung_server(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.is_supervising(cx) {
         return None;
@@ -322,7 +322,7 @@ impl Agent {
         Some(Overdue { symptom, limit, details: self.details_of(symptom, cx) })
     }
 
-    /// Kills the server without a grace period, for cases where waiting cannot help.
+    /// Kills the server without a grace period. This is used when waiting would not help.
     fn kill_now(&self, symptom: Symptom, cx: &Context) -> Remedy {
         let details = self.details_of(symptom, cx);
         Remedy::Kill(Overdue { symptom, limit: Duration::ZERO, details })
@@ -364,7 +364,7 @@ impl Agent {
     }
 
     /// Whether the agent can intervene now. This requires a current observation, and the observed
-    /// server must be under this agent's management.
+    /// server must be managed by this agent.
     fn is_supervising(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.current() else { return false };
         if !self.may_intervene(cx) || self.postgres.trusted(cx.now).is_none() {

@@ -32,16 +32,17 @@ impl Situation<'_> {
             return NextStep::Run(base_backup(primary, cx));
         }
         // An unmanaged directory's WAL cannot be compared with ours, so the directory is replaced.
-        // A directory that belongs to another cluster has already been rejected, so a different
-        // system identifier here indicates a failed bootstrap.
+        // Directories from other clusters were rejected earlier, so a different system identifier
+        // here indicates a failed bootstrap.
         let needs_base_backup = agent.has_other_system_id(cx)
             || seen.damage().is_some()
             || agent.directory.needs_base_backup
             || agent.is_requested(MemberRequest::Reinitialise)
             || agent.is_unmanaged();
-        // If the last shutdown hung and was killed, we rewind without knowing where the WAL ends.
-        // We could find out by starting the server, but we would then have to shut it down for the
-        // rewind, and that shutdown could hang too. `pg_rewind` runs crash recovery itself.
+        // If the server hung during its last shutdown and was killed, we rewind without knowing
+        // where the WAL ends. We could find out by starting the server, but we would then have to
+        // shut it down for the rewind, and that shutdown could hang too. `pg_rewind` runs crash
+        // recovery itself.
         let rewinds_unseen =
             agent.directory.shutdown_interrupted || seen.unusable == Some(Unusable::AwaitsRewind);
         let repair = match self.relation() {
@@ -116,9 +117,9 @@ impl Situation<'_> {
         matches!(&self.agent.instructions.upstream, ConfiguredUpstream::Primary(it) if it == wanted)
     }
 
-    /// I7: we rely on the control state to tell which WAL exists only in this directory. The local
-    /// copy of that state could be stale, and so could its record of the primary's history. The
-    /// Raft leader must therefore confirm that our copy is current before anything is replaced.
+    /// I7: we rely on the control state to tell which WAL exists only in this directory. However,
+    /// our copy of the control state could contain an outdated timeline history. The Raft leader
+    /// must therefore confirm that our copy is current before anything is replaced.
     fn replace_directory(
         &self,
         state: &StandbyState,
@@ -155,7 +156,8 @@ pub(super) fn primary_as_upstream(cx: &Context) -> Option<Upstream> {
     upstream(cx.control.elected.primary?, cx)
 }
 
-/// Returns the cascading standby assigned to this member, or the primary if none is assigned.
+/// Returns the server that this member should stream from. This is the primary unless a cascading
+/// standby has been assigned.
 pub(super) fn upstream_to_follow(cx: &Context) -> Option<Upstream> {
     let primary = primary_as_upstream(cx)?;
     cx.control.cascade_source(cx.me).and_then(|via| upstream(via, cx)).or(Some(primary))

@@ -7,8 +7,8 @@
 //!
 //! I2: suppose that a snapshot is taken between a member's election and its promotion, and is
 //! restored later. The member then appears to be awaiting promotion, although it has already served
-//! as the primary in that epoch. Promoting it again would give the epoch two histories, so the node
-//! first compares its state with that of the other members.
+//! as the primary in that epoch. A second promotion would create two WAL histories in the same
+//! epoch, so the node first compares its state with that of the other members.
 
 use crate::postgres::ServerRole;
 
@@ -35,8 +35,8 @@ impl Agent {
         is_member || !operation.connects()
     }
 
-    /// Whether PostgreSQL may be receiving WAL on a host that is known to be a clone. While the
-    /// identity is merely unverified, an existing stream is left alone, because the node has
+    /// Whether PostgreSQL may be receiving WAL on a host that is known to be a clone. If the
+    /// identity check is still pending, streaming is allowed to continue, because the node has
     /// probably just restarted.
     pub(super) fn receives_as_clone(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.current() else { return false };

@@ -72,7 +72,7 @@ pub(crate) enum Symptom {
 pub struct Overdue {
     pub(super) symptom: Symptom,
     pub(super) limit: Duration,
-    /// The operation being interrupted, or the underlying error.
+    /// Describes either the interrupted operation or the underlying error.
     pub(super) details: Option<String>,
 }
 

@@ -12,7 +12,7 @@ use super::stop::StopReason;
 use crate::ha::agent::Agent;
 use crate::ha::context::Context;
 
-/// How long the old primary delays its restart as a standby, so that its connections do not slow
+/// How long the old primary delays its restart as a standby. Its connections would otherwise slow
 /// down the new primary. The delay is short because the new primary may turn out to need this
 /// member to confirm its first commits.
 pub(super) const RESTART_POSTPONED: Duration = Duration::from_millis(400);
@@ -28,7 +28,7 @@ impl Situation<'_> {
         Some(self.shut_down_after_checkpoint(StopReason::Switchover))
     }
 
-    /// Ends the epoch for a pending switchover, after PostgreSQL has stopped.
+    /// Ends the epoch once PostgreSQL has been stopped for a switchover.
     ///
     /// A switchover must not lose commits in either mode. In async mode, that requires a clean
     /// shutdown, which sends all WAL to the connected standbys. If the server was killed instead,

@@ -175,7 +175,7 @@ impl Agent {
         cx.control.upgrade.is_some() || (has_both && cx.rules.use_one_linked_directory())
     }
 
-    /// Whether this data directory was left behind on the old major version.
+    /// Whether this data directory is still on the old major version after an upgrade.
     pub(crate) fn has_former_version(&self, cx: &Context) -> bool {
         cx.control.is_former_version(self.postgres.last().and_then(|seen| seen.system_id))
             && cx.rules.discount_former_version()

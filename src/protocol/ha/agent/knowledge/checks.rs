@@ -23,8 +23,7 @@ use crate::ha::report::FailedCheck;
 pub(crate) struct CheckPace {
     /// The normal interval. It is fairly long because every login forks a backend.
     pub(crate) interval: Duration,
-    /// The shorter interval that is used when a check is first rejected, and whenever it gets no
-    /// response.
+    /// A shorter interval, used after the first rejection and after every unanswered attempt.
     retry: Duration,
     /// How long one attempt may take.
     limit: Duration,
@@ -42,7 +41,7 @@ impl CheckPace {
         silence.saturating_sub(self.interval)
     }
 
-    /// The maximum time for the checks to pass again after a fault has cleared.
+    /// Once a fault has cleared, the checks should pass again within this time.
     pub(crate) fn recovery(self) -> Duration {
         self.limit + self.retry
     }
@@ -71,8 +70,8 @@ impl Checks {
         self.0.get(&Check::Disk)?.failure.as_ref()
     }
 
-    /// If local logins are getting no response, returns the time of the last response and the
-    /// latest error.
+    /// Returns the time of the last response and the latest error if the server is not responding
+    /// to local logins.
     pub(crate) fn dead_login(&self) -> Option<(Moment, &str)> {
         let state = self.0.get(&Check::OwnLogin)?;
         let Some(CheckFailure::Dead(why)) = &state.failure else { return None };

@@ -1,4 +1,4 @@
-//! L6: tracks whether the data directory can be trusted not to have gone back in time.
+//! L6: tracks whether the data directory may have reverted to an earlier state.
 //!
 //! While PostgreSQL is down, its disk can lose writes or be restored from a snapshot, and nothing
 //! on that disk would reveal it. Suppose that n2 confirms a commit at LSN 200, and is then restored
@@ -19,20 +19,20 @@ const UNUSED_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Continuity {
     proof: Proof,
-    /// When the directory was last seen in use by this node process.
+    /// When this node process last saw the directory in use.
     used_at: Option<Moment>,
     /// The primary's last observed WAL position. It is kept after a clean shutdown, but cleared
     /// after a crash.
     primary_at: Option<WalPosition>,
 }
 
-/// Evidence that the directory contains all the WAL that this member has ever written or confirmed.
+/// Evidence that this member has not lost any WAL that it wrote or confirmed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Proof {
     #[default]
     None,
-    /// The directory will be complete once its WAL reaches this LSN. The LSN is the upstream's end
-    /// of WAL, as reported after this standby last started.
+    /// The directory will be complete once its WAL reaches this LSN. The upstream reported this LSN
+    /// as its end of WAL after the standby last started.
     CatchingUp(Lsn),
     /// The directory was complete at this position, and the server has been running ever since.
     Complete(WalPosition),
@@ -50,7 +50,8 @@ impl Continuity {
             Process::Up if is_primary => seen.position(),
             Process::Stopping | Process::Hung => self.primary_at,
             // A shutdown writes a checkpoint record, so the WAL must now extend past the last
-            // position of the running server. An older copy of the directory would fail this test.
+            // position observed before the shutdown. An older copy of the directory would fail this
+            // test.
             Process::Down { clean: true } if is_primary => {
                 self.primary_at.filter(|running| seen.position() > Some(*running))
             }
@@ -78,8 +79,7 @@ impl Continuity {
         }
     }
 
-    /// Whether the directory is certain to contain all the WAL that this member has ever written or
-    /// confirmed.
+    /// Whether we are certain that this member has not lost any WAL that it wrote or confirmed.
     pub(crate) fn has_caught_up(&self) -> bool {
         matches!(self.proof, Proof::Complete(_))
     }

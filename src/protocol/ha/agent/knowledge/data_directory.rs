@@ -1,5 +1,5 @@
-//! Facts about the data directory that outlive a single observation. They help decide whether the
-//! directory can follow the primary or has to be replaced.
+//! Facts about the data directory that are kept from one observation to the next. They help decide
+//! whether the directory can follow the primary or has to be replaced.
 
 use crate::ha::action::Action;
 use crate::ids::{Lsn, SystemId};
@@ -10,8 +10,8 @@ pub(crate) struct DataDirectory {
     /// The last known end of WAL. It serves as a lower bound while the server is down and cannot
     /// report its position.
     pub(crate) last_flush_lsn: Option<Lsn>,
-    /// A clean shutdown was cut short by a kill, so only crash recovery can determine where the WAL
-    /// ends.
+    /// The server was killed while it was shutting down, so only crash recovery can determine where
+    /// the WAL ends.
     pub(crate) shutdown_interrupted: bool,
     /// Rewinding, starting or streaming has failed permanently.
     pub(crate) needs_base_backup: bool,

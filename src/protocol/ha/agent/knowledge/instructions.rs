@@ -36,8 +36,8 @@ pub(crate) enum ConfiguredUpstream {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnconfirmedPromotion {
     pub(crate) epoch: Epoch,
-    /// The operation is still running or had an unknown outcome, so the server could become a
-    /// primary even after it has been observed as a standby.
+    /// The operation is still running or its outcome is unknown. The server could therefore still
+    /// become a primary, even if it was just observed as a standby.
     may_still_happen: bool,
 }
 

@@ -34,7 +34,8 @@ impl Agent {
         cx.actions.push(Action::Observe { id });
     }
 
-    /// Called when PostgreSQL may have just changed, which makes any observation in progress stale.
+    /// Called when PostgreSQL may have just changed state. Any observation in progress is treated
+    /// as stale.
     pub(crate) fn observe_again(&mut self, cx: &mut Context) {
         self.postgres.outdated_before = cx.now;
         self.observe(cx);
@@ -138,8 +139,8 @@ impl Agent {
         let is_starting = matches!(self.operation(), Some(Operation::Start(_)));
         self.continuity.update(&observation, is_starting, cx.now);
         self.postgres.update(observation, requested, cx.now);
-        // A running server is not serving clients unless it has a lease, because the commit fence
-        // rejects their commits.
+        // Without a lease, a running server cannot serve clients, because the commit fence rejects
+        // their commits.
         if self.postgres.serves_clients()
             && self.has_lease(cx)
             && let RoleState::Primary(primary) = &mut self.state
@@ -205,13 +206,12 @@ impl Agent {
         if seen.may_write() || (keeps_rules && self.may_receive(seen, cx)) {
             return None;
         }
-        // I3: an unmanaged directory no longer records which epoch each timeline belongs to. If it
-        // reported a position, it would rank last, and the election would wrongly conclude that the
-        // other members have all of its commits.
+        // I3: an unmanaged directory no longer records which epoch each timeline belongs to. If
+        // this member reported a position, it would rank last. The other members would then wrongly
+        // be assumed to have all of its commits.
         let has_lost_epochs = self.is_unmanaged() && cx.control.has_had_primary();
-        // A rewound directory that is missing WAL cannot start without an upstream. The member
-        // reports that it has no position, so that the election does not keep waiting for this
-        // member.
+        // A rewound directory that is missing WAL cannot start without an upstream. Report that
+        // there is no position, so that the election does not keep waiting for this member.
         let cannot_start = !seen.complete && seen.process.is_down();
         if !seen.is_usable() || has_lost_epochs || cannot_start || self.has_former_version(cx) {
             return electing.detached.is_none().then_some(Detached { position: None });

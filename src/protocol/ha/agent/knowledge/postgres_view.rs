@@ -9,7 +9,7 @@ use crate::postgres::{Observation, Process, ServerRole};
 use crate::ha::agent::decide::limits::ANSWER_LIMIT;
 
 /// Replay is reported as stalled after this long without progress. Replaying a single record can
-/// legitimately take seconds, but that would delay a failover just as a real stall would.
+/// legitimately take seconds. We report that case too, because it would also delay a failover.
 const REPLAY_STALL_LIMIT: Duration = Duration::from_secs(3);
 /// At most one failed observation is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ impl PostgresView {
         self.last.as_ref().map(|(observation, _)| observation)
     }
 
-    /// The last observation, unless observations have been failing for longer than
+    /// The last observation. Returns `None` if observations have been failing for longer than
     /// [`ANSWER_LIMIT`].
     pub(crate) fn trusted(&self, now: Moment) -> Option<&Observation> {
         if self.why_unobservable(now).is_some() { None } else { self.last() }
@@ -101,7 +101,7 @@ impl PostgresView {
         self.is(process).then_some(self.process_since)
     }
 
-    /// The last observation, unless an operation may have changed PostgreSQL since.
+    /// The last observation. Returns `None` if an operation may have made it stale.
     pub(crate) fn current(&self) -> Option<&Observation> {
         let (observation, requested) = self.last.as_ref()?;
         self.is_current(*requested).then_some(observation)
@@ -119,7 +119,7 @@ impl PostgresView {
         })
     }
 
-    /// Whether a standby has stopped replaying its WAL backlog without a known cause.
+    /// Whether a standby has WAL to replay but has stopped making progress for no known reason.
     pub(crate) fn is_replay_stalled(&self, now: Moment) -> bool {
         self.last().is_some_and(|seen| seen.replay_hold.is_none())
             && now.since(self.replayed_at) > REPLAY_STALL_LIMIT
@@ -160,8 +160,8 @@ impl PostgresView {
         is_news
     }
 
-    /// Why PostgreSQL cannot be observed. Returns `None` while the failures are recent enough to be
-    /// explained by a load spike.
+    /// Why PostgreSQL cannot be observed. Returns `None` if the failures have only just started,
+    /// since the cause could be a load spike.
     pub(crate) fn why_unobservable(&self, now: Moment) -> Option<&Diagnostic> {
         let failing = self.failing.as_ref()?;
         (now.since(failing.since) > ANSWER_LIMIT).then_some(&failing.reason)

@@ -20,8 +20,8 @@ use crate::ha::event::Standing;
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 /// An operation that runs for longer than this is doing real work, and is not part of a crash loop.
 const LONG_OPERATION: Duration = Duration::from_secs(5);
-/// The maximum number of base backups to take for a standby that still fails to stream afterwards.
-/// Each backup retains the previous data directory, so further attempts would fill the disk.
+/// If a standby still cannot stream after this many base backups, we stop taking them. Each backup
+/// retains the previous data directory, so further attempts would fill the disk.
 const BASE_BACKUPS_MAX: u32 = 2;
 /// How long the upstream must keep refusing to stream before we treat the refusal as permanent. An
 /// upstream that is starting or being promoted may refuse temporarily.
@@ -75,8 +75,9 @@ impl StreamWatch {
     }
 }
 
-/// The upstream's explicit refusal to stream, for example because it has removed WAL that this
-/// standby needs. Connection failures are never treated as a refusal, no matter how long they last.
+/// Records that the upstream explicitly refused to stream. For example, it may have removed WAL
+/// that this standby needs. Connection failures are never treated as a refusal, no matter how long
+/// they last.
 #[derive(Debug, Default)]
 pub(crate) struct StreamRefusal {
     since: Option<Moment>,

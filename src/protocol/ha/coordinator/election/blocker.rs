@@ -35,8 +35,8 @@ pub enum ElectionBlocker {
          standby has; to continue without those commits, run `pg_replica failover`"
     )]
     AwaitingOldPrimary(NodeId),
-    /// L6: a restarted member may have lost commits, and the election needs reports from these
-    /// members to rule that out.
+    /// L6: a restarted member may have lost commits. Reports from the listed members are needed to
+    /// rule that out.
     #[display(
         "waiting for {} to boot (up to election_wait_ms) and finish crash recovery; other members \
          have restarted, and their disks may have lost recent commits",
@@ -57,7 +57,7 @@ pub enum ElectionBlocker {
          member, or remove the no_failover tag from a running member"
     )]
     NoCandidate,
-    /// An operator has chosen this member as the next primary, but it has not reported.
+    /// An operator has chosen this member as the next primary, but the member has not reported yet.
     #[display(
         "{_0}, which was requested as the new primary, has not reported its WAL position; start \
          it, or run `pg_replica failover` with another member"
@@ -120,8 +120,8 @@ pub enum ElectionBlocker {
         _0.iter().join(", ")
     )]
     AwaitingRemainingMembers(BTreeSet<NodeId>),
-    /// Most voters have restarted, and a quorum may have been forced on these members in the
-    /// meantime.
+    /// Most voters have restarted. While they were down, an operator may have run `force-quorum` on
+    /// these members.
     #[display(
         "most voters have restarted, and there is no response from {}. Someone may have run \
          `pg_replica force-quorum` there. Restore the network link, or run `pg_replica failover` \
@@ -129,8 +129,8 @@ pub enum ElectionBlocker {
         _0.iter().join(", ")
     )]
     MayHaveForcedQuorum(BTreeSet<NodeId>),
-    /// Most voters have restarted, and a quorum may have been forced on this member. A TLS failure
-    /// makes it impossible to check.
+    /// Most voters have restarted. While they were down, an operator may have run `force-quorum` on
+    /// this member. A TLS failure makes it impossible to check.
     #[display(
         "most voters have restarted, and TLS connections to {_0} are failing. Someone may have run \
          `pg_replica force-quorum` there and replaced the CA. Fix the certificates, or run \

@@ -13,8 +13,8 @@ use crate::ha::report::Report;
 
 impl Election<'_> {
     /// Elects the first primary. Every data member must first have reported an empty data
-    /// directory, so that a new database never displaces existing data. If the first attempt fails,
-    /// another member may run `initdb` again, and the unused directory is retained.
+    /// directory, so that existing data is never replaced by a new database. If the first attempt
+    /// fails, another member may run `initdb` again, and the unused directory is retained.
     pub(super) fn bootstrap(&self) -> Result<Decision, ElectionBlocker> {
         let epoch = self.control.elected.epoch;
         let checks_data = self.rules.bootstrap_only_without_data();

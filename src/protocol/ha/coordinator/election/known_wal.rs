@@ -1,4 +1,4 @@
-//! Records the members' WAL positions in the control state, for use by the next election.
+//! Records the members' WAL positions in the control state for use in the next election.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -75,9 +75,9 @@ fn bytes_behind(
     let own_end = if own.epoch == last_known.epoch || is_in_history(own.epoch) {
         on_history(own)
     } else {
-        // The member is on an abandoned timeline whose ancestry is unknown. It could descend from
-        // any earlier abandoned timeline, so conservatively use the lowest start LSN as the point
-        // of divergence.
+        // The member is on an abandoned timeline whose ancestry is unknown. That timeline could
+        // descend from any earlier abandoned timeline, so conservatively use the lowest start LSN
+        // as the point of divergence.
         let others = control.timelines.values().map(|record| record.origin);
         let others = others.filter(|o| o.epoch <= own.epoch && !is_in_history(o.epoch));
         let first = others.chain(newest).map(|origin| origin.start_lsn).min();

@@ -64,8 +64,8 @@ pub(in crate::ha) struct Election<'a> {
     pub(in crate::ha) leases_end: Moment,
     /// The newest WAL position that the last primary has reported to this leader.
     pub(in crate::ha) primary_position: Option<WalPosition>,
-    /// The voters that have not reported since the last epoch ended. `None` unless they form a
-    /// majority.
+    /// The voters that have not reported since the last epoch ended. This is set only if they form
+    /// a majority.
     pub(in crate::ha) unheard_majority: Option<BTreeSet<NodeId>>,
     /// Former primaries that were recently deposed because of a local failure.
     pub(in crate::ha) failed: &'a BTreeMap<NodeId, LostEpoch>,
@@ -79,8 +79,8 @@ pub(in crate::ha) struct Election<'a> {
 pub(in crate::ha) struct LostEpoch {
     /// When the coordinator saw the epoch end.
     pub(in crate::ha) at: Moment,
-    /// Whether the member is likely to fail again, because it either was never promoted or could
-    /// not serve clients.
+    /// Whether the member is likely to fail again. This is true if its promotion never completed or
+    /// if it could not serve clients.
     pub(in crate::ha) would_fail_again: bool,
 }
 
@@ -126,7 +126,7 @@ impl Election<'_> {
     /// clients.
     fn is_left_out(&self, node: NodeId) -> bool {
         // After a forced quorum, the evidence check is skipped. Excluding a member could then lose
-        // commits that only that member has.
+        // commits that exist nowhere else.
         let ranks_all =
             self.control.is_forcing_quorum() && self.rules.rank_all_after_forced_quorum();
         let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
@@ -141,7 +141,7 @@ impl Election<'_> {
     /// L4, L5: finds a proof that the former primary can no longer acknowledge commits.
     ///
     /// `StandbysDetached` is preferred even if the leases granted by this leader have expired. The
-    /// voters may have promised a later lease, in which case they would delay an election based on
+    /// voters may have promised a later lease. If so, they would delay an election based on
     /// `LeaseExpired`.
     fn fencing_proof(
         &self,
@@ -296,16 +296,16 @@ impl Coordinator {
         };
         let elected = election.decide();
         if matches!(elected, Err(ElectionBlocker::AwaitingRemainingMembers(_))) {
-            // L4: until a survivor has reported, it may still be renewing leases together with the
-            // lost members.
+            // L4: until a surviving member has reported, we must assume that it is still helping
+            // the lost members to renew leases.
             self.leases.note_renewal(now + longest);
         }
         self.blocker = elected.as_ref().err().cloned();
         elected.ok()
     }
 
-    /// I4: returns the voters that have not reported since the epoch ended, or `None` unless they
-    /// form a majority. `version` is the control state version that ended the epoch.
+    /// I4: returns the voters that have not reported since the epoch ended. Returns `None` if they
+    /// are not a majority. `version` is the control state version that ended the epoch.
     ///
     /// Such a majority could have renewed the lease without this leader, so the primary may be
     /// further ahead than the leader has seen. A voter stops promising leases once it has applied

@@ -97,7 +97,7 @@ impl Election<'_> {
         self.control.members.get(&node).map_or(0, |member| member.priority)
     }
 
-    /// Builds the log message that explains why this member was chosen over the others.
+    /// Builds a log message explaining why this member was chosen over the others.
     pub(super) fn explain(
         &self,
         primary: NodeId,

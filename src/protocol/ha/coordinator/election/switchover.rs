@@ -44,8 +44,8 @@ impl Election<'_> {
         })
     }
 
-    /// Returns the outgoing primary in a switchover, but only if it may have acknowledged commits
-    /// that never reached a standby.
+    /// Returns the outgoing primary if it may have acknowledged commits that never reached a
+    /// standby. This applies only to switchovers.
     pub(super) fn primary_of_async_switchover(&self) -> Option<NodeId> {
         let control = self.control;
         let is_needed = if control.switchover.is_some() {

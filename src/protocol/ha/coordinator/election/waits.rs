@@ -53,7 +53,7 @@ impl Election<'_> {
     }
 
     /// I1: if most voters have restarted, an operator may have forced a quorum elsewhere while they
-    /// were down. Waits for the members where that could have happened.
+    /// were down. This function waits for every member that could have been part of such a quorum.
     ///
     /// Suppose that the voters n1, n2 and n3 lose power, and an operator runs `force-quorum` on n4
     /// at the disaster recovery site. Power then returns before the link between the sites does.
@@ -85,7 +85,8 @@ impl Election<'_> {
             return Err(ElectionBlocker::Untrusted(*node));
         }
         if !control.settings.wait_for_all {
-            // A zone without voters exists for disaster recovery, so always wait for it.
+            // A zone without voters is assumed to be a disaster recovery site, so always wait for
+            // it.
             let mut far = control.zones();
             far.retain(|_, all| {
                 all.iter().all(|it| !voters.contains(it) && !self.alive.contains(*it))
@@ -139,7 +140,7 @@ impl Election<'_> {
 
     /// L6: a member that has restarted may have lost WAL, and is not trusted until it has caught
     /// up. If the election depends on such a member, this function waits for the other members to
-    /// report. Returns the members that were still outstanding when the wait timed out.
+    /// report. Returns the members that had still not reported when the wait timed out.
     ///
     /// Suppose that the primary n1 uses `ANY 1 (n2, n3)`, and that only n2 has confirmed the latest
     /// commit. All three hosts then lose power. n2's disk cache drops that commit, which was too
