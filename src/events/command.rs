@@ -7,8 +7,8 @@ use super::{Error, NewEvent, StoredEvent};
 /// A command that derives new events from existing ones. It must have no side effects, because it
 /// is re-evaluated after a conflict.
 pub trait LogCommand {
-    /// The subjects whose events this command depends on. If another client appends to any of them
-    /// concurrently, the command is re-evaluated.
+    /// The subjects that this command depends on. If another client concurrently appends to one of
+    /// these subjects, the command is re-evaluated.
     fn subjects(&self) -> Vec<String>;
 
     /// Checks the application's invariants and returns the events to append. Returning an error

@@ -71,8 +71,8 @@ impl From<tokio_postgres::Error> for Error {
         }
         // Class 57 covers server startup and shutdown, and class 08 covers connection failures.
         let ends_session = ["57", "08"].iter().any(|class| code.code().starts_with(class));
-        // A new primary rejects clients through `pg_hba.conf` until it is safe to use. A wrong
-        // password has a different SQLSTATE, and is not retried.
+        // A new primary rejects clients through `pg_hba.conf` until it can safely serve them. A
+        // wrong password has a different SQLSTATE, and is not retried.
         let is_rejected = *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
         if ends_session || is_rejected || *code == SqlState::TOO_MANY_CONNECTIONS {
             return Self::Disconnected(text);

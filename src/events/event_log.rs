@@ -89,7 +89,7 @@ impl<C: Connect> EventLog<C> {
         }
     }
 
-    /// Reads the events after a position, waiting until at least one is available.
+    /// Reads the events that follow the given position. Waits if there are none yet.
     pub async fn next_events(
         &mut self,
         after: i64,

@@ -61,8 +61,8 @@ pub fn migration_script(component: &str, scripts: &[&str]) -> String {
     text + "END\n$migrate$;\n"
 }
 
-/// Creates or updates the event log when run by a superuser. For any other role, it only checks
-/// that the log exists and is up to date.
+/// Creates or updates the event log when run by a superuser. When run by any other role, this
+/// function only checks that the log exists and is up to date.
 pub async fn migrate(client: &mut Client) -> Result<(), Error> {
     if texts(client, "show is_superuser").await?.first().is_some_and(|is| is == "on") {
         return run_migrations(client, &event_log_script()).await;

@@ -41,8 +41,8 @@ pub async fn append(
     position.ok_or_else(|| Error::Database("PostgreSQL returned no position".into()))
 }
 
-/// Reads up to `at_most` events after a position. A reader that resumes from the last position it
-/// received never skips an event, even with concurrent appends.
+/// Reads up to `at_most` events, starting after the given position. A reader that resumes from the
+/// last position it received never skips an event, even with concurrent appends.
 pub async fn read_events(
     client: &impl GenericClient,
     after: i64,

@@ -30,8 +30,8 @@ pub struct CertificatePlan {
     pub cluster: String,
     /// The members that need a certificate.
     pub nodes: Vec<NodeId>,
-    /// Host names and IP addresses for the HTTP API. Each entry specifies the member that it
-    /// applies to, where `None` means all members.
+    /// Host names and IP addresses for the HTTP API. An entry applies to all members unless it
+    /// specifies a member ID.
     pub hosts: Vec<(Option<NodeId>, String)>,
     /// The output directory, which is created if necessary.
     pub directory: PathBuf,

@@ -1,4 +1,4 @@
-//! A connection limit that idle clients cannot exhaust.
+//! Limits the number of connections, and prevents idle clients from using up all the slots.
 //!
 //! A new connection is *unidentified* until it authenticates as a member or sends an authorised
 //! request. When all slots are taken, a new connection evicts the oldest unidentified one, so
@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 use crate::net::PeerWarnings;
 use crate::sockets::{IpAddr, Sockets};
 
-/// Maximum number of connections per member that are protected from eviction. A member normally
-/// opens half this many to each peer.
+/// Maximum number of connections per member that are protected from eviction. This is twice the
+/// number of connections that a member normally opens to each peer.
 const IDENTIFIED_PER_MEMBER: usize = 8;
 /// How long to wait after `accept` fails. The usual cause is that the process has run out of file
 /// descriptors.

@@ -1,8 +1,8 @@
 //! An abstraction over TCP connections and the async runtime that serves them.
 //!
 //! The network between members and the HTTP server use only the traits in this file. The simulator
-//! implements them with simulated connections, which can fail in ways that a test on a real network
-//! cannot produce.
+//! implements them with simulated connections, so it can inject failures that tests cannot
+//! reproduce on a real network.
 
 use std::fmt;
 use std::future::Future;

@@ -1,4 +1,4 @@
-//! The health verdict on real clusters, and what the cluster does about a failing check.
+//! Tests the health verdict on real clusters, and how a cluster responds when a check fails.
 
 use std::fs;
 use std::process::Command;

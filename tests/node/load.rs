@@ -3,7 +3,7 @@
 //! These tests need the machine to themselves, and an optimised binary in `CI_PROGRAM`.
 //!
 //! * `LOAD_SECONDS=120`: how long the load lasts before the switchover.
-//! * `LOAD_LEADER_DEATHS=50`: the maximum number of Raft leader kills in that time.
+//! * `LOAD_LEADER_DEATHS=50`: the maximum number of times to kill the Raft leader under load.
 
 use std::process::Command;
 use std::thread::sleep;

@@ -1,4 +1,4 @@
-//! Tests that database roles cannot do harm through their choice of names, keys or locks.
+//! Tests that a database role cannot harm the cluster with malicious names, keys or locks.
 
 use harness::{Cluster, assert_contains, printed};
 use pg_replica_protocol::control::Mode;

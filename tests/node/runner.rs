@@ -1,4 +1,5 @@
-//! The script that provides PostgreSQL for a checkout must only use a directory that it owns.
+//! Tests the script that sets up PostgreSQL for a checkout. The script must use only its own
+//! directory.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Tests attacks on real nodes, and credential rotation while a client is writing. Like a corporate
+//! Attacks real nodes, and rotates credentials while a client is writing. Like a corporate
 //! CA, the test CA also signs unrelated certificates.
 
 use std::fs;

@@ -1,4 +1,5 @@
-//! Commands that will empty unlogged tables print a warning before they ask for confirmation.
+//! If a command would cause unlogged tables to be emptied, it must print a warning before asking
+//! for confirmation.
 
 use harness::{Cluster, Condition, LIMIT, assert_contains, outcome, printed, within};
 

@@ -1,4 +1,4 @@
-//! The node gets the messages that it needs, wherever the DBA sends the server log.
+//! Tests that the node can still read the server messages it needs when the DBA redirects the log.
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::postgres::{StartMode, StopMode};

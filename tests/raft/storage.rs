@@ -1,4 +1,4 @@
-//! Tests of the Raft store: what survives a power loss, which files are refused, and failing disks.
+//! Tests how the Raft store handles power loss, invalid files and disk failures.
 
 use std::io;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Infers when each lease expired, since this cannot be observed externally.
 //!
-//! If the next election waited for the lease to expire, or for proof that the primary had stopped,
-//! the lease is taken to end at that election. If the election did not rely on clocks, the lease
-//! expired at most one lease period later. If the primary lost its epoch while its host was frozen,
-//! the lease expired one lease period after the freeze started.
+//! The next election may have waited for the lease to expire, or for proof that the primary had
+//! stopped. In both cases, we assume that the lease ended at that election. If the election did not
+//! rely on clocks, the lease expired at most one lease period later. If the primary's epoch ended
+//! while its host was frozen, the lease expired one lease period after the freeze started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Determines each epoch's primary and the rows it started with, and assigns every commit to an
-//! epoch.
+//! Determines each epoch's primary and which rows it had when it was promoted. Also assigns every
+//! commit to an epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

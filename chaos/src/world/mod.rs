@@ -2,8 +2,8 @@
 //!
 //! [`run`] is the entry point for every kind of run. A run executes in real time, and its
 //! `evidence` is checked afterwards. The clients provide part of the evidence. The rest comes from
-//! two sources that no fault can cut off: a writer on each server's private socket, and the files
-//! on disk.
+//! two sources that remain accessible under any fault: a writer on each server's private socket,
+//! and the files on disk.
 
 pub(crate) mod clients;
 pub(crate) mod evidence;

@@ -1,4 +1,4 @@
-//! Sets up a run with a seed, a world that supports the run's plan, and a dedicated thread.
+//! Sets up a run. Each run gets a seed, a dedicated thread and a world that supports its plan.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{fmt, thread};

@@ -3,11 +3,11 @@
 //!
 //! The worlds consume random numbers differently, so their traces and exact figures never match. We
 //! compare only classes of outcome, such as whether any rows were lost. Even these can differ by
-//! chance, since async mode may lose a row in one world but not the other. Such a plan is rerun
-//! with more seeds until each class has matched at least once. If that never happens, either the
-//! real transport affects the outcome or one of the worlds has a bug. The command then reports a
-//! difference. A violation that occurs in only one world is always reported. Expectations are
-//! checked only for the file's own seed.
+//! chance, since async mode may lose a row in one world but not the other. In that case, the plan
+//! is rerun with more seeds until the worlds have agreed on each class at least once. If that never
+//! happens, either the real transport affects the outcome or one of the worlds has a bug. The
+//! command then reports a difference. A violation that occurs in only one world is always reported.
+//! Expectations are checked only for the file's own seed.
 //!
 //! This command does not compare how often each outcome occurs. Use sweeps for that.
 

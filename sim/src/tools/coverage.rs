@@ -1,5 +1,5 @@
-//! Tracks the cluster states that a sweep has reached. This allows the sweep to mutate the plans
-//! that reached new states, and to stop when it no longer finds any.
+//! Tracks which cluster states a sweep has reached. The sweep mutates plans that add coverage, and
+//! can stop once coverage no longer grows.
 //!
 //! Seeds are divided into blocks. A block's states are merged in seed order once the whole block
 //! has finished, so the result does not depend on the number of jobs.

@@ -25,8 +25,8 @@ use super::{ApiState, Shared};
 /// nor settings.
 const HOST_CHECK_EXEMPT: [&str; 4] = ["/patroni", "/cluster", "/history", "/metrics"];
 
-/// Endpoints that are available even before the node has received the control state, which contains
-/// the access grants. Until that state arrives, these endpoints reveal only local information.
+/// The access grants are stored in the control state. Until the node receives that state, these
+/// endpoints are still available, but reveal only local information.
 const WITHOUT_STATE: [&str; 3] = ["/status", "/patroni", "/metrics"];
 
 /// Middleware that authorizes the request and passes its [`Author`] and [`Audience`] to the

@@ -227,8 +227,7 @@ where
         self.clock.sleep_until(self.clock.now() + span).await;
     }
 
-    /// Keeps retrying the request. Stops when the request reaches the stage given by `until`, or
-    /// when the timeout expires.
+    /// Retries until the request reaches the specified stage or times out.
     async fn send_until_settled(
         &self,
         id: CommandId,

@@ -67,7 +67,7 @@ fn log_failure(node: NodeId, check: &HealthCheck, verdict: Verdict) {
     }
 }
 
-/// A check, and the members for which it fails.
+/// A health check and the affected members.
 type CheckKey = (HealthCode, Vec<String>);
 
 /// Tracks failing checks so that each failure is logged only once, however long it lasts.

@@ -64,7 +64,8 @@ pub struct MajorUpgrade {
     pub version: u32,
     /// Run the checks without upgrading.
     pub check: bool,
-    /// Roll back to the old version after this many seconds without a primary. Defaults to 25.
+    /// Roll back to the old version if the cluster has no primary for this many seconds. Defaults
+    /// to 25.
     pub max_pause_seconds: Option<u64>,
     /// The standby that keeps its old data directory.
     pub keep: Option<String>,
@@ -72,8 +73,8 @@ pub struct MajorUpgrade {
     pub lose_slots: bool,
     /// A custom `archive_command` to use with the new version.
     pub archive_command: Option<String>,
-    /// Whether `pg_upgrade` may run functions as a superuser even though they are owned by ordinary
-    /// roles.
+    /// Trust functions owned by ordinary roles. `pg_upgrade` may run these functions with superuser
+    /// privileges.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_functions: bool,
 }

@@ -14,6 +14,6 @@ pub trait Clock: Clone + Send + Sync + 'static {
     /// so it is used for display, IDs and schedules, but never for leases or timeouts.
     fn wall_ms(&self) -> u64;
 
-    /// Sleeps until `deadline` or later, never earlier. This method is cancellation-safe.
+    /// Sleeps at least until `deadline`. This method is cancellation-safe.
     fn sleep_until(&self, deadline: Moment) -> impl Future<Output = ()> + Send;
 }

@@ -22,7 +22,7 @@ pub trait Guard: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, the guard has received the deadline and will enforce it even if this
     ///   node dies.
-    /// - **If cancelled**, the guard has either the old or the new deadline.
+    /// - **If cancelled**, either the old or the new deadline is in effect.
     /// - **Idempotent.** Delayed calls are also harmless, because within an epoch the deadline only
     ///   moves forward.
     fn arm(&self, armed: GuardDeadline) -> impl Future<Output = Result<(), GuardError>> + Send;

@@ -31,7 +31,7 @@ pub trait Env: Clone + Send + Sync + 'static {
     type Clock: Clock;
     /// The transport for messages between members.
     type Network: Network;
-    /// Storage for the node's own files, which do not include PostgreSQL's files.
+    /// Storage for the node's own files, as opposed to PostgreSQL's.
     type Disk: Disk;
     /// The PostgreSQL server on this host.
     type Postgres: Postgres;

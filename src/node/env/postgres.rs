@@ -34,14 +34,14 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// covers everything that this standby has ever confirmed.
     fn observe(&self) -> impl Future<Output = Result<Observation, PostgresError>> + Send;
 
-    /// Completes when the server last seen by `observe` exits, for any reason. This is only an
-    /// optimization that detects the exit before the next observation, so correctness must not
-    /// depend on it.
+    /// Waits for the most recently observed server to exit. This lets the node react without
+    /// waiting for the next observation. It is only an optimization, so correctness must not depend
+    /// on it.
     fn ended(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// Tests something that must work for clients to be served or for a failover to succeed. Checks
+    /// Checks one of the prerequisites for serving clients or failing over. Checks
     /// leave nothing behind and write no WAL, so an idle cluster stays idle.
     ///
     /// A check may hang, so the caller must apply a timeout. A hung fsync cannot be cancelled, so
@@ -109,8 +109,8 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// Starts a stopped server and waits until it is up. At that point a primary has finished
     /// recovery, while a standby has reached consistency but may still be replaying WAL.
     ///
-    /// Before the server is launched, the configured upstream is durably replaced or removed. A
-    /// standby also discards a timeline's history file if it has no WAL on that timeline.
+    /// Before the server is launched, the configured upstream is durably replaced or removed. If a
+    /// standby has no WAL for a timeline, that timeline's history file is also discarded.
     ///
     /// If the server fails to start with new parameters, it is started with the previous values
     /// instead. The next attempt to apply the new values with `set_parameters` will fail.
@@ -132,7 +132,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// The new timeline must branch at the end of this standby's WAL, but a history file for
     /// another timeline could make PostgreSQL branch elsewhere. In that case the server is
-    /// restarted without the file and this call fails. The caller must repeat `set_sync_standbys`
+    /// restarted without the file and this call fails. The caller must call `set_sync_standbys`
     /// again before retrying.
     ///
     /// - **Durability:** the epoch is saved before promotion starts, so a crash cannot leave a
@@ -147,8 +147,8 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         epoch: Epoch,
     ) -> impl Future<Output = Result<TimelineOrigin, PostgresError>> + Send;
 
-    /// Makes a running standby stream from `upstream`. The name that the standby connects with
-    /// includes the epoch.
+    /// Makes a running standby stream from `upstream`. The standby's connection name includes the
+    /// epoch.
     ///
     /// The call returns once the configuration is in effect. Streaming starts after the local WAL
     /// has been replayed, at which point `observe` shows a WAL receiver. The standby may have a
@@ -192,8 +192,8 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, every commit waits for these standbys. Only then does `observe`
     ///   report them.
-    /// - **If cancelled**, the server is left with the old standbys, the new standbys, or a setting
-    ///   under which no commit is acknowledged.
+    /// - **If cancelled**, either the old or the new setting may be in effect. The server may also
+    ///   be left unable to acknowledge any commits.
     /// - **Idempotent.**
     fn set_sync_standbys(
         &self,

@@ -26,7 +26,7 @@ pub const SCRIPTS: [&str; 1] = [include_str!("schema.sql")];
 /// The actor recorded for events that were not requested by an operator.
 const ACTOR: &str = "pg_replica";
 
-/// The event format version that this build writes. It cannot read newer versions.
+/// The event format version that this build writes. Events with a newer version cannot be read.
 const VERSION: u32 = 1;
 
 /// The history entries still held in the control state, ready to be copied to the event log.

@@ -203,7 +203,8 @@ fn end_outage(
     rows.put(&OUTAGES, outage)
 }
 
-/// An epoch qualified by its cluster, because the log can also contain an earlier cluster's epochs.
+/// Identifies an epoch in a specific cluster. The epoch number alone is ambiguous, because the log
+/// can also contain events from an earlier cluster.
 #[derive(Clone, Copy)]
 struct EpochOfHistory {
     history: u64,
@@ -233,7 +234,8 @@ impl PrimaryRow {
 }
 
 impl OutageRow {
-    /// Creates an outage that started `down_ms` before this event and shares the event's ID.
+    /// Creates the row for an outage that started `down_ms` before this event. The row has the same
+    /// ID as the event.
     fn begun(
         event: &StoredEvent,
         member: String,

@@ -17,7 +17,7 @@ use crate::api::requests::REDACT_HEADER;
 use crate::net::names_in;
 use crate::sockets::{Sockets, Tcp, with_timeout};
 
-/// How long to wait for the TCP connection, and again for the TLS handshake.
+/// This timeout applies separately to the TCP connection and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest response body that is accepted.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;

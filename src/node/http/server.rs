@@ -34,7 +34,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for handling a request. It must exceed the time that the API waits for a change to
 /// complete.
 const REQUEST_MAX: Duration = Duration::from_secs(60);
-/// Maximum lifetime of a connection, which also limits clients that read responses slowly.
+/// Maximum lifetime of a connection. This also prevents slow readers from holding a connection
+/// indefinitely.
 const CONNECTION_MAX: Duration = Duration::from_secs(120);
 /// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: usize = 16 << 10;

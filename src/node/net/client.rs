@@ -203,8 +203,8 @@ impl<S: Sockets> ConnectionTask<S> {
                 biased;
                 frame = S::Rt::timeout_at(limit, stream.next()) => {
                     let Some(Ok(frame)) = frame.ok()? else {
-                        // Ignore short-lived connections, so that a peer that keeps disconnecting
-                        // cannot cause a reconnect loop.
+                        // Ignore short-lived connections. Otherwise, a peer that keeps
+                        // disconnecting could cause a reconnect loop.
                         if opened.elapsed() > CONNECT_TIMEOUT {
                             self.lost.notify_one();
                         }

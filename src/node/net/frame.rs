@@ -17,7 +17,7 @@ pub(super) const UNTRUSTED_FRAME_MAX: usize = 16 << 10;
 /// A connection between two members, as a stream of messages.
 pub(super) type FramedTls<Stream> = Framed<TlsStream<Stream>, LengthDelimitedCodec>;
 
-/// Splits a connection's bytes into messages.
+/// Splits the byte stream into messages.
 pub(super) fn frames() -> LengthDelimitedCodec {
     let mut builder = LengthDelimitedCodec::builder();
     builder.length_field_type::<u32>().max_frame_length(FRAME_MAX).new_codec()

@@ -26,7 +26,8 @@ use super::{
 
 /// The limit on open connections. A cluster of 15 members needs 60.
 pub(super) const CONNECTIONS_MAX: usize = 256;
-/// Maximum number of in-flight requests per connection. Reading pauses while this limit is reached.
+/// Maximum number of in-flight requests per connection. At this limit, the server stops reading
+/// until a request completes.
 const PENDING_REQUESTS_MAX: usize = 64;
 /// A silent connection is closed after this time. Clients close unused connections earlier.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);

@@ -271,8 +271,8 @@ pub fn client_config(authority: &Pem, own: Option<(&Pem, &Pem)>) -> Result<Clien
     config.with_client_auth_cert(certificate.certificates()?, key.key()?).map_err(mismatch)
 }
 
-/// A TLS client that accepts any member's certificate, for callers that do not know which member is
-/// at an address. `own` is the client's certificate and key.
+/// Configures a TLS client to accept any member's certificate. Use this if you do not know which
+/// member you are connecting to. `own` is the client's certificate and key.
 pub fn client_config_for_any_member(
     authority: &Pem,
     own: Option<(&Pem, &Pem)>,

@@ -42,15 +42,15 @@ pub struct NodeConfig {
     /// The initial settings for a new cluster. After bootstrap, the settings in the control state
     /// apply instead.
     pub settings: Settings,
-    /// The existing database that a new cluster adopts, or `None` to create a database.
+    /// The existing database to adopt during bootstrap. If `None`, a new database is created.
     pub adopts: Option<SystemId>,
     /// Whether clients must wait for the first standby after a database is adopted. This applies
     /// only in quorum-sync mode.
     pub waits_for_first_standby: bool,
     /// The initial access grants for a restored cluster, or `None` to use the defaults.
     pub grants: Option<BTreeMap<String, Grant>>,
-    /// For a restored cluster, the members that had already been removed from the original cluster.
-    /// Their IDs cannot be reused.
+    /// If the cluster was restored from a backup, this lists the members that had been removed from
+    /// the original cluster. Their IDs cannot be reused.
     pub removed_members: BTreeSet<NodeId>,
     /// Whether this member was restored from a backup. Normally the voter with the lowest ID
     /// initialises Raft, but that voter may be a witness. A restored member therefore initialises

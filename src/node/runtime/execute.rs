@@ -238,7 +238,7 @@ pub(super) async fn submit_command<E: NodeEnv>(
     }
 }
 
-/// Handles a primary's request that this member promise it a lease.
+/// Handles a lease promise request from a primary.
 pub(super) fn promise_lease<E: NodeEnv>(
     context: &NodeContext<E>,
     report: &Report,

@@ -140,9 +140,9 @@ async fn survey_others<E: NodeEnv>(
 
 /// Whether an earlier request has already had the same effect.
 ///
-/// Survivors can disagree about the latest forced quorum even though they have each applied the
-/// same number of them. This function returns `false` in that case. Such members wait for each
-/// other indefinitely, and only forcing the quorum again breaks the deadlock.
+/// Two survivors may have applied different forced quorums with the same sequence number. This
+/// function returns `false` in that case. Such members wait for each other indefinitely, and only
+/// forcing the quorum again breaks the deadlock.
 fn is_done_already(
     newest: &ControlState,
     lost: &BTreeSet<NodeId>,

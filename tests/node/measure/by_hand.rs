@@ -1,8 +1,8 @@
 //! Three PostgreSQL servers without `pg_replica`: the baseline for its overhead.
 //!
 //! Like a managed cluster, they use TLS and checksums, and can optionally use `ANY 1` synchronous
-//! replication. A primary change consists only of PostgreSQL's own steps, triggered back to back by
-//! signals. It involves no failure detection, agreement or fencing, so its duration is a lower
+//! replication. Switching primaries consists only of PostgreSQL's own steps, triggered back to back
+//! by signals. It involves no failure detection, agreement or fencing, so its duration is a lower
 //! bound for any failover manager.
 
 use std::fs;

@@ -1,5 +1,5 @@
-//! Tests the assumptions that an upgrade has to verify: that the standbys' files match the
-//! primary's, that the configuration files exist, and that the schema is harmless.
+//! Tests an upgrade's preconditions. The standbys' files must match the primary's, the
+//! configuration files must exist, and the schema must be safe.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,5 @@
-//! Prepared statements that refer to objects whose OIDs `pg_upgrade` does not preserve.
+//! `pg_upgrade` changes the OIDs of some objects. These tests cover prepared statements that use
+//! those objects.
 
 use harness::Cluster;
 use tokio::task::block_in_place;

@@ -1,9 +1,9 @@
 //! **R10 the verdict matches what a client experiences.** Within 10 s, `status` shows NO WRITES if
 //! and only if no client can commit, and OK implies that a failover would succeed.
 //!
-//! An OK verdict must be accompanied by the failover forecast that R1 verifies. The run also
-//! executes any suggested commands, after which R3 checks for lost rows. If new connections fail
-//! while existing sessions can still commit, any verdict except OK is acceptable.
+//! An OK verdict must include a failover forecast. R1 checks that the forecast is correct. The run
+//! also executes any suggested commands, after which R3 checks for lost rows. If new connections
+//! fail while existing sessions can still commit, any verdict except OK is acceptable.
 
 use std::time::Duration;
 

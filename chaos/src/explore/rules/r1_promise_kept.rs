@@ -1,5 +1,5 @@
 //! **R1 the promise is kept.** If `status` predicted that writes would continue, they resume within
-//! 5 s (plus `unresponsive_ms` if the primary merely hangs). If it gave a time estimate, the
+//! 5 s (plus `unresponsive_ms` if the primary merely hangs). If `status` gave a time estimate, the
 //! failover takes at most twice that long plus 2 s. If it predicted that writes would stop, it must
 //! have given the reason.
 

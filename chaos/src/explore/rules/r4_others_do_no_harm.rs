@@ -1,7 +1,7 @@
 //! **R4 others do no harm.** An unprivileged role, an unauthenticated network client or another
-//! user on the host cannot cause PostgreSQL to be killed, trigger a failover, or delay either of
-//! those. An action by a DBA or the platform is allowed to cause a kill or a failover only if the
-//! action lists that effect in `may`.
+//! user on the host must not be able to trigger or delay a failover. The same applies to killing
+//! PostgreSQL. An action by a DBA or the platform may get PostgreSQL killed or cause a failover,
+//! but only if the action's `may` key lists that effect.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! **R7 the history is true.** `history` reports the outage that the clients saw, within 0.5 s.
+//! **R7 the history is true.** The outages in `history` match what the clients saw to within 0.5 s.
 //!
 //! Each round is checked from the start of the fault until the cluster has recovered. Every outage
-//! seen by clients must appear in the history, and vice versa. Recording an outage is optional if
-//! new connections fail while existing sessions can still commit. Recording is also optional if the
+//! seen by clients must appear in the history, and vice versa. An outage need not be recorded if
+//! only new connections fail and existing sessions can still commit. The same applies if the
 //! primary keeps its role and a local client can still commit. In that situation, the cluster
 //! cannot distinguish a blocked port from a broken link between members.
 

@@ -1,5 +1,4 @@
-//! Runs an action's scripts. The actor that performs the action determines the host, user and
-//! environment.
+//! Runs an action's scripts. The host, user and environment depend on who performs the action.
 
 use std::fs::{self, File};
 use std::io;

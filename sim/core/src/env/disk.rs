@@ -1,8 +1,8 @@
 //! Simulated disks, which can lose unsynced writes on power failure.
 //!
 //! Each file has two versions: the page cache, which processes read, and the durable contents,
-//! which survive a power failure. A journal records the writes and barriers that are still pending
-//! between the two versions. A barrier is a sync that has been issued but has not yet completed.
+//! which survive a power failure. Pending writes and barriers are kept in a journal. A barrier is a
+//! sync that has been issued but has not yet completed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;

@@ -1,7 +1,7 @@
 //! A simulated host, consisting of a disk and three processes: the node, PostgreSQL and the guard.
 //!
-//! Processes can be killed or paused individually or all at once. Whichever code starts a process
-//! is responsible for spawning that process's tasks.
+//! Processes can be killed or paused individually or all at once. After starting a process, the
+//! caller must spawn the tasks that run in it.
 
 use std::fmt;
 use std::future::Future;

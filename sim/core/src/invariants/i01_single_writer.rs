@@ -3,17 +3,17 @@
 //! acknowledged.
 //!
 //! **Check.** Every acknowledged commit must come from its epoch's only writer, and must precede
-//! all acknowledgements from later epochs. In addition, at most one server may be able to
-//! acknowledge a commit. This is checked ten times a second. It is also checked whenever a server
-//! becomes primary or stops, a host is frozen or thawed, or a lease expires.
+//! all acknowledgements from later epochs. In addition, two servers must never be able to
+//! acknowledge commits at the same time. This is checked ten times a second. It is also checked
+//! whenever a server becomes primary or stops, a host is frozen or thawed, or a lease expires.
 //!
 //! **One kind of late acknowledgement is allowed.** Suppose that enough standbys confirm a commit
 //! and then detach for an election. Meanwhile, the old primary is frozen, or the confirmations are
 //! still in flight. The old primary then acknowledges the commit late. This is not a second writer,
-//! because every later primary started with the row. To the client, the delay just looks like a
-//! slow network, and no protocol can prevent it without relying on clocks. A late acknowledgement
-//! is allowed only if the commit waited for standbys and *every* later primary started with the
-//! row. Each occurrence is recorded as a rare state.
+//! because every later primary already had the row when it was promoted. To the client, the delay
+//! just looks like a slow network, and no protocol can prevent it without relying on clocks. A late
+//! acknowledgement is allowed only if the commit waited for standbys and *every* later primary had
+//! the row at promotion. Each occurrence is recorded as a rare state.
 //!
 //! **Assumptions.** If the guarantee does not cover a fault (see `Exemption`), no violation is
 //! raised. Instead, we count the old primary's asynchronous commits, and measure how long two

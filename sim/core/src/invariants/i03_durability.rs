@@ -8,11 +8,11 @@
 //! member's host must never stream under that member's name, because elections would overlook the
 //! WAL that the clone had confirmed.
 //!
-//! **The required number of standbys** is computed independently here, from the configured mode and
-//! the voting data members that are eligible to become primary. The synchronous standbys in the
-//! control state are used only to determine when a change has taken effect. Every change must take
-//! effect by the end of the run. Until then, each witness may substitute for one standby, but at
-//! least one real standby is always required.
+//! **The required number of standbys** is computed independently here, based on the mode and on how
+//! many voting data members are eligible for promotion. The synchronous standbys in the control
+//! state are used only to determine when a change has taken effect. Every change must take effect
+//! by the end of the run. While a change is pending, each witness may substitute for one standby,
+//! but at least one real standby is always required.
 //!
 //! **Assumptions.** Rows may be lost if an operator accepted the loss by forcing a failover or a
 //! quorum. After a switch to `async` mode, earlier commits are covered by I4 instead.

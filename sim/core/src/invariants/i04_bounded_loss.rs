@@ -1,6 +1,6 @@
 //! **I4 bounded loss.** In `async` mode a failover elects the most advanced standby that reported
-//! its position. The failover loses at most `max_lag_bytes` of the WAL that the old primary had
-//! reported.
+//! its position. At most `max_lag_bytes` of WAL is lost, measured from the old primary's last
+//! reported position.
 //!
 //! **Check.** The winner of an election must have reported at least as much WAL as every other
 //! eligible member. When a server becomes primary, acknowledged commits may be missing from its

@@ -6,7 +6,7 @@
 //! the WAL that a rewind removes) must have been retained. Before that, the node must have logged a
 //! WAL range that contains all of these rows.
 //!
-//! **Assumptions.** A directory that contains no unique rows may be deleted.
+//! **Assumptions.** A directory may be deleted if all its rows also exist elsewhere.
 //!
 //! **Tested by** the unit tests below and the mutants for I7 in `docs/internals/proof.md`.
 

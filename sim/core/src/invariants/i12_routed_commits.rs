@@ -1,8 +1,9 @@
 //! **I12 routed commits.** A router never misreports the outcome of a commit to its client, and no
 //! request commits twice.
 //!
-//! **Check.** The final primary has no duplicate rows. It has every row that was reported to a
-//! client as committed, and none that was reported as not committed.
+//! **Check.** The final primary has no duplicate rows. If a client was told that a row was
+//! committed, the row must exist. If the client was told that the commit failed, the row must not
+//! exist.
 //!
 //! **Assumptions.** A failover in `async` mode, or one with accepted data loss, may lose an
 //! acknowledged commit. The affected session must not continue in that case. If one of a session's

@@ -1,7 +1,7 @@
 //! The oracle passes each fact to the checks that need it.
 //!
-//! The oracle also tracks the latest control state and the periods in which the guarantee does not
-//! cover a fault. All parts of a simulated world share the oracle, so it has its own lock. It never
+//! The oracle also tracks the latest control state, and records when a fault outside the guarantee
+//! is active. All parts of a simulated world share the oracle, so it has its own lock. It never
 //! calls back into the world.
 
 use std::collections::{BTreeMap, BTreeSet};

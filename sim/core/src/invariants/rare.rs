@@ -1,4 +1,4 @@
-//! Counts rare states that can be recognised from the facts that the oracle receives.
+//! Uses the facts reported to the oracle to detect and count rare states.
 //!
 //! Other rare states, such as a cascaded lease renewal or an installed snapshot, are counted by the
 //! simulated world itself.

@@ -1,5 +1,5 @@
-//! Besides facts, the oracle takes two inputs, which are defined here: the current state of all
-//! servers, and the scope of the guarantee.
+//! Defines two of the oracle's inputs: the current state of all servers, and the scope of the
+//! guarantee.
 
 use std::collections::BTreeSet;
 use std::fmt;

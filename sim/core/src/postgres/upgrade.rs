@@ -1,5 +1,5 @@
 //! The steps of a major upgrade. The model has no version numbers, so it can be upgraded any number
-//! of times. An upgraded standby keeps the contents of its own table files.
+//! of times. Upgrading a standby does not change the contents of its table files.
 
 use std::time::Duration;
 

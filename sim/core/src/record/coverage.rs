@@ -2,8 +2,8 @@
 //!
 //! A cluster state consists of each member's role, lease and server state, and how far it lags
 //! behind the latest epoch and term. Member names, epoch numbers and times are left out, so two
-//! runs reach the same states if they differ only in which members were affected. A sweep counts
-//! the states to detect when it has stopped finding new ones.
+//! runs reach the same states if they differ only in which members were affected. Counting the
+//! states shows whether a sweep is still finding new ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 

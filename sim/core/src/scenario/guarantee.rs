@@ -1,4 +1,5 @@
-//! The fault combinations that the guarantee table in `docs/internals/proof.md` excludes.
+//! Fault combinations that are not covered by the guarantee. See the table in
+//! `docs/internals/proof.md`.
 //!
 //! The single-writer guarantee holds under almost every fault. Random plans never contain the few
 //! excluded combinations, and a scenario that uses such a combination must say so explicitly.

@@ -1,9 +1,9 @@
 //! Scenarios, profiles and plans: what happens in a run.
 //!
-//! A *scenario* is a file that lists timed events and states the claim that the scenario proves. A
+//! A *scenario* is a file containing timed events and the claim to be proved. A
 //! *profile* is a file with a `[swarm]`, from which random plans are generated. Both become a
-//! [`Plan`], which specifies everything except the choices made by the seed. A plan can be saved
-//! back to a scenario file; the corpus, `replay` and `shrink` use such files.
+//! [`Plan`], which specifies everything except the random choices, which depend on the seed. A plan
+//! can be saved back to a scenario file; the corpus, `replay` and `shrink` use such files.
 //! `docs/internals/scenarios.md` is the reference for users.
 //!
 //! Parsing is strict, because a fault that silently has no effect would prove nothing. Unknown,

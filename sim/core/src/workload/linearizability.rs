@@ -7,10 +7,10 @@
 //! consistent with the request and response times. The chains let us determine whether such an
 //! order exists without searching for it.
 //!
-//! A write may return a row whose own write never received a response. That row's predecessor is
-//! unknown, so a new chain starts there. Each chain must be contiguous in any valid order. The
-//! check therefore only has to order the chains. If chain A finished before chain B started, A must
-//! come first.
+//! A swap may return a row from an earlier write that was never acknowledged. That row's
+//! predecessor is unknown, so a new chain starts there. Each chain must be contiguous in any valid
+//! order. The check therefore only has to order the chains. If chain A finished before chain B
+//! started, A must come first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! **R1 the promise is kept.** If `status` predicted that writes would continue after the primary's
 //! host fails, they resume within 5 s.
 //!
-//! **Check.** The forecast is made from the reports that the Raft leader has just before the
+//! **Check.** The forecast is computed from the Raft leader's reports immediately before the
 //! failure. If the forecast says that writes will continue, some server must be able to acknowledge
 //! commits in time.
 //!

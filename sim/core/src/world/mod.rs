@@ -6,8 +6,8 @@
 //! 2. The clients start.
 //! 3. The plan's faults are injected.
 //! 4. All faults are cleared. In quorum-sync mode, a minority of the members crashes at the same
-//!    instant, or a moment later if a host has booted. Those members stay down until clients can
-//!    write, which proves that a majority is enough.
+//!    instant. The crash is delayed slightly if a host has just booted. The crashed members stay
+//!    down until clients can write, which proves that a majority is enough.
 //! 5. All members catch up, and every acknowledged row is looked up on the primary.
 //!
 //! Nothing here makes decisions for pg_replica, and pg_replica does not know that it is simulated.

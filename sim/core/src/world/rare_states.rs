@@ -1,4 +1,4 @@
-//! Detects the rare states that only an observer of all hosts can see.
+//! Detects rare states that require a global view of all hosts.
 
 use pg_replica_protocol::ids::{Epoch, NodeId};
 

@@ -2,11 +2,10 @@
 //! and only if no client can commit. OK implies that a standby could take over, and the advice
 //! never puts a row at risk.
 //!
-//! **Check.** Once a second, the health checks run on the reports of a Raft leader that has a
-//! majority, because `pg_replica status` prefers that view. If there is no such leader, the checks
-//! run on each member's stale view. Any mismatch between the verdict and the servers' actual state
-//! must last less than 10 s. R1 (`forecast`) checks that a failover really succeeds when the
-//! verdict was OK.
+//! **Check.** Once a second, the health checks run on the Raft leader's reports, because
+//! `pg_replica status` prefers that view. If no leader has a majority, the checks run on each
+//! member's stale view. Any mismatch between the verdict and the servers' actual state must last
+//! less than 10 s. R1 (`forecast`) checks that a failover really succeeds when the verdict was OK.
 //!
 //! **Assumptions.** UNKNOWN is acceptable as long as a server is running as primary. `chaos
 //! explore` checks R10 on real servers, where it also runs the suggested commands.

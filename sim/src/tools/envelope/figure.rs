@@ -1,5 +1,5 @@
-//! Draws the measurements as one heat map per mode and freeze type. The longer two servers could
-//! both acknowledge writes, the darker the cell. The figure is greyscale so that it prints well.
+//! Draws the measurements as one heat map per mode and freeze type. A darker cell means that two
+//! writers overlapped for longer. The figure is greyscale so that it prints well.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -27,7 +27,7 @@ pub struct Counters {
     pub epochs_ended: BTreeMap<&'static str, u64>,
     /// Promotions that were recorded in the control state.
     pub promotions: u64,
-    /// Write outages, not counting one that is still in progress.
+    /// Number of write outages. An ongoing outage is not counted.
     pub outages: u64,
     /// Total duration of all finished outages, in milliseconds.
     pub outage_ms: u64,

@@ -1,8 +1,8 @@
 //! The status board, which publishes the node's latest state to other tasks.
 //!
-//! The board observes the main loop without slowing it down, since each step only copies a few
-//! values under a briefly held lock. It also updates the counters, logs role changes and broadcasts
-//! them to the hooks. Interpreting the state is left to the health checks and probes.
+//! The board does not slow down the main loop, because it holds its lock only long enough to copy a
+//! few values. The board also updates the counters, and reports role changes to the log and the
+//! hooks. Interpreting the state is left to the health checks and probes.
 
 mod counters;
 mod role_change;
@@ -86,13 +86,13 @@ pub struct Snapshot {
 pub struct HostFacts {
     /// When this member's certificate expires; `None` if that is not known.
     pub certificate_expiry: Option<UnixTime>,
-    /// A warning that is present while the certificate is due for renewal.
+    /// The warning to show if the certificate is due for renewal.
     pub certificate_expiring: Option<String>,
     /// The error message if the certificate files are unusable.
     pub certificate_invalid: Option<String>,
     /// If the node is using an older version of its configuration file, this explains why.
     pub config_notice: Option<String>,
-    /// A notice that is present if the binary has been replaced on disk since the node started.
+    /// The notice to show if the binary has been replaced on disk since the node started.
     pub binary_replaced: Option<String>,
     /// Describes the members that cluster bootstrap is still waiting for.
     pub bootstrap_wait: Option<String>,
@@ -189,7 +189,7 @@ impl StatusBoard {
         self.store_accepted.wait().await;
     }
 
-    /// Makes all subsequent reports announce that this node is about to shut down.
+    /// Marks this node as shutting down in all subsequent reports.
     pub fn announce_leaving(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
     }

@@ -110,7 +110,7 @@ pub(super) async fn cancel_switchover(received: Received) -> ApiResult {
     received.execute(ClusterRequest::CancelSwitchover { scheduled: None }).await
 }
 
-/// Refuses a switchover that would interrupt a base backup. Restarting or promoting the source
+/// Rejects the switchover if it would interrupt a base backup. Restarting or promoting the source
 /// server aborts the backup, which then has to start from scratch.
 async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError> {
     let reports = api.reports().await;
@@ -129,8 +129,8 @@ async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiErro
     Err(ApiError::new(ErrorCode::Refused, why))
 }
 
-/// Refuses a switchover that would lose a replication slot. It takes several seconds for a new slot
-/// to be copied to a standby. Promoting the standby before then loses the slot, and forces the
+/// Rejects the switchover if a replication slot would be lost. It takes several seconds for a new
+/// slot to be copied to a standby. Promoting the standby before then loses the slot, and forces the
 /// subscriber to resynchronize all its data.
 async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError> {
     let reports = api.reports().await;
@@ -158,7 +158,8 @@ fn slot_lost_by_switchover<'a>(
     })
 }
 
-/// If none of the switchover candidates could serve clients as the primary, returns the reason.
+/// Checks whether any switchover candidate could serve clients after promotion. If not, returns the
+/// reason.
 fn unfit_successor<'a>(
     control: &ControlState,
     reports: impl Iterator<Item = &'a Report>,
@@ -252,8 +253,9 @@ pub(super) async fn member_request(request: MemberRequest, mut received: Receive
     member_response(api, outcome, received.audience)
 }
 
-/// Refuses a reinit unless the reports show a working primary. The target member cannot check this
-/// itself, because its control state may still list a primary whose host failed long ago.
+/// Rejects a reinit request unless the reports show a working primary. The target member cannot
+/// check this itself, because its control state may still list a primary whose host failed long
+/// ago.
 async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError> {
     let reports = api.reports().await;
     let snapshot = api.board.snapshot();

@@ -14,7 +14,7 @@ use crate::api::cluster_client::{RequestEnd, WaitUntil};
 use crate::api::response::{ApiError, ApiResult, ErrorCode, json_response};
 use crate::api::{Shared, authorization};
 
-/// Maximum body size, which leaves room for settings with several hundred parameters.
+/// Maximum body size. This is enough for several hundred PostgreSQL parameters.
 const BODY_MAX: usize = 64 << 10;
 /// Exclusive upper bound for request IDs. Some JSON parsers round larger integers.
 const REQUEST_ID_END: u64 = 1 << 53;
@@ -76,8 +76,8 @@ impl Received {
         }
         serde_path_to_error::deserialize(Value::Object(fields)).map_err(|error| {
             let key = error.path().to_string();
-            // The switchover endpoint can decode any string in `scheduled_at`. If decoding failed
-            // on a string, this must be a different endpoint, which does not support scheduling.
+            // On the switchover endpoint, a string in `scheduled_at` never causes a decoding error.
+            // The request must therefore be for an endpoint that does not support scheduling.
             if SCHEDULE_FIELDS.contains(&&*key)
                 && self.fields.get(&key).is_some_and(Value::is_string)
             {

@@ -1,5 +1,5 @@
-//! Scheduled switchovers. The Raft leader starts a switchover when its wall clock reaches the
-//! scheduled time.
+//! Scheduled switchovers. The Raft leader uses its own wall clock to decide when a switchover is
+//! due.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, RequestEnd, WaitUntil};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum delay for a scheduled switchover. After that it is cancelled, so that it cannot run
+/// A scheduled switchover is cancelled if it is overdue by more than this, so that it cannot run
 /// unexpectedly hours later. A delay can occur if the cluster is down, or if the switchover would
 /// interrupt a base backup or lose a slot.
 const LATE_MAX_MS: u64 = 5 * 60_000;

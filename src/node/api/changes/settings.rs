@@ -266,7 +266,7 @@ fn timing(value: &Value, current: &Timing) -> anyhow::Result<Timing> {
 fn parameters(change: &mut SettingsChange, value: &Value) -> anyhow::Result<()> {
     for (name, text) in string_values("parameters", value, ["off", "on"])? {
         // Check the value now, before it is passed to the local PostgreSQL server for validation.
-        // The Raft leader runs the same check, but only after that step.
+        // The Raft leader runs the same check, but by then PostgreSQL has already seen the value.
         if let Some(text) = &text {
             check_parameter(&name, text)?;
         }

@@ -23,8 +23,8 @@ pub struct HbaPage {
 pub struct HbaRule {
     /// The text of the line.
     pub rule: String,
-    /// Where the rule is defined. This is `None` if the definition has been removed but the rule is
-    /// still in effect.
+    /// Where the rule is defined. This is `None` if the rule has been removed from the
+    /// configuration but is still in effect.
     pub source: Option<String>,
 }
 

@@ -1,8 +1,8 @@
 //! Probes for load balancers and Kubernetes. Each probe either succeeds or fails with a reason.
 //!
 //! Probes are pure functions of the status board and the current time. `/primary` checks the lease
-//! against the clock when the response is built, so the probe fails when the lease expires, even if
-//! the main loop is stuck.
+//! against the clock on every request. The probe therefore fails as soon as the lease expires, even
+//! if the main loop is stuck.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ pub(super) struct ProbeFilter {
 type ProbeResult = anyhow::Result<()>;
 
 impl Probe {
-    /// Whether the check needs the primary's flush LSN, which only the reports contain.
+    /// Whether the probe needs the member reports in order to find the primary's flush LSN.
     pub(super) fn needs_reports(self, filter: &ProbeFilter) -> bool {
         match self {
             Self::Readiness => true,

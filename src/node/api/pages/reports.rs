@@ -17,8 +17,8 @@ use tokio::sync::Mutex;
 use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, LeaderReports};
 
-/// How long the leader's response is cached. Caching costs little accuracy, because even the
-/// leader's copies of the reports can be about this old.
+/// How long the leader's response is cached. Caching makes little difference to accuracy, because
+/// the reports may already be about this old when the leader returns them.
 const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// The age beyond which a report is considered stale.

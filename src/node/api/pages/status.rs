@@ -28,7 +28,7 @@ pub struct Status {
     pub health: Health,
     /// The pg_replica version of the responding member.
     pub version: String,
-    /// The cluster's compatibility level, and the release that raised the cluster to that level.
+    /// The cluster's compatibility level, and the release that set this level.
     pub needs: Release,
     /// The cluster's name.
     pub cluster: String,
@@ -86,8 +86,8 @@ pub struct Status {
     pub recovery_window: Option<RecoveryWindow>,
     /// Number of times a quorum has been forced.
     pub forced_quorums: u64,
-    /// Set to the reason if the responding member cannot reach a Raft leader backed by a majority.
-    /// In that case, the information about other members may be stale.
+    /// If the responding member cannot reach a Raft leader that has a quorum, this field explains
+    /// why. When it is set, the information about other members may be stale.
     pub raft_leader_unreachable: Option<String>,
     /// All members, ordered by number.
     pub members: Vec<MemberStatus>,

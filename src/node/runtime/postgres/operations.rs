@@ -4,8 +4,8 @@
 //! operation makes no further calls to PostgreSQL. Once the stop succeeds, the running operation is
 //! cancelled.
 //!
-//! All of this happens in a single task. An operation issued before a stop therefore cannot reach
-//! PostgreSQL after that stop, even on a multi-threaded runtime.
+//! All of this happens in a single task. An earlier operation therefore cannot reach PostgreSQL
+//! once a stop has been issued, even on a multi-threaded runtime.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};

@@ -46,9 +46,10 @@ pub(crate) struct ForcedQuorums {
     /// Locked while a forced quorum is being validated or saved, and set to `true` once it is
     /// saved.
     pub(crate) is_saved: tokio::sync::Mutex<bool>,
-    /// The times of first and last contact with each *rival*, a member on the other side of a split
-    /// cluster. For example, suppose an operator tells n1 that n2 is lost, and also tells n2 that
-    /// n1 is lost. Each member removes the other, and neither accepts the other's state.
+    /// The times of first and last contact with each *rival*. A rival is a member on the other side
+    /// of a split cluster. For example, suppose an operator tells n1 that n2 is lost, and also
+    /// tells n2 that n1 is lost. Each member removes the other, and neither accepts the other's
+    /// state.
     rivals: Mutex<BTreeMap<NodeId, (Moment, Moment)>>,
     /// The time of each member's last TLS failure, including members that were declared lost. An
     /// entry is removed when the member responds again.
@@ -95,8 +96,8 @@ impl ForcedQuorums {
     }
 }
 
-/// Returns a `status` warning if a member was declared lost but is still running, and TLS failures
-/// prevent it from finding out.
+/// Returns a `status` warning if a member that was declared lost is still running and cannot be
+/// notified because of TLS errors.
 pub(crate) fn untrusted_notice<E: NodeEnv>(
     context: &NodeContext<E>,
     now: Moment,
@@ -160,7 +161,7 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     }
 }
 
-/// Returns the members that this node trusts to report a forced quorum.
+/// Returns the members from which this node will accept a forced quorum.
 fn others<E: NodeEnv>(context: &NodeContext<E>) -> Vec<NodeId> {
     let own = context.config.node;
     let control = context.raft.control();

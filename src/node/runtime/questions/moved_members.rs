@@ -29,7 +29,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The delay between attempts to locate a member.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maps each member that has moved to its recorded address and its new address.
+/// The recorded address and the new address of each member that has moved.
 #[derive(Debug, Default)]
 pub(crate) struct NewAddresses(Mutex<BTreeMap<NodeId, (String, String)>>);
 

@@ -1,9 +1,8 @@
 //! Tells the core whether this process may act as the member named in its configuration.
 //!
 //! Two conditions must hold. First, the other members must be able to reach this process at the
-//! member's address, which rules out a clone (see `senders`). Second, the host may have been
-//! restored from a snapshot, so the process must recover any state lost in that way (see
-//! `raft::recall`).
+//! member's address, which rules out a clone (see `senders`). Second, if the host was restored from
+//! a snapshot, the process must have recovered the lost state (see `raft::recall`).
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -52,8 +51,8 @@ pub(crate) struct AwaitedVoters {
     until: Moment,
 }
 
-/// Fetches the other voters' Raft progress. Notifies the core of every change in this process's
-/// standing, that is, whether it may act as the member.
+/// Fetches the other voters' Raft progress. Also keeps the core informed of whether this process
+/// may act as the member.
 pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let raft = &context.raft;
     let clock = context.env.clock();
@@ -119,7 +118,7 @@ fn standing(
     Standing::Recalling(as_sender.problem().map(Into::into).or(why))
 }
 
-/// Returns the voters that failed to respond during a startup wait that has just timed out. An
+/// If the startup wait has just timed out, returns the voters that did not respond. An
 /// election does not need to wait for these voters again.
 pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
     let now = context.env.clock().now();

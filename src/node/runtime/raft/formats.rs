@@ -20,8 +20,8 @@ pub struct RaftRequest {
     /// The RPC and its arguments.
     pub call: RaftCall,
     /// The release required by the cluster's format level, if that level is above 1. It is included
-    /// in every request because heartbeats may be the only requests that an outdated binary can
-    /// parse.
+    /// in every request because an outdated binary may be unable to parse anything except
+    /// heartbeats.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub needs: Option<Release>,
 }

@@ -101,7 +101,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     pub(super) clock: E::Clock,
     /// The leases that this member has promised.
     pub(super) promised: Mutex<PromisedLeases>,
-    /// The latest WAL position reported by a primary when requesting a lease promise.
+    /// The primary's latest WAL position, taken from its lease promise requests.
     pub(super) primary_position: OrderedSender<Option<WalPosition>>,
     pub(super) recall: OrderedSender<Recall>,
     /// The number of the last history entry known to be in the event log.

@@ -70,8 +70,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// Returns the current voters, or `None` if a promise would be unsafe. Promises are unsafe
-    /// during a voter change. They are also unsafe if an entry that ends `epoch` is in the log but
-    /// has not been applied here, because other members may already have acted on it.
+    /// during a voter change. They are also unsafe if the log contains an unapplied entry that ends
+    /// `epoch`. Other members may already have acted on that entry.
     fn certain_voters(&self, epoch: Epoch) -> Option<BTreeSet<NodeId>> {
         let metrics = self.0.raft.metrics();
         let (applied, membership) = {
@@ -96,7 +96,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         Some(voters.iter().copied().map(NodeId).collect())
     }
 
-    /// Returns the latest WAL position reported by a primary when requesting a lease promise.
+    /// Returns the primary's latest WAL position, taken from its lease promise requests.
     #[must_use]
     pub fn primary_position(&self) -> Option<WalPosition> {
         *self.0.primary_position.borrow_watched()

@@ -59,7 +59,7 @@ impl RaftProgress {
     }
 }
 
-/// How far a member has caught up on state that a rollback may have erased.
+/// A member's progress in recovering from a possible rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecallStage {
     /// This member is waiting for the other voters to respond.
@@ -75,7 +75,7 @@ pub(crate) enum RecallStage {
     Complete,
 }
 
-/// The progress that this member must reach before it can participate fully in Raft.
+/// How far this member must catch up before it can participate fully in Raft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Recall {
     /// Whether this member is still polling the other voters, and is therefore not participating in
@@ -173,8 +173,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.0.raft.runtime_config().elect(self.has_recalled_log());
     }
 
-    /// Records that the local store has been rolled back, as revealed by a message from another
-    /// member.
+    /// Records a rollback of the local store. Called when a message from another member reveals the
+    /// rollback.
     pub fn note_went_back(&self) {
         let now = self.0.clock.now();
         let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.election_wait());
@@ -189,7 +189,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.change_recall(|recall| recall.went_back_at = Some(now));
     }
 
-    /// Returns when a rollback of this member's store was last detected.
+    /// Returns the time at which a rollback of this member's store was last detected.
     #[must_use]
     pub fn went_back_at(&self) -> Option<Moment> {
         self.recall().went_back_at

@@ -34,9 +34,9 @@ pub(super) type TypesOf<E> = TypeConfig<<E as Env>::Rt>;
 /// The type configuration. It has no data and depends only on the async runtime `Rt`.
 pub type TypeConfig<Rt> = RaftTypes<PhantomData<fn() -> Rt>>;
 
-/// The type behind [`TypeConfig`]. openraft requires the traits derived below, but the runtimes do
-/// not implement them. The type parameter is therefore a marker type rather than the runtime
-/// itself.
+/// The underlying type of [`TypeConfig`]. openraft requires the traits derived below, but the
+/// runtimes do not implement them. The type parameter is therefore a marker type rather than the
+/// runtime itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RaftTypes<Marker>(Marker);
 

@@ -38,7 +38,7 @@ const REMEMBERED_REQUESTS: usize = 1_024;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time to hold a Raft leader's entries while a callback verifies the sender.
 const LEADER_CALLBACK_WAIT: Duration = Duration::from_millis(50);
-/// A sender is reported to the operator only after its requests have been rejected for this long.
+/// The operator is warned about a sender only if the rejections persist for this long.
 /// Isolated rejections are normal, for example after packet loss or when a request from the
 /// member's previous process arrives late.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
@@ -149,7 +149,7 @@ impl OwnProcess {
         Stamp { process: self.number, request, version }
     }
 
-    /// Records that another member has reached this process at this member's address.
+    /// Records that a peer has successfully connected to this process.
     fn note_reached(&self) {
         if std::mem::replace(&mut *self.standing.lock(), Standing::Member) != Standing::Member {
             self.changed.notify_one();
@@ -276,7 +276,7 @@ impl Senders {
         self.suspects.remove(&(member.node, source));
     }
 
-    /// Records a rejection. Once a process has been rejected for [`REPORT_AFTER`], this returns a
+    /// Records a rejection. If the rejections have persisted for [`REPORT_AFTER`], returns a
     /// one-time warning for the log.
     fn refuse(&mut self, claim: &Claim, doubt: Doubt, now: Moment) -> Option<String> {
         self.suspects.retain(|_, it| now.since(it.last) < REPORT_FOR);

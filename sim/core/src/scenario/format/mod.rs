@@ -5,9 +5,8 @@
 //!   sibling keys: `fault = "crash"`, `process = "node"`.
 //! - A newtype variant becomes a key itself: `sides = [...]`.
 //! - A field that is renamed to `*` has no key. Its own fields are merged into the enclosing table.
-//! - Some variants have several names in a file, and one of the variant's fields records which name
-//!   was used. That field is renamed to the key that holds the variant name, and
-//!   [`values::names_of`] lists the names.
+//! - Some variants have aliases, which are listed by [`values::names_of`]. One of the variant's
+//!   fields records which alias was used. That field is renamed to match the enum's key.
 //! - A duration is a string such as `"1.5s"`.
 //!
 //! serde's own `tag` and `flatten` attributes would produce the same files. However, they ignore

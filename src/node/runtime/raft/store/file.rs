@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use redb::backends::InMemoryBackend;
 use redb::{BackendError, Database, DatabaseError, StorageBackend};
 
-/// The size of redb's cache, which is enough to hold the entire store of a mostly idle cluster.
+/// The size of redb's cache. This is enough to hold the entire store of a mostly idle cluster.
 const CACHE_BYTES: usize = 512 * 1024;
 
 /// The first bytes of every redb file. These bytes are written last when a file is created.

@@ -202,8 +202,8 @@ impl<D: Disk> Store<D> {
         (cache.vote, cache.entries.last_key_value().map(|(_, it)| it.log_id).max(cache.purged))
     }
 
-    /// Returns the [`Disk::boot_mark`] that was saved when this member last completed its startup
-    /// check for a rollback (see `recall`). The value is read once, when the store is opened.
+    /// Returns the saved [`Disk::boot_mark`]. The mark is saved after this member has checked for a
+    /// rollback at startup (see `recall`). The value is read once, when the store is opened.
     pub(crate) fn boot_mark(&self) -> Option<String> {
         self.cache().boot_mark.clone()
     }
