@@ -64,7 +64,8 @@ impl Account {
 /// otherwise use the terminal to inject commands into root's shell. Input, output and Ctrl-C still
 /// work.
 fn leave_terminal() {
-    // A session leader has no parent shell to protect, and detaching it would hang up the terminal.
+    // Skip this in a session leader. There is no parent shell to protect, and detaching would hang
+    // up the terminal.
     if let Ok(terminal) = File::open("/dev/tty")
         && getsid(None) != Ok(getpid())
     {

@@ -20,7 +20,7 @@ pub struct OsEnv {
 }
 
 impl OsEnv {
-    /// Combines the parts. A witness has neither `postgres` nor `guard`.
+    /// Assembles the environment. A witness has neither `postgres` nor `guard`.
     #[must_use]
     pub fn new(
         network: OsNetwork,

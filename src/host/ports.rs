@@ -19,7 +19,7 @@ const PORT_MIN: u16 = 10_000;
 /// The usual start of the ephemeral port range, used if the actual range cannot be read.
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
 
-/// Returns `count` distinct ports that no process is listening on.
+/// Returns `count` distinct unused ports.
 pub fn free(count: usize) -> io::Result<Vec<u16>> {
     static NEXT: Mutex<Option<u16>> = Mutex::new(None);
     let usable = usable_ports(&std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range"));

@@ -11,7 +11,7 @@ use rustix::process::{Pid, getpriority_process, setpriority_process};
 /// The nice value for the node's threads, which need less than 1% of a CPU.
 const RAISED: i32 = -10;
 
-/// The nice value for child processes, normally the one that this process was started with.
+/// The nice value for child processes. This is normally the node's original nice value.
 static USUAL: OnceLock<i32> = OnceLock::new();
 
 /// Raises the calling thread's priority, if permitted. Threads spawned later inherit the priority,

@@ -43,8 +43,7 @@ const COPY_PROGRAMS: &[&str] = &["pg_basebackup", "pg_rewind", "initdb"];
 const SCAN_INTERVAL: Duration = Duration::from_millis(1);
 /// A killed process that survives this many scans is blocked on disk I/O, possibly for hours.
 const QUICK_SCANS_MAX: u64 = 100;
-/// The maximum time to wait between scans for a blocked process to exit. This applies after
-/// [`QUICK_SCANS_MAX`] scans.
+/// The maximum delay between scans once [`QUICK_SCANS_MAX`] is exceeded.
 const SLOW_SCAN_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 struct FoundProcess {
@@ -167,8 +166,8 @@ pub(super) fn kill_known_postgres(data: &Path, known: Option<&KnownServer>) -> u
     kill_all(data, SERVER_PROGRAMS, ended)
 }
 
-/// Lets the node run the `/proc` scan that is the last step of [`kill_known_postgres`]. The
-/// returned count includes the processes in `signalled`.
+/// The final `/proc` scan from [`kill_known_postgres`], exposed for use by the node. The returned
+/// count includes the processes in `signalled`.
 pub(crate) fn kill_remaining_processes(
     data: &Path,
     signalled: BTreeSet<i32>,
@@ -381,8 +380,7 @@ mod tests {
         for hidden in [Errno::NOMEM, Errno::MFILE, Errno::NFILE] {
             assert!(read(hidden).is_err());
         }
-        // No process can be running in a missing directory, but there may be processes in an
-        // unreadable directory.
+        // A missing directory cannot have processes running in it, but an unreadable one can.
         assert!(
             find_processes(Path::new("/no/such/directory"), SERVER_PROGRAMS).unwrap().is_empty()
         );

@@ -27,7 +27,7 @@ use super::protocol::{GuardReply, GuardRequest};
 /// replaced.
 const CLIENTS_MAX: usize = 8;
 const REQUEST_BYTES_MAX: usize = 128;
-/// The guard exits once no node has been connected for this long, unless a deadline is set.
+/// How long an unarmed guard waits for a node to connect before exiting.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 /// The maximum interval between iterations of the main loop. Each iteration resets the watchdog
 /// timer.
@@ -42,7 +42,7 @@ pub struct GuardPlan {
     pub data: PathBuf,
     /// The kernel watchdog device to keep alive, if any.
     pub watchdog: Option<PathBuf>,
-    /// Whether to kill PostgreSQL and exit as soon as no node is connected. Used by the demo.
+    /// Whether to kill PostgreSQL and exit as soon as the node disconnects. Used by the demo.
     pub with_node: bool,
 }
 

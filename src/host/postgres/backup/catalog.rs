@@ -57,7 +57,7 @@ pub(super) struct Catalog {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct VerifiedDirectory {
-    /// The number of files covered by `fingerprint`, counting from the start of the directory.
+    /// `fingerprint` covers the first `files` entries in the directory.
     files: usize,
     fingerprint: String,
     /// The paths of the files that are unreadable or fail their checksum.
@@ -99,7 +99,7 @@ pub(super) struct VerifiedBackup {
     has_bundles: bool,
 }
 
-/// A confirmation from the primary that every commit up to `time` is in the archived WAL, which
+/// The primary's confirmation that all commits up to `time` have been archived. The archived WAL
 /// ends at `archived_to`. This extends the recovery window of an idle database beyond its last
 /// commit.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -140,7 +140,7 @@ pub struct ListedBackup {
     has_bundles: bool,
 }
 
-/// The backups of the cluster's stanza, for `pg_replica backup list`.
+/// The backups in the cluster's stanza, for `pg_replica backup list`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BackupList {
     /// The name of the stanza that the cluster currently writes to.
@@ -184,7 +184,7 @@ impl Inventory {
 }
 
 impl Catalog {
-    /// Reads the stored catalog. If there is none, or it is damaged, verification starts over.
+    /// Reads the stored catalog. If it is missing or damaged, verification starts over.
     pub(super) async fn load(repository: &Repository) -> Result<Self> {
         let Some(directory) = repository.archive_directory().await? else {
             return Ok(Self::default());
@@ -467,9 +467,9 @@ impl VerifyRequest {
         Ok(first)
     }
 
-    /// If the first segment that pgBackRest reads is damaged, it aborts without naming the file, so
-    /// we add the name to the error. We do not delete the file automatically, because other hosts
-    /// may still be able to read it.
+    /// pgBackRest aborts if the first segment it reads is damaged. Its error does not name the
+    /// file, so we add the name. We do not delete the file automatically, because other hosts may
+    /// still be able to read it.
     fn explain(&self, error: anyhow::Error) -> anyhow::Error {
         let Some(path) = &self.first_damaged_segment else {
             return error.context("could not verify the backups");

@@ -1,4 +1,4 @@
-//! Archives the WAL that a primary left unarchived when it stopped.
+//! Archives any remaining WAL after a primary has stopped.
 //!
 //! PostgreSQL archives its final WAL only during a clean shutdown. If the standbys are stopped
 //! first, the primary is fenced instead of being shut down cleanly. No successor is available to
@@ -90,8 +90,8 @@ impl BackupTasks {
     }
 }
 
-/// Lists the files that still need archiving, oldest first. The names are those that the files will
-/// have in the archive.
+/// Lists the files that still need archiving, oldest first. Each file is listed under the name it
+/// will have in the archive.
 fn unarchived_files(data: &Path) -> io::Result<Vec<String>> {
     let status = status_directory(data);
     let mut names = Vec::new();

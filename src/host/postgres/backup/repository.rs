@@ -162,8 +162,8 @@ impl Repository {
         Self::new(instance, &control.settings.backup, stanza)
     }
 
-    /// Tests the settings by creating and removing a temporary stanza. A host without a database
-    /// can only test read access.
+    /// Tests the settings by creating and removing a temporary stanza. On a host without a
+    /// database, only read access is tested.
     pub async fn try_out(
         instance: &PostgresInstance,
         settings: &BTreeMap<String, String>,

@@ -76,8 +76,8 @@ pub struct SavedCluster {
     /// date.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_superseded: bool,
-    /// Set during a restore if the saved backup settings are stale, because the cluster later
-    /// stopped using this repository or passphrase.
+    /// Set during a restore if the cluster has since stopped using the saved repository or
+    /// passphrase.
     #[serde(skip)]
     pub has_outdated_backup_settings: bool,
 }
@@ -197,7 +197,7 @@ impl SavedCluster {
         self.access_files.extend(other.access_files.clone());
     }
 
-    /// Whether these rules might admit a client that `other` rejects.
+    /// Whether these rules might be more permissive than those in `other`.
     fn may_grant_more_than(&self, other: &Self) -> bool {
         self.grants.iter().any(|(name, grant)| other.grants.get(name) != Some(grant))
             || self.settings.hba != other.settings.hba

@@ -12,8 +12,8 @@ use crate::postgres::files::{remove_file, replace_file};
 
 use super::instance::PostgresInstance;
 
-/// How long to wait for logins that were already in progress when a certificate lost its trust.
-/// This is slightly longer than the 10 s `authentication_timeout`.
+/// How long to wait for logins that were already in progress when a certificate stopped being
+/// trusted. This is slightly longer than the 10 s `authentication_timeout`.
 const LOGINS_OVER_AFTER: Duration = Duration::from_secs(11);
 
 /// The kind of certificate that is no longer trusted.

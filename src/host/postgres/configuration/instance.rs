@@ -201,7 +201,7 @@ impl PostgresInstance {
         free_bytes(self.data.parent().unwrap_or(&self.data))
     }
 
-    /// Builds a `postgres` command. The arguments in `first` are placed before the options for the
+    /// Builds a `postgres` command. The `first` arguments are placed before the options for the
     /// data directory and the configuration file.
     pub(crate) fn server_command(&self, first: &[&str]) -> Command {
         let mut command = self.command("postgres");

@@ -23,11 +23,11 @@ use super::user_files;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterParameters {
     pub(crate) values: BTreeMap<String, String>,
-    /// The parameters whose new values require a restart. This is `None` after the node starts,
-    /// until it has queried the server.
+    /// The parameters whose new values require a restart. This is `None` until the node first
+    /// queries the server.
     pub(crate) pending_restart: Option<Vec<String>>,
-    /// If PostgreSQL last failed to start because of new parameters, this holds those parameters
-    /// and the error. Kept until the failure has been reported.
+    /// The new parameters that caused the last startup to fail, along with the error. Cleared once
+    /// the failure has been reported.
     pub(crate) refused: Option<(BTreeMap<String, String>, Diagnostic)>,
 }
 
@@ -63,8 +63,8 @@ pub(crate) fn load_proven(instance: &PostgresInstance) -> io::Result<BTreeMap<St
     Ok(read(instance, PROVEN)?.unwrap_or_else(|| instance.parameters.clone()))
 }
 
-/// Loads the parameter values that were carried over by `pg_replica adopt` because they exceeded
-/// the node's defaults.
+/// Loads the parameter values carried over by `pg_replica adopt`. Adoption keeps values that are
+/// higher than the node's defaults.
 pub(super) fn load_adopted(instance: &PostgresInstance) -> BTreeMap<String, String> {
     serde_json::from_slice(&fs::read(adopted_file(instance)).unwrap_or_default())
         .unwrap_or_default()
@@ -268,7 +268,7 @@ pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, Pos
 }
 
 /// A standby only starts if certain parameters are at least as high as on its primary. This returns
-/// the entries in `minimums` that the local configuration does not meet. Such entries exist when a
+/// the entries in `minimums` that the local configuration does not meet. This happens when a
 /// parameter has been lowered but the primary has not been restarted yet.
 pub(crate) async fn below_minimum(
     instance: &PostgresInstance,
@@ -284,9 +284,9 @@ pub(crate) async fn below_minimum(
     Ok(unmet)
 }
 
-/// Returns the `previous` values of the parameters that have since been raised. A primary that
-/// restarts after a crash keeps the previous values, because standbys stop replaying WAL when their
-/// values are lower than the primary's.
+/// For each parameter that has been raised, returns its `previous` value. A primary that restarts
+/// after a crash keeps the previous values, because standbys stop replaying WAL when their values
+/// are lower than the primary's.
 pub(crate) fn raised_since(
     instance: &PostgresInstance,
     mut previous: Vec<(&'static str, u64)>,

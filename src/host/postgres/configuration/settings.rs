@@ -208,7 +208,7 @@ pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> i
 }
 
 impl PostgresInstance {
-    /// Whether the server can have logical replication slots after its next start.
+    /// Whether the server will support logical replication slots when it next starts.
     pub(crate) fn is_logical(&self) -> io::Result<bool> {
         const LEVEL: &str = "wal_level";
         // Since PostgreSQL 19, a logical slot raises the effective WAL level automatically.
@@ -270,9 +270,9 @@ pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<
     Ok(own.copied().chain(too_low).map(str::to_owned).chain(cluster).collect())
 }
 
-/// The minimum values that the cluster itself needs. Each member uses up to four walsenders on the
-/// primary, and the node's own sessions are also walsenders. We allow for at least five members, so
-/// that a cluster can grow to that size without a restart.
+/// The minimum parameter values that the cluster needs to operate. Each member uses up to four
+/// walsenders on the primary, and the node's own sessions are also walsenders. We allow for at
+/// least five members, so that a cluster can grow to that size without a restart.
 fn minimums(instance: &PostgresInstance) -> [(&'static str, usize); 3] {
     let members = hba::member_count(instance).max(5);
     [

@@ -34,8 +34,9 @@ impl SyncStandbyNames {
     }
 
     /// Returns the setting to use on a standby. It has no effect until promotion, so we choose the
-    /// value most likely to be needed then. This saves the promotion from waiting for every process
-    /// to reload. The value blocks commits unless the upstream uses asynchronous replication.
+    /// value most likely to be needed then. That way, the promotion does not have to wait for every
+    /// process to reload. The value blocks commits unless the upstream uses asynchronous
+    /// replication.
     pub(crate) fn of_standby(upstream_is_async: bool) -> Self {
         if upstream_is_async { Self::default() } else { Self::blocking_commits() }
     }
@@ -50,7 +51,7 @@ impl SyncStandbyNames {
     }
 
     /// Parses the values into a set of synchronous standbys. Returns `None` if they are not in the
-    /// format that the node uses for such a set.
+    /// expected format.
     pub(crate) fn parse(&self) -> Option<SyncStandbys> {
         if self.is_async() {
             let epoch = Epoch(self.epoch.parse().unwrap_or_default());

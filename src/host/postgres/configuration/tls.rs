@@ -25,8 +25,8 @@ pub struct ServerTls {
 }
 
 impl ServerTls {
-    /// The paths of the copies: the CA bundle, the member's certificate and key, and the server's
-    /// certificate and key.
+    /// Returns the paths of the three copied files: the CA bundle, the member certificate and the
+    /// server certificate. Each certificate file includes its key.
     #[must_use]
     pub fn files(home: &Path) -> [PathBuf; 3] {
         ["ca.crt", "member.pem", "server.pem"].map(|name| home.join("tls").join(name))

@@ -96,8 +96,8 @@ pub async fn adopt(
     Ok(Adopted { system_id: control.system_id, timeline, is_standby, lacks_commits, kept })
 }
 
-/// Writes the node's configuration files, and returns the existing parameter values that are kept
-/// in place of the node's defaults.
+/// Writes the node's configuration files. Returns the existing parameter values that override the
+/// node's defaults.
 async fn configure(
     instance: &PostgresInstance,
     control: &ControlFile,

@@ -35,7 +35,7 @@ const SAVED: &str = "pgsql_tmp_unlogged_";
 /// The suffix of a hidden init fork.
 const HIDDEN: &str = "_hidden";
 
-/// What an adoption does to the unlogged tables of a data directory.
+/// What will happen to unlogged tables when a data directory is adopted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnloggedOutlook {
     /// No unlogged table contains data.

@@ -1,5 +1,4 @@
-//! Tracks failed rewinds and base backups, so that retries neither continue forever nor fill the
-//! disk.
+//! Tracks failed rewinds and base backups, so that we do not retry forever or fill the disk.
 
 use std::io;
 use std::time::Duration;
@@ -44,7 +43,7 @@ struct Failures {
     no_space: Option<(u64, Instant)>,
     /// When the operator was last told that a purge would delete the data directory.
     purge_offered: Option<Instant>,
-    /// When the operator responded by requesting a purge.
+    /// When the operator requested the purge.
     purge_requested: Option<Instant>,
 }
 
@@ -83,8 +82,8 @@ impl Attempts {
         &standbys[skipped..]
     }
 
-    /// Returns a shortage if the last base backup filled the disk and not much space has been freed
-    /// since then.
+    /// Reports insufficient space if the last base backup filled the disk and not much space has
+    /// been freed since then.
     pub(super) fn known_shortage(&self, instance: &PostgresInstance) -> Option<Shortage> {
         let (too_few, at) = self.0.lock().no_space?;
         let free = instance.free_bytes();

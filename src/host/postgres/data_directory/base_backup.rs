@@ -38,7 +38,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between those login attempts. It should not be too short, because the primary logs
 /// every failed attempt.
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a standby may take to replay what the primary has written.
+/// How long to wait for a standby to catch up with the primary.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for checking whether a standby is a suitable source, which involves a checkpoint on both
 /// the primary and the standby. If no standby passes the check, the base backup is taken from the
@@ -121,14 +121,14 @@ pub(crate) async fn base_backup(
     }
     present.installation.change_to(&instance.installation);
     tablespaces::keep(instance).map_err(transient)?;
-    // These marker files described the old data directory.
+    // These marker files applied to the old data directory, and are now stale.
     remove_file(&unneeded_file(&instance.data)).map_err(transient)?;
     unfinished_rewind::remove(&instance.data).map_err(transient)?;
     completeness::set_complete(&instance.data).map_err(transient)
 }
 
-/// A new member can learn that it has joined before the primary has reloaded `pg_ident.conf` with
-/// the member's certificate name. Authentication failures are therefore normal just after joining,
+/// A new member may try to connect before the primary has added its certificate name to
+/// `pg_ident.conf` and reloaded. Authentication failures are therefore normal just after joining,
 /// and are reported only if they persist.
 async fn connect_when_admitted(
     instance: &PostgresInstance,

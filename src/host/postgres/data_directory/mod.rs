@@ -170,7 +170,8 @@ pub(super) fn check_version(instance: &PostgresInstance) -> Result<(), PostgresE
     Ok(())
 }
 
-/// Records that a server has been started on the directory, which may therefore contain user data.
+/// Records that a server has been started on the directory. From then on, the directory may contain
+/// user data.
 pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
     let mut epochs = TimelineEpochs::read(&instance.data)?;
     if !epochs.started {
@@ -180,8 +181,8 @@ pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills any `initdb`, `pg_basebackup` or `pg_rewind` that an earlier node process left running in
-/// these directories. Afterwards, calls `next` on a thread where blocking is allowed.
+/// Kills any orphaned `initdb`, `pg_basebackup` or `pg_rewind` processes in these directories.
+/// Afterwards, calls `next` on a thread where blocking is allowed.
 async fn kill_orphaned_tools(
     directories: Vec<PathBuf>,
     next: impl FnOnce() -> io::Result<()> + Send + 'static,

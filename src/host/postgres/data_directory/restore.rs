@@ -109,7 +109,7 @@ pub async fn restore(
     }
     let arguments = arguments(instance, purpose, wanted)?;
     let cannot_prepare = || format!("could not prepare {data}");
-    // These marker files described the data directory that the backup replaced.
+    // These marker files are stale now that the backup has replaced the data directory.
     unfinished_rewind::remove(&instance.data).with_context(cannot_prepare)?;
     volumes::forget(&instance.data).with_context(cannot_prepare)?;
     completeness::set_complete(&instance.data).with_context(cannot_prepare)?;
@@ -171,7 +171,7 @@ fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) 
 
 /// Disables archiving and subscriptions in the restored database, and returns PostgreSQL's
 /// warnings. The original cluster may still be running, so the restored copy must not write to the
-/// same archive. Nor may the copy consume changes that are meant for the original cluster's
+/// same archive. It also must not consume changes that are meant for the original cluster's
 /// subscriptions.
 async fn finish_new_database(
     instance: &PostgresInstance,

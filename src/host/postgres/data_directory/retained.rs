@@ -49,7 +49,7 @@ pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<()
     Ok(())
 }
 
-/// Chooses where to save `bytes` bytes of WAL, and returns the directory's temporary and final
+/// Chooses where to save the given amount of WAL, and returns the directory's temporary and final
 /// paths. The WAL may use at most half of a disk's free space, to leave room for the Raft store and
 /// the rewind.
 pub(super) fn wal_paths(instance: &PostgresInstance, bytes: u64) -> io::Result<(PathBuf, PathBuf)> {

@@ -114,9 +114,9 @@ impl OwnRole {
     }
 
     /// An SQL condition that is true if a user with `CREATEROLE` could have created the role.
-    /// Granting our privileges to such a role would allow privilege escalation. For the replication
-    /// role, it is enough that the existing role has the `REPLICATION` attribute. Any user who can
-    /// grant that attribute can already read all data.
+    /// Granting our privileges to such a role would allow privilege escalation. An existing
+    /// replication role is trusted if it has the `REPLICATION` attribute. Any user who can grant
+    /// that attribute can already read all data.
     fn is_foreign(&self) -> String {
         let replication = if self.is_superuser { "" } else { "or rolreplication" };
         format!("not (rolsuper {replication} or {})", has_setting(NO_LIBRARIES))
@@ -144,8 +144,8 @@ fn has_setting((parameter, value): (&str, &str)) -> String {
 }
 
 /// Restores the replication role's privileges in the current database. The session must be
-/// connected to a primary. Thousands of privileges may be missing, so the query that lists them has
-/// its own timeout, `limit`.
+/// connected to a primary. `limit` is the timeout for listing the missing privileges, since there
+/// may be thousands of them.
 pub(crate) async fn restore_grants(client: &Session, limit: Duration) -> Result<(), SessionError> {
     let may_execute = FUNCTIONS
         .map(|it| format!(" and has_function_privilege('{REPLICATION_ROLE}', '{it}', 'execute')"));
@@ -166,11 +166,11 @@ pub(crate) async fn restore_grants(client: &Session, limit: Duration) -> Result<
     client.execute(&grants, limit.max(QUERY_TIMEOUT)).await
 }
 
-/// Builds a query that finds the default `pg_catalog` privileges that the replication role has
-/// lost. `initdb` grants these to `PUBLIC`, but an administrator may revoke them. Both `pg_rewind`
-/// and our own queries depend on them, because even using an operator requires permission to
-/// execute the underlying function. Functions that `initdb` itself restricted are listed in
-/// `pg_init_privs`, and are skipped.
+/// Builds a query to check whether the replication role has lost any default `pg_catalog`
+/// privileges, and to list them. `initdb` grants these to `PUBLIC`, but an administrator may revoke
+/// them. Both `pg_rewind` and our own queries depend on them, because even using an operator
+/// requires permission to execute the underlying function. Functions that `initdb` itself
+/// restricted are listed in `pg_init_privs`, and are skipped.
 fn revoked_from_public() -> String {
     format!(
         "select 'execute on function ' || string_agg(oid::regprocedure::text, ', ') from pg_proc \

@@ -105,7 +105,7 @@ fn unfinished(instance: &PostgresInstance) -> Vec<PathBuf> {
 /// Whether the data directory or a copy in progress uses this directory.
 pub(super) fn is_in_use(instance: &PostgresInstance, directory: &Path) -> bool {
     // Read the list of unfinished tablespaces first. A base backup removes that list only after
-    // installing the new data directory, so this order cannot miss a tablespace.
+    // installing the new data directory, so by reading in this order we cannot miss a tablespace.
     let mut in_use = unfinished(instance);
     in_use.extend(used_by(&instance.data).unwrap_or_default());
     in_use.iter().any(|used| used == directory)

@@ -19,7 +19,7 @@ fn file(data: &Path) -> PathBuf {
     sibling(data, "unfinished_rewind")
 }
 
-/// Why an unfinished rewind has made the directory unusable, or `None` if there is no marker.
+/// If a rewind is unfinished, returns the reason why the directory is unusable.
 pub(crate) fn read(data: &Path) -> Option<Unusable> {
     if !file(data).exists() {
         return None;

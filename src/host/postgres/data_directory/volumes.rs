@@ -41,7 +41,7 @@ pub(crate) fn advance(data: &Path, has_started: bool) -> Result<(), PostgresErro
         // The server is running without a counter, so we did not start it. Leave its directories
         // alone.
         None if has_started => return Ok(()),
-        // Start above any value that an older snapshot could contain.
+        // Start with a value higher than the counter in any older snapshot.
         None => clock_gettime(ClockId::Realtime).tv_sec.saturating_mul(1_000),
     };
     for volume in &volumes {
@@ -90,7 +90,8 @@ fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError>
     Ok(Some(count))
 }
 
-/// The symbolic links and mount points in the data directory that may be on another volume.
+/// Lists the symbolic links and mount points in the data directory, since they may lead to other
+/// volumes.
 fn volumes_of(data: &Path) -> Vec<String> {
     let links = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
     let links = links.map(|link| format!("pg_tblspc/{}", link.file_name().display()));

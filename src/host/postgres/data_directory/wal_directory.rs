@@ -1,7 +1,7 @@
 //! Support for a separate WAL disk, where `pg_wal` is a symbolic link.
 //!
-//! Each data directory has its own directory on the WAL disk. This lets an old data directory keep
-//! its WAL while it is being replaced, and afterwards while it is retained (I7).
+//! Each data directory has its own directory on the WAL disk. An old data directory can therefore
+//! keep its WAL both during and after its replacement (I7).
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -20,7 +20,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::server_state::{ObservedStandby, ServerState};
 use crate::postgres::wal::waldump::WalReader;
 
-/// A generous allowance for the startup process to reread `pg_wal`.
+/// A generous estimate of how long the startup process takes to reread `pg_wal`.
 const READ_TIME: Duration = Duration::from_secs(1);
 
 /// The number of context switches needed to prove that the startup process has polled again. A
@@ -36,7 +36,7 @@ pub(super) struct IdleReplay(Mutex<Option<IdleSince>>);
 struct IdleSince {
     position: ReplayPosition,
     at: Instant,
-    /// The startup process's context switch count at that time.
+    /// The startup process's context switch count when replay became idle.
     waits: u64,
 }
 

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::{server_log, server_messages};
 
-/// Scans the messages logged since the standby was given its current upstream.
+/// Scans the messages logged since the standby's upstream was last set.
 #[derive(Debug, Default)]
 pub(super) struct StreamRefusals(Mutex<Scan>);
 
@@ -21,8 +21,8 @@ struct Scan {
 }
 
 impl StreamRefusals {
-    /// Returns the latest permanent refusal logged after offset `from`, unless the standby has
-    /// streamed since then.
+    /// Returns the latest permanent refusal logged after offset `from`. Returns `None` if the
+    /// standby has streamed since then.
     pub(super) fn last(
         &self,
         instance: &PostgresInstance,

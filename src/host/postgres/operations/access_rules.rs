@@ -1,5 +1,5 @@
-//! Controls who may log in to the server. Clients are governed by the cluster's `hba` setting, and
-//! members by their certificates.
+//! Controls who may log in to the server. Client access depends on the cluster's `hba` setting,
+//! while members authenticate with certificates.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

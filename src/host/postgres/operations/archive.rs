@@ -83,8 +83,8 @@ impl ArchiveKeeper {
             }
             return Ok(());
         }
-        // A new slot starts at the last checkpoint. Create it only once archiving has reached that
-        // point, or it would hide a gap in the archive.
+        // A new slot starts at the last checkpoint. Do not create it until archiving has reached
+        // that point. Otherwise, the slot would hide a gap in the archive.
         let begins = slots::restart_point(client).await?.0;
         if begins - begins % segment_bytes <= archived_to.0 {
             client.execute(DROP_SLOT, LOCAL_TIMEOUT).await?;

@@ -162,8 +162,8 @@ fn check_writable_after_promotion(instance: &PostgresInstance) -> Result<(), Che
     Ok(())
 }
 
-/// Users can exhaust a new standby's replication slots before the node has created the members'
-/// slots.
+/// On a new standby, users may take all the replication slots before the node can create slots for
+/// the members.
 async fn check_room_for_slots(session: &Session, node: NodeId) -> Result<(), CheckFailure> {
     const IF_FULL: &str = "select count(*) from pg_get_replication_slots() \
          having pg_is_in_recovery() and not bool_or(slot_name ~ '^pg_replica_n') \
@@ -254,8 +254,8 @@ fn check_volume(directory: &Path, used_for: VolumeUse) -> Result<(), CheckFailur
         }
         Err(error) => return Err(CheckFailure::Refused(diagnostic!("{}: {}", shown, error))),
     };
-    // On a full WAL volume, commits continue for as long as PostgreSQL can recycle segments. When
-    // no segment is left, PostgreSQL panics, which causes an ordinary failover.
+    // On a full WAL volume, commits continue for as long as PostgreSQL can recycle segments. Once
+    // it runs out of segments, it panics and a normal failover follows.
     let has_tables = matches!(used_for, VolumeUse::Data | VolumeUse::Tablespace);
     if has_tables && free < DiskSpace::FULL_BELOW_BYTES {
         let is_tablespace = used_for == VolumeUse::Tablespace;
@@ -282,8 +282,8 @@ fn sync_in(directory: &Path) -> io::Result<u64> {
     Ok(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
-/// Whether the error indicates a failed disk. Running out of space or file descriptors does not,
-/// because other processes can cause that.
+/// Whether the error indicates a failed disk. Running out of space or file descriptors is not a
+/// disk failure, because another process may be the cause.
 fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::NotFound)
         || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())

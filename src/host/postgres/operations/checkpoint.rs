@@ -1,5 +1,6 @@
 //! Prepares a primary for a planned shutdown. Checkpoints reduce the amount of data to write during
-//! the shutdown. A drain then lets sessions that came through the router finish their transactions.
+//! the shutdown. The node then drains the sessions that came through the router, giving them time
+//! to finish their transactions.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -18,8 +18,8 @@ pub(super) async fn allow_clients(server: &ManagedServer) -> Result<(), Postgres
 /// Closes the server to clients before it is promoted with synchronous replication. Connected
 /// clients could otherwise read rows that no standby has confirmed.
 pub(super) async fn reject_clients(server: &ManagedServer) -> Result<(), PostgresError> {
-    // The server was normally closed to clients when the synchronous standbys were set, but that
-    // step may have failed.
+    // Setting the synchronous standbys normally closes the server to clients, but that step may
+    // have failed.
     let ServerSettings { accepts_clients, reload_id, .. } = *server.settings();
     let reload_id = if accepts_clients {
         server.change_settings(|settings| settings.accepts_clients = false)?
@@ -35,8 +35,8 @@ pub(super) async fn reject_clients(server: &ManagedServer) -> Result<(), Postgre
 }
 
 /// If the new `hba.conf` has an invalid line, PostgreSQL keeps using the previous version, which
-/// rejects clients. This check can block on catalog locks. It is then safe to skip, because the
-/// rules were validated before they were written.
+/// rejects clients. This check can block on catalog locks. If it does, we can safely skip it,
+/// because the rules were validated before they were written.
 async fn check_hba(server: &ManagedServer) -> Result<(), PostgresError> {
     const ERRORS: &str =
         "select line_number, error from pg_hba_file_rules() where error is not null";

@@ -27,13 +27,13 @@ use super::{ManagedServer, OsPostgres};
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
-/// Standbys take turns to restart. If a standby has not resumed streaming after this long, it gives
+/// Standbys restart one at a time. If a standby has not resumed streaming after this long, it gives
 /// up its turn.
 const RESTART_MAX: Duration = Duration::from_secs(60);
 
-/// To claim its turn to restart, a standby opens a session on its upstream and sets this
-/// application name. An advisory lock would not do, because any role could take it. If two standbys
-/// claim the name at the same time, both retry later.
+/// Before restarting, a standby claims its turn by connecting to its upstream and setting this
+/// application name. We cannot use an advisory lock, because any role could take it. If two
+/// standbys claim the name at the same time, both retry later.
 const TAKE_TURN: &str = "set application_name = 'pg_replica restart'";
 const HAS_TURN: &str = "select count(*) = 1 from pg_stat_get_activity(null) \
      where application_name = 'pg_replica restart' and usesysid = to_regrole(current_user)";
@@ -58,7 +58,7 @@ impl UserSlotNotes {
     }
 }
 
-/// Keeps a standby's copies of user slots in step with its upstream.
+/// Keeps a standby's copies of user slots in sync with its upstream.
 pub(super) struct UserSlotCopier {
     server: Arc<ManagedServer>,
     upstream: Arc<UpstreamLink>,
@@ -120,8 +120,7 @@ impl UserSlotCopier {
         user_slots::remember(instance, timeline, &remembered).map_err(transient)?;
         missing.retain(|name| self.notes.lock().may_restart_for(name));
         if !missing.is_empty() {
-            // Use a dedicated session, because the standby gives up its turn to restart by closing
-            // the session.
+            // Use a dedicated session, because closing it is what lets the next standby restart.
             let upstream = connect_to_host(instance, address).await?;
             self.load_slots(postgres, &client, upstream, missing).await?;
         }
@@ -203,8 +202,8 @@ impl UserSlotCopier {
         Ok(Some(server.run_id))
     }
 
-    /// Warns once about each logical slot whose subscriber could diverge from the cluster in a
-    /// failover.
+    /// Warns if a logical subscriber could diverge from the cluster after a failover. Each slot is
+    /// reported only once.
     fn warn_of_subscribers(&self, own: &[UserSlot]) {
         let advice = if self.server.instance().installation.major() >= 17 {
             "use ALTER SUBSCRIPTION … SET (failover = true) to prevent this"

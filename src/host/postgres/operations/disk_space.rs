@@ -1,6 +1,6 @@
 //! Releases WAL held by replication slots before this member runs out of disk space.
 //!
-//! A slot is released when the WAL that it retains exceeds the remaining free space. It can
+//! A slot is released once its retained WAL is larger than the remaining free space. A slot can
 //! therefore use at most half of the available space. For example, if 100 GB are free when `n3`
 //! goes down, its slot is released once it holds 50 GB. This rule needs no configuration and suits
 //! any disk size. In the example, `n3` needs a base backup when it returns, but that is better than
@@ -27,13 +27,13 @@ use super::ManagedServer;
 
 /// How often free space is checked. A fast disk can absorb a few hundred MB of WAL in this time.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// When more than this much space is free, the check interval is four times as long.
+/// If free space is above this threshold, the check interval is quadrupled.
 const AMPLE_BYTES: u64 = 32 << 30;
 /// How long a standby waits for a checkpoint on its upstream. That checkpoint allows the standby to
 /// remove more WAL.
 const UPSTREAM_LIMIT: Duration = Duration::from_secs(5);
-/// The minimum amount of WAL worth releasing. Less than two segments might not free any space, but
-/// the member would still need a base backup.
+/// The minimum amount of WAL worth releasing. Releasing fewer than two segments might not free any
+/// space, but the member would still need a base backup.
 const RELEASE_BYTES_MIN: u64 = 32 << 20;
 
 /// Monitors free space until the node exits. PostgreSQL is queried only when free space has shrunk

@@ -71,7 +71,7 @@ impl OsPostgres {
     /// Clears the upstream and waits for the WAL receiver to exit.
     pub(super) async fn detach_from_upstream(&self) -> Result<(), PostgresError> {
         if self.server().is_stuck_in_startup() {
-            // By definition, such a server has no upstream.
+            // A server that is stuck in startup has no upstream to detach from.
             return Ok(());
         }
         let clear =

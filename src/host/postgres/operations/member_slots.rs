@@ -19,7 +19,7 @@ use super::upstream_link::UpstreamLink;
 pub(super) struct MemberSlots {
     server: Arc<ManagedServer>,
     upstream: Arc<UpstreamLink>,
-    /// The members that logical subscribers must not get ahead of, as determined by the last
+    /// Logical subscribers must not get ahead of these members. The set is updated by each
     /// maintenance run.
     active_slots: Mutex<BTreeSet<NodeId>>,
 }
@@ -28,8 +28,6 @@ impl MemberSlots {
     pub(super) fn new(server: Arc<ManagedServer>, upstream: Arc<UpstreamLink>) -> Self {
         Self { server, upstream, active_slots: Mutex::default() }
     }
-
-    //@
 
     pub(super) async fn maintain(
         &self,

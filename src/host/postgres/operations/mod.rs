@@ -183,8 +183,8 @@ impl OsPostgres {
         record_history::read_history(self.server(), limit, recent).await
     }
 
-    /// Releases WAL held by replication slots as if `free` bytes were left on the disk. Tests use
-    /// this in place of filling a disk.
+    /// Releases WAL held by replication slots, assuming that the disk has only `free` bytes left.
+    /// This saves tests from having to fill a disk.
     pub async fn limit_kept_wal(&self, free: u64) -> Result<(), PostgresError> {
         disk_space::limit_kept_wal(self.server(), free).await
     }
@@ -194,8 +194,8 @@ impl OsPostgres {
         self.0.backups.archive_before_exit(board).await;
     }
 
-    /// Rejects all further operations except a stop. During node shutdown, operations that were
-    /// dispatched earlier may still arrive.
+    /// From now on, rejects every operation except stopping the server. During node shutdown,
+    /// operations that were dispatched earlier may still arrive.
     pub fn retire(&self) {
         self.0.operations.refuse_new();
     }
@@ -414,8 +414,8 @@ impl Postgres for OsPostgres {
                 let has_run = postmaster(&self.instance().data).is_some();
                 server::stop_fast(&self.instance().data).await;
                 // Recovery never replays WAL from before the shutdown checkpoint. Advance the
-                // counters, so that we notice if a volume is reverted to an earlier snapshot. Any
-                // error will be reported when the server next starts.
+                // generation counters, so that we notice if a volume is reverted to an earlier
+                // snapshot. Any error will be reported when the server next starts.
                 if has_run {
                     drop(self.0.volumes.advance(CountAt::Shutdown).await);
                 }

@@ -112,7 +112,8 @@ impl OsPostgres {
         })?;
         stuck_startup::remove(self.instance()).map_err(transient)?;
         if !self.server().settings().accepts_clients {
-            // Catch clients that were still logging in when the server was closed to them.
+            // Terminate any clients that were in the middle of logging in when we started rejecting
+            // connections.
             client_processes::end_backends(&self.instance().data).await?;
         }
         drop(tokio::spawn(prepare_for_rejoins(self.server().clone())));

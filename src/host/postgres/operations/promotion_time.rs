@@ -16,8 +16,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-/// The approximate number of fsyncs that every promotion needs for the timeline's files and the
-/// control file.
+/// Every promotion needs roughly this many fsyncs for the timeline files and the control file.
 const OTHER_SYNCS: usize = 10;
 /// The interval between measurements of fsync latency. The interval is short, so that a brief burst
 /// of I/O does not leave the cluster reported as DEGRADED.

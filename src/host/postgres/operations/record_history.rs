@@ -131,7 +131,7 @@ pub(super) async fn read_history(
         .map_err(|why| diagnostic!("could not read the event log: {}", why.to_string()))
 }
 
-/// Whether a commit that ends at this LSN would have been acknowledged to a client.
+/// Whether enough standbys have confirmed this LSN for a commit to be acknowledged.
 fn is_confirmed(seen: &Observation, end: Lsn) -> bool {
     let sync = &seen.sync;
     let standbys = seen.attached_standbys.iter().filter(|standby| {

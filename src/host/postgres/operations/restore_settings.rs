@@ -16,7 +16,7 @@ pub(super) async fn restore_settings(
 ) -> Result<(), PostgresError> {
     let managed = settings::managed_names(server.instance()).map_err(transient)?;
     let names: Vec<String> = managed.iter().map(|name| literal(name)).collect();
-    // Find managed parameters that are overridden by an entry that PostgreSQL reads after
+    // Find any entries that override managed parameters. PostgreSQL reads such entries after
     // `pg_replica.conf`.
     let changed = format!(
         "select name, setting, regexp_replace(sourcefile, '.*/', '') \

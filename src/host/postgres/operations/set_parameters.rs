@@ -50,8 +50,8 @@ impl ParameterManager {
         current.refused = Some((refused, why));
     }
 
-    /// Checks that PostgreSQL would accept these changes, where `None` resets a parameter to its
-    /// default.
+    /// Checks that PostgreSQL would accept these changes. A value of `None` resets a parameter to
+    /// its default.
     pub(super) async fn check(
         &self,
         changes: &BTreeMap<String, Option<String>>,

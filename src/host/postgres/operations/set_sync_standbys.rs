@@ -32,7 +32,8 @@ pub(super) struct SyncStandbyChanger {
     server: Arc<ManagedServer>,
     /// The latest request; `None` if there has been none since the server started.
     requested: Mutex<Option<SyncStandbys>>,
-    /// After a failed change, commits are not blocked for another attempt until this time.
+    /// The earliest time to retry a failed change. Retries are delayed because each attempt blocks
+    /// commits.
     retry_at: Mutex<Option<Instant>>,
 }
 
@@ -79,7 +80,8 @@ impl SyncStandbyChanger {
         }
         sync_standbys::forget(instance).map_err(transient)?;
         if !in_recovery && let Ok(session) = self.server.session().await {
-            // If clients have locked the catalogs, this is left to the next maintenance run.
+            // This fails if clients have locked the catalogs. The next maintenance run will try
+            // again.
             let _ = restore_settings(&self.server, &session).await;
         }
         let old = settled.as_ref().and_then(SyncStandbyNames::parse);

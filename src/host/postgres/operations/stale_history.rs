@@ -13,7 +13,8 @@
 //!   though the new timeline does not branch from it.
 //!
 //! Before every start, the node therefore removes the history files for timelines that have no
-//! local WAL. If such a file would mislead a running standby, the node restarts the standby.
+//! local WAL. A running standby is restarted if such a file would make it choose the wrong
+//! timeline.
 //!
 //! A partly received timeline can also prevent PostgreSQL from finding WAL that is on disk. The
 //! first segment of a timeline starts with WAL copied from the parent timeline. When both versions
@@ -41,8 +42,8 @@ use crate::postgres::wal::waldump::WalReader;
 
 use super::OsPostgres;
 
-/// Describes a timeline that a running standby has not reached yet, although it has fetched the
-/// history file.
+/// A running standby has fetched the history file for a newer timeline, but has not reached that
+/// timeline yet.
 struct UnreachedHistory {
     /// The timeline that the standby is on.
     current: Timeline,
@@ -67,8 +68,8 @@ pub(super) async fn remove_before_start(
     remove_newer_than(&instance.data, current).map_err(transient)
 }
 
-/// Whether this timeline's first segment is incomplete, so that PostgreSQL would miss records in
-/// the parent timeline's segment.
+/// Whether this timeline's first segment is incomplete. If so, PostgreSQL would miss records in the
+/// parent timeline's segment.
 async fn hides_wal(
     instance: &PostgresInstance,
     control: &ControlFile,

@@ -99,7 +99,7 @@ impl OsPostgres {
         let mut upstream_history = None;
         if let StartMode::Standby { upstream: Some(upstream) } = mode {
             let info = self.0.upstream.queries().info(instance, upstream).await?;
-            // This must follow the queries above, which resolve the upstream's IP address.
+            // This must run after the queries above, which resolve the upstream's IP address.
             settings.set_upstream(instance, Some(upstream));
             upstream_history.clone_from(&info.history);
             upstream_is_async = info.is_async;
@@ -167,7 +167,7 @@ async fn finish_start(
     }
 }
 
-/// If startup failed for lack of shared memory, returns the memory settings to retry with, based on
+/// Returns fallback memory settings if startup failed for lack of shared memory. They are based on
 /// the last successful start. This problem cannot be detected without starting the server. Changes
 /// to cluster-wide parameters are rolled back before this fallback is tried.
 fn memory_fallback(

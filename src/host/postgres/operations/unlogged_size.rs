@@ -1,5 +1,5 @@
-//! Measures the size of the primary's unlogged tables, so that commands can warn the user before
-//! emptying them.
+//! Measures the size of the primary's unlogged tables, so that we can warn the user when a command
+//! would empty them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl UnloggedSize {
         let data = data.to_owned();
         drop(spawn_blocking(move || {
             let began = Instant::now();
-            // The disk check reports a volume that has failed.
+            // Errors can be ignored here, because the disk check reports failed volumes.
             if let Ok(measured) = unlogged_bytes(&data) {
                 bytes.store(measured, Ordering::Relaxed);
             }

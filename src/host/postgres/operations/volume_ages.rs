@@ -15,8 +15,8 @@ use crate::postgres::process::postmaster::postmaster;
 
 use super::ManagedServer;
 
-/// How often the counters are incremented. If a volume is reverted to a snapshot taken within the
-/// last interval before a crash, the node cannot detect it.
+/// How often the counters are incremented. The node cannot detect a reverted volume if the snapshot
+/// was taken less than one interval before a crash.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Detects a volume that has been reverted to an older state (see [`volumes`]).

@@ -17,8 +17,8 @@ use super::restore_settings::restore_settings;
 
 /// How often the user's files are read.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
-/// How often log sizes are checked when disk space is low. Clients can generate tens of MB in this
-/// time. With ample space, [`FILES_INTERVAL`] is enough.
+/// How often log sizes are checked when disk space is low. Clients can generate tens of MB of log
+/// output in this time. With ample space, [`FILES_INTERVAL`] is enough.
 const LOG_INTERVAL: Duration = Duration::from_millis(200);
 /// The minimum interval between warnings about discarded logs.
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);

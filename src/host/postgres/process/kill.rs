@@ -1,8 +1,8 @@
 //! The one place where the node kills PostgreSQL. [`KillReason`] lists every reason for doing so.
 //!
-//! A kill sends SIGKILL, so the server writes no shutdown checkpoint and needs crash recovery at
-//! its next start. Every kill goes through [`kill`]: the functions that find and signal a server's
-//! processes require a [`KillPermit`], which no other module can create.
+//! The server is killed with SIGKILL, so it writes no shutdown checkpoint and needs crash recovery
+//! at its next start. Every kill goes through [`kill`]: the functions that find and signal a
+//! server's processes require a [`KillPermit`], which no other module can create.
 //!
 //! The guard also kills PostgreSQL (`src/host/guard/process.rs`). It is a separate process, because
 //! it has to work when the node has crashed or is frozen. The guard kills the server in three
@@ -109,15 +109,15 @@ pub enum KillReason {
 pub(crate) enum KillTarget<'a> {
     /// Every server process in this data directory. Blocks until all of them have exited.
     Directory(&'a Path),
-    /// A postmaster found earlier, and its children. This works without the data directory, and
-    /// does not wait for the processes to exit.
+    /// A known postmaster and its children. This works without the data directory, and does not
+    /// wait for the processes to exit.
     Known(&'a KnownServer),
     /// A newly spawned postmaster, which may not have written its PID file yet. This does not wait
     /// for the process to exit.
     Spawned(&'a mut Child),
 }
 
-/// Proves that a kill was issued by [`kill`].
+/// A token proving that the caller went through [`kill`].
 pub(crate) struct KillPermit(());
 
 /// Kills the target, and returns the number of processes killed. The reason is logged after the
@@ -138,8 +138,7 @@ pub(crate) fn kill(target: KillTarget<'_>, reason: KillReason) -> usize {
             kill_remaining_processes(data, signalled, &permit)
         }
         KillTarget::Known(server) => {
-            // A postmaster also appears to be gone just before it exits normally. Do not report
-            // that case as a kill.
+            // The postmaster may already be exiting normally. Do not report that case as a kill.
             let was_exiting = server.is_exiting();
             let signalled = server.kill_with(&permit);
             if was_exiting { 0 } else { signalled.len() }

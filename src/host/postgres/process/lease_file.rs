@@ -115,8 +115,8 @@ impl LeaseFile {
         }
     }
 
-    /// I3: while this flag is set, an empty `synchronous_standby_names` prevents commits from being
-    /// acknowledged.
+    /// I3: while this flag is set, commits are not acknowledged if `synchronous_standby_names` is
+    /// empty.
     pub(crate) fn set_needs_standbys(&self, needs_standbys: bool) -> io::Result<()> {
         let Some(opened) = &*self.0.lock() else { return Ok(()) };
         opened.file.write_all_at(&u64::from(needs_standbys).to_ne_bytes(), NEEDS_STANDBYS_OFFSET)

@@ -26,8 +26,8 @@ use tokio::time::{Instant, sleep};
 /// The polling interval while the node is waiting for the server.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Sleeps between polls, in situations where any extra delay affects clients. The interval grows
-/// with the elapsed time, which keeps short waits responsive and long waits cheap.
+/// Sleeps between polls on latency-sensitive paths. The interval grows with the elapsed time, which
+/// keeps short waits responsive and long waits cheap.
 pub(super) async fn poll_pause(waiting_since: Instant) {
     let pause = waiting_since.elapsed() / 32;
     sleep(pause.clamp(Duration::from_millis(1), POLL_INTERVAL)).await;

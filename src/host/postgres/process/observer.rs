@@ -1,7 +1,9 @@
-//! The connection to the observer, a background worker of the extension (`extension/observer.c`).
+//! The connection to the observer, which is the extension's background worker
+//! (`extension/observer.c`).
 //!
-//! Observations, and every step of a failover, use this connection instead of SQL. It needs no
-//! login, catalog, lock or connection slot, so no client can block it.
+//! The node uses this connection instead of SQL to observe the server, including throughout a
+//! failover. The connection needs no login, catalog, lock or connection slot, so no client can
+//! block it.
 
 use std::io;
 use std::path::PathBuf;

@@ -25,11 +25,10 @@ use super::public_socket::socket_directories;
 use super::server_messages::{self, StartMessages};
 use super::{POLL_INTERVAL, lease_file, poll_pause, server_log};
 
-/// A standby is considered stuck if it is still not accepting connections this long after reaching
-/// consistency.
+/// How long to wait for a consistent standby to accept connections before treating it as stuck.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
-/// Why a start failed.
+/// Why the server failed to start.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ServerStartError {
     /// The server exited during startup. Retrying with different parameters might succeed.
@@ -101,7 +100,7 @@ fn remove_stale_locks(instance: &PostgresInstance) -> std::io::Result<()> {
     remove_file(Path::new(&socket_lock))
 }
 
-/// Kills the server if the start is cancelled before it is complete.
+/// Kills the server if startup is cancelled.
 struct StartingServer(Option<Child>);
 
 impl Drop for StartingServer {

@@ -35,7 +35,7 @@ pub(crate) fn cap(instance: &PostgresInstance) -> io::Result<()> {
     Ok(())
 }
 
-/// The messages of a server that is starting.
+/// The messages logged during server startup.
 pub(super) struct StartMessages<'a> {
     instance: &'a PostgresInstance,
     messages_from: u64,

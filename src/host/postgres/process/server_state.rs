@@ -124,7 +124,7 @@ impl ObservedStandby {
         self.connection.as_ref().filter(|connection| connection.is_streaming)
     }
 
-    /// Why the startup process is not replaying the WAL that it has.
+    /// Returns what is blocking WAL replay, if anything.
     pub(crate) fn replay_hold(&self) -> Option<ReplayHold> {
         match self.startup_wait.as_deref()? {
             "RecoveryPause" => Some(ReplayHold::Paused),
@@ -143,7 +143,7 @@ impl ObservedStandby {
         }
     }
 
-    /// Whether the startup process has found nothing more to replay.
+    /// Whether the startup process has run out of WAL to replay.
     pub(crate) fn waits_for_wal(&self) -> bool {
         self.waits_to_retry() || self.startup_wait.as_deref() == Some("RecoveryWalStream")
     }

@@ -34,8 +34,8 @@ pub(crate) struct Slot {
 
 pub(crate) type Slots = BTreeMap<NodeId, Slot>;
 
-/// The oldest WAL that each member needs. `None` means that we keep only the WAL that the member
-/// would need after a rewind.
+/// The oldest WAL that each member needs. If the value is `None`, we keep just enough WAL for the
+/// member to recover after a rewind.
 pub(crate) type NeededWal = BTreeMap<NodeId, Option<Lsn>>;
 
 /// Derives each member's WAL requirement from its slot on the upstream. The upstream has no slot
@@ -149,8 +149,8 @@ pub(crate) fn changes_on_standby(
             None => changes.push(SlotChange::Create(*member)),
             Some(Slot { active: true, .. }) => {}
             // Recreate the slot if it is invalid or ahead of the restartpoint, since a new slot
-            // starts at the restartpoint. Also recreate it if it still has an xmin from when this
-            // member was primary. No standby needs the rows that this xmin protects.
+            // starts at the restartpoint. A slot is also recreated if it has a leftover xmin from
+            // this member's time as primary, because no standby needs those rows any more.
             Some(slot)
                 if slot.holds_back_vacuum
                     || slot.restart_lsn.is_none_or(|lsn| lsn > restart_point) =>

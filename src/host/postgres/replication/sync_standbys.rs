@@ -88,7 +88,7 @@ pub(crate) fn can_change_directly(old: &SyncStandbys, new: &SyncStandbys) -> boo
     old.confirmations > 0 && only_adds && old.confirmations >= new.confirmations
 }
 
-/// Whether the walsenders with these names, and no others, are marked as synchronous.
+/// Whether exactly the named walsenders are marked as synchronous.
 pub(crate) fn walsenders_use(state: &ServerState, names: &[String]) -> bool {
     state.walsenders.iter().all(|walsender| {
         // If a standby is still connecting, its walsender has not evaluated the setting yet.

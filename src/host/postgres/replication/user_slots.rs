@@ -32,9 +32,9 @@ use crate::postgres::process::session::{
 use crate::postgres::wal::parse_lsn;
 
 /// The file in the node's home directory that records the upstream's timeline and slot names. When
-/// a listed slot disappears from the upstream, the standby drops its copy. If the upstream has been
-/// missing a slot ever since its promotion, the standby keeps its copy, which may be the last one
-/// in the cluster.
+/// a listed slot disappears from the upstream, the standby drops its copy. However, if the slot was
+/// already missing when the upstream was promoted, the standby keeps its copy. That copy may be the
+/// last one in the cluster.
 const KNOWN: &str = "user_slots";
 
 /// The subdirectory of the data directory in which PostgreSQL stores slot state.

@@ -35,7 +35,7 @@ const LIST: &str = "pgsql_tmp.upgrade.json";
 const BYTES: &str = "pgsql_tmp.upgrade";
 /// How long the bundle is kept for members that upgrade late.
 const KEPT_FOR: Duration = Duration::from_hours(24);
-/// The size and timeout of each query that downloads part of the bundle.
+/// The chunk size and per-chunk timeout for downloading the bundle.
 const CHUNK_BYTES: usize = 2 << 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 

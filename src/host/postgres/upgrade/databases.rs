@@ -1,5 +1,5 @@
-//! Checks that the new installation provides everything that the databases depend on. This covers
-//! the dependencies that `pg_upgrade --check` overlooks.
+//! Checks that the databases' dependencies are available in the new installation. `pg_upgrade
+//! --check` misses the dependencies covered here.
 
 use std::collections::BTreeMap;
 

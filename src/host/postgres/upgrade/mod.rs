@@ -68,8 +68,8 @@ const TRANSIENT_PREFIXES: [&str; 8] = [
 
 #[derive(Default)]
 struct UpgradeMemory {
-    /// The most recent pre-upgrade check. It is kept until the empty data directory from that check
-    /// is used or deleted.
+    /// The most recent pre-upgrade check. The check creates an empty data directory, and this value
+    /// is kept until that directory is used or deleted.
     check: Mutex<Option<RunningCheck>>,
     /// Serializes work on the second directory. The lock is needed because cancelling an operation
     /// does not stop its thread.
@@ -96,7 +96,7 @@ fn second(instance: &PostgresInstance) -> PathBuf {
     sibling(&instance.data, "upgrade")
 }
 
-/// An instance for the second directory that uses the binaries of version `major`.
+/// Returns an instance for the second directory, using the PostgreSQL `major` binaries.
 fn second_of_version(old: &PostgresInstance, major: u32) -> io::Result<PostgresInstance> {
     let installation = old.installation.of_version(major).map_err(io::Error::other)?;
     Ok(PostgresInstance { data: second(old), installation, ..old.clone() })

@@ -40,9 +40,9 @@ const OVERRIDES: [&str; 9] = [
     "shared_buffers=64MB",
     "pg_replica.commit_fence=off",
 ];
-/// Session settings, which override per-database and per-role settings. `array_nulls` matters for a
-/// column that was added with an array as its default. If the setting were off, existing rows would
-/// end up with strings in place of that array's null elements.
+/// Session settings, which override per-database and per-role settings. `array_nulls` matters if a
+/// column was added with an array default. With the setting off, null elements in that default
+/// would turn into strings in existing rows.
 const SESSION_OPTIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
      -c idle_in_transaction_session_timeout=0 -c role=none -c array_nulls=on";
 /// Session settings that were added in PostgreSQL 17. Event triggers are disabled because a login

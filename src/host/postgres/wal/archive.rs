@@ -24,8 +24,8 @@ use super::timeline_history::{TimelineHistory, history_file, timelines_with_hist
 /// The replication slot that retains WAL until it has been archived.
 pub(crate) const SLOT: &str = "pg_replica_archive";
 
-/// If a file is not needed for restores and still cannot be archived after this long, it is
-/// skipped.
+/// How long to keep trying to archive a file before skipping it. Files needed for restores are
+/// never skipped.
 const SKIP_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) fn status_directory(data: &Path) -> PathBuf {
@@ -101,7 +101,7 @@ pub(crate) fn state(
     Ok((state, archived_to))
 }
 
-/// Finds a file that a restore would need but that has not been archived yet.
+/// Finds an unarchived file that would be needed for a restore.
 pub(crate) fn unarchived_file(data: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(status_directory(data))? {
         if let Some(name) = name_of(&entry?.path()).strip_suffix(".ready")

@@ -29,12 +29,12 @@ pub(crate) struct ControlFile {
     pub(crate) system_id: SystemId,
     /// Whether the server was shut down cleanly.
     pub(crate) clean: bool,
-    /// Whether the file shows a primary that has not shut down. Such a server either crashed or is
-    /// still running.
+    /// Whether the server was running as a primary and has not recorded a shutdown. It either
+    /// crashed or is still running.
     pub(crate) crashed: bool,
     /// Whether the server was in recovery when the file was written.
     pub(crate) in_recovery: bool,
-    /// The timeline of the last checkpoint or of the minimum recovery point, whichever is higher.
+    /// The higher of the checkpoint timeline and the minimum recovery point's timeline.
     pub(crate) timeline: Timeline,
     /// The timeline of the last checkpoint.
     pub(crate) checkpoint_timeline: Timeline,

@@ -131,7 +131,7 @@ pub(crate) struct RecordReader {
     pub(crate) state: SegmentState,
     /// Whether reading began in the middle of a record. That record may have been a commit.
     pub(crate) has_skipped_record: bool,
-    /// The name of the segment whose first page comes next.
+    /// The segment name, if the next page starts a new segment.
     new_segment: Option<String>,
     next_page: u64,
     record_lsn: Lsn,

@@ -108,8 +108,8 @@ impl TimelineHistory {
         lsn == Lsn(0) || (is_part && self.end_of(timeline).is_none_or(|end| lsn <= end))
     }
 
-    /// Whether all timelines after `timeline` start at `lsn`, which means that the intermediate
-    /// timelines contain no WAL.
+    /// Whether all timelines after `timeline` start at `lsn`. If so, the intermediate timelines
+    /// contain no WAL.
     pub(crate) fn continues_at(&self, timeline: Timeline, lsn: Lsn) -> bool {
         let at = self.switches.iter().position(|switch| switch.timeline == timeline);
         at.is_some_and(|at| self.switches[at..].iter().all(|switch| switch.lsn == lsn))

@@ -49,7 +49,7 @@ pub(in crate::postgres::backup) enum Uncertainty {
     LossyFailover,
     /// The interval is probably a forward clock jump rather than a real pause between two commits.
     ClockJump,
-    /// The interval lies between a clock error and its correction.
+    /// The clock was wrong during the interval, and was corrected afterwards.
     WrongClock,
 }
 
@@ -188,8 +188,8 @@ impl ArchiveMap<'_> {
         steps.filter(|(before, after)| before.since(*after) > CLOCK_TOLERANCE).collect()
     }
 
-    /// Returns the same point as reached by following `timeline`. If that timeline branched off
-    /// before the point, the point is returned unchanged.
+    /// Returns the equivalent point on `timeline`. If that timeline branched off before the point,
+    /// the point is returned unchanged.
     fn on_the_way_to(&self, point: Point, timeline: Timeline) -> Point {
         if self.leads_through(timeline, point) { Point { timeline, ..point } } else { point }
     }

@@ -179,7 +179,7 @@ impl<'a> ArchiveMap<'a> {
         self.inventory.backups.iter().rev().filter(reaches).collect()
     }
 
-    /// The backups from which recovery can reach the end of the primary's archived WAL.
+    /// Lists the backups that can be rolled forward to the end of the primary's archived WAL.
     pub(super) fn backups_for_present(
         &self,
         history: &TimelineHistory,

@@ -1,4 +1,4 @@
-//! Each test builds an archive in which every segment holds the commits from a short period.
+//! Each test builds a WAL archive. Every segment in it holds a short period's worth of commits.
 
 use pg_replica_protocol::ids::UnixTime;
 

@@ -21,7 +21,7 @@ impl RestorePlan {
         sibling(&instance.data, "restoring")
     }
 
-    /// The problems on this host that prevent the restore, each with its remedy.
+    /// Lists any problems on this host that prevent the restore, and how to fix them.
     pub async fn blockers(&self, instance: &PostgresInstance) -> Vec<String> {
         let mut blockers = Vec::from_iter(instance.disks.check().err().map(|why| why.to_string()));
         match instance.installation.of_version(self.major) {

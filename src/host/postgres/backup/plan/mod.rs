@@ -37,8 +37,7 @@ pub struct RestoreRequest {
     pub access_from: Option<String>,
     /// The label of the backup to use. By default, a backup is chosen automatically.
     pub backup: Option<String>,
-    /// The timeline to follow. Defaults to the timeline that was current at the time of the
-    /// recovery target.
+    /// The timeline to follow. Defaults to whichever timeline was current at the recovery target.
     pub timeline: Option<Timeline>,
     /// The point to which the database is restored.
     pub target: RestoreTarget,
@@ -190,7 +189,7 @@ fn with_passphrase_hint(error: anyhow::Error) -> anyhow::Error {
     )
 }
 
-/// The backups from which `end` can be reached, best first.
+/// Lists the backups that can be rolled forward to `end`, in order of preference.
 fn choose_backups(
     locator: &Locator<'_>,
     inventory: &Inventory,

@@ -50,7 +50,7 @@ pub struct RecoveryEnd {
     /// The time of the last restored commit. If no commits are replayed, this is the backup's end
     /// time. It is `None` if the target is an LSN.
     pub time: Option<Timestamp>,
-    /// The time of the first commit that is not restored, if the search found one.
+    /// The time of the first commit after the recovery target, if known.
     pub next_commit: Option<Timestamp>,
 }
 
@@ -182,7 +182,7 @@ impl Locator<'_> {
         )
     }
 
-    /// Stops before the first commit on this timeline that is later than `time`, as PostgreSQL
+    /// Finds the first commit after `time` on this timeline and stops just before it, as PostgreSQL
     /// would.
     async fn find_time_on(&self, timeline: Timeline, time: Timestamp) -> Result<RecoveryEnd> {
         self.history(timeline)?;

@@ -28,7 +28,7 @@ use crate::postgres::wal::timeline_history::{TimelineHistory, history_file};
 use super::Scheduler;
 use super::jobs::{Job, expire};
 
-/// Safety margin for commits that the primary cannot see in its WAL. A session may have taken its
+/// Safety margin for commits that do not appear in the primary's WAL. A session may have taken its
 /// commit timestamp without having written the record yet. A successor may also have acknowledged
 /// commits before this primary's lease expired.
 const UNSEEN_COMMITS: i64 = 3 * Timestamp::SECOND;

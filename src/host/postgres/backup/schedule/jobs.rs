@@ -67,9 +67,10 @@ async fn back_up(repository: &Repository, kind: &str) -> Result<JobResult> {
 /// Chooses a time zone that makes the new backup's label sort after all existing labels. Returns
 /// `None` if UTC already does.
 ///
-/// A label contains the backup's local start time, and pgBackRest requires labels to increase. If a
-/// clock that was two hours fast produced the label 14:00, every backup would fail until 14:00.
-/// Running pgBackRest in a time zone just over two hours east of UTC avoids that.
+/// A label contains the backup's local start time, and pgBackRest requires labels to increase.
+/// Suppose a backup was labelled 14:00 because the clock was two hours fast. Once the clock is
+/// corrected, every backup would fail until 14:00. Running pgBackRest in a time zone just over two
+/// hours east of UTC avoids that.
 fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {
     let began_at = |label: &String| {
         // For example, 20261222-010000F_20261223-010000I.

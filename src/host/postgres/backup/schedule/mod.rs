@@ -71,7 +71,7 @@ pub(super) struct Scheduler<'a> {
     /// The catalog as currently stored in the repository.
     stored_catalog: Catalog,
     job: Option<RunningJob>,
-    /// The number of consecutive jobs, which is reset when a check finds nothing to do. Each job
+    /// The number of consecutive jobs. It is reset when a check finds nothing to do. Each job
     /// doubles the backoff. Otherwise, a repository that corrupts every backup would be flooded
     /// with new backups.
     jobs_in_a_row: u32,
@@ -208,7 +208,8 @@ impl<'a> Scheduler<'a> {
     }
 
     /// `pg_replica backup now` waits until its request has been accepted and no job is running, and
-    /// then reads the result. All three must therefore be published atomically.
+    /// then reads the result. The request counter, job status and result must therefore be
+    /// published atomically.
     fn publish(&self, change: impl FnOnce(&mut BackupState)) {
         let mut state = self.tasks.backup_state();
         let state = state.get_or_insert_default();

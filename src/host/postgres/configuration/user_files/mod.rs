@@ -45,7 +45,7 @@ pub(crate) struct BrokenFile {
     pub(crate) file: UserFile,
     /// The path and line number of the error, which may be in an included file.
     pub(crate) place: String,
-    /// The error message. It may quote the line, and therefore contain a password.
+    /// The error message. It may quote the offending line, which could contain a password.
     pub(crate) why: String,
 }
 
@@ -152,7 +152,7 @@ async fn update_configured_rules(instance: &PostgresInstance) -> io::Result<()> 
     Ok(())
 }
 
-/// The file that holds only the last valid rules from `pg_hba.conf`, without those added by
+/// This file holds the last valid rules from `pg_hba.conf`. It excludes rules that come from
 /// settings.
 fn own_rules_copy(instance: &PostgresInstance) -> PathBuf {
     instance.data.join(DIRECTORY).join("pg_hba.conf.own.good")

@@ -45,11 +45,11 @@ const OVERRIDES: [&str; 12] = [
     "--logging_collector=off",
 ];
 
-/// Parameters that name files which PostgreSQL reads at startup. The paths may be relative to the
-/// real data directory.
+/// PostgreSQL reads the files named by these parameters at startup. The paths may be relative to
+/// the real data directory.
 const PATH_PARAMETERS: [&str; 2] = ["ssl_crl_file", "ssl_dh_params_file"];
 
-/// The error with which PostgreSQL rejected a file.
+/// PostgreSQL's reason for rejecting a file.
 #[derive(Debug)]
 pub(super) struct Complaint {
     pub(super) why: String,
@@ -128,7 +128,7 @@ fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Resul
 
 fn error_in_log(file: UserFile, log: &[String]) -> Option<Complaint> {
     let recovery = log.iter().position(|line| line.contains("FATAL:  required WAL directory"));
-    // A server starts in spite of errors in `pg_ident.conf`, but then ignores that whole file.
+    // If `pg_ident.conf` contains errors, the server still starts but ignores the whole file.
     if recovery.is_some() && file != UserFile::Ident {
         return None;
     }

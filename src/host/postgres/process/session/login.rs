@@ -72,9 +72,9 @@ const SUPERUSER_OPTIONS: &str = "-c session_preload_libraries= -c log_statement=
 /// An additional option for sessions that may need to write.
 const READ_WRITE: &str = "-c default_transaction_read_only=off";
 
-/// The first statement in a local session. It switches to the bootstrap superuser, which cannot be
-/// dropped. The session therefore keeps its privileges even if its login role is altered or
-/// dropped.
+/// The first statement run in each local session. It switches to the bootstrap superuser, which
+/// cannot be dropped. The session therefore keeps its privileges even if its login role is altered
+/// or dropped.
 const BEGIN: &str = "select pg_backend_pid(), \
      (select set_config('role', rolname, false) from pg_authid where oid = 10 and rolsuper)";
 
@@ -171,10 +171,10 @@ async fn connect_to_member(
     in_any_database(databases, REMOTE_TIMEOUT, REMOTE_TIMEOUT / 2, login).await
 }
 
-/// Logs in to another member's server as a WAL receiver does. A failover needs no other kind of
-/// remote login. The connection does not require a database or any grants, and only accepts
-/// replication commands such as `SHOW`. It does not wait for a [`Turn`], because that would delay
-/// the failover.
+/// Logs in to another member's server as a WAL receiver does. This is the only kind of remote login
+/// needed during a failover. The connection does not require a database or any grants, and only
+/// accepts replication commands such as `SHOW`. It does not wait for a [`Turn`], because that would
+/// delay the failover.
 pub(crate) async fn connect_for_streaming(
     instance: &PostgresInstance,
     address: &str,
@@ -264,7 +264,8 @@ async fn in_any_database<F: Future<Output = Result<Session, SessionError>>>(
     result
 }
 
-/// Whether the role does not exist, may not log in, or was not authenticated.
+/// Whether the error concerns the role: it does not exist, is not allowed to log in, or failed
+/// authentication.
 fn is_about_role(code: &SqlState) -> bool {
     code.code().starts_with("28")
 }

@@ -54,8 +54,8 @@ pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(4);
 /// other processes from an unprivileged session.
 const HAS_PRIVILEGES: &str = "pg_has_role('pg_read_all_stats', 'usage')";
 
-/// How long a session on [`TEMPLATE`] may be reused. `CREATE DATABASE` waits only 5 s for such
-/// sessions to disconnect.
+/// How long a session connected to [`TEMPLATE`] may be reused. `CREATE DATABASE` waits only 5 s for
+/// such sessions to disconnect.
 const TEMPLATE_USE_MAX: Duration = Duration::from_secs(1);
 
 /// Why a connection or a query failed.
@@ -91,7 +91,8 @@ impl SessionError {
 impl From<tokio_postgres::Error> for SessionError {
     fn from(error: tokio_postgres::Error) -> Self {
         let Some(of_server) = error.as_db_error() else {
-            // The error alone only names a step, such as "error performing TLS handshake".
+            // Include the cause, because the top-level error only names the step that failed, such
+            // as "error performing TLS handshake".
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
             return Self::Failed(Diagnostic::private(format!(
                 "{error}{}",

@@ -1,8 +1,8 @@
 //! Terminates stalled logins that are occupying connection slots.
 //!
 //! PostgreSQL assigns a connection slot before it authenticates the client. Anyone who can reach
-//! the port can therefore occupy all the walsender slots and lock out the members. If far more
-//! logins are in progress than the members could account for, the node terminates those logins. The
+//! the port can therefore occupy all the walsender slots and lock out the members. The node
+//! terminates pending logins when there are far too many for them all to come from members. The
 //! node finds the backends by process title, because it may be unable to run a query.
 
 use std::collections::BTreeSet;
@@ -36,8 +36,7 @@ pub(super) struct UnfinishedLogins(Mutex<(Search, Option<Instant>)>);
 /// Process IDs of the postmaster's children.
 #[derive(Default)]
 struct Search {
-    /// The unfinished logins that are candidates for termination, because there are too many of
-    /// their kind.
+    /// The unfinished logins that may be terminated because a limit has been exceeded.
     excess: BTreeSet<i32>,
     /// Processes known not to be walsenders. There may be thousands, so their titles are read only
     /// once.
@@ -47,7 +46,7 @@ struct Search {
 }
 
 impl UnfinishedLogins {
-    /// If there are too many unfinished logins, terminates those that were already present at the
+    /// If there are too many unfinished logins, terminates any that have been pending since the
     /// previous call.
     pub(super) async fn end_slow_ones(&self, data: &Path) {
         let (last, logged_at) = &mut *self.0.lock().await;
@@ -93,7 +92,7 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
         let known = unknown.extract_if(.., |child| known_others.contains(&child.as_raw_pid()));
         let mut found =
             Search { others: known.map(Pid::as_raw_pid).collect(), ..Search::default() };
-        // With this few processes, none of the limits can be exceeded.
+        // There are too few processes to exceed any of the limits.
         if unknown.len() <= WALSENDERS_MAX {
             return Ok(found);
         }
