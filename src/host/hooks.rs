@@ -69,7 +69,8 @@ pub async fn run(
             }
             Err(RecvError::Lagged(missed)) => {
                 tracing::warn!(
-                    "skipped the hooks for {missed} role changes because hooks are too slow"
+                    "skipped the hooks for {missed} role changes because earlier hooks took too \
+                     long"
                 );
             }
             Err(RecvError::Closed) => return,

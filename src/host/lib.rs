@@ -2,7 +2,7 @@
 //! the clocks and the disk. The simulator has its own implementations, and does not use this crate.
 #![allow(
     clippy::disallowed_methods,
-    reason = "a node gets time, tasks and random numbers from here"
+    reason = "this crate provides the real clock, tasks and random numbers"
 )]
 
 pub mod account;

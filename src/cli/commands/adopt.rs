@@ -113,8 +113,8 @@ pub(super) fn prepare(
     if adopted.lacks_commits {
         print(
             "This standby did not receive its primary's shutdown checkpoint, so it may be missing \
-             commits. It will follow a member that has all commits. If there is no such member, \
-             rerun this command with --accept-data-loss.\n",
+             commits. It will follow a member that has all the commits. If there is no such \
+             member, rerun this command with --accept-data-loss.\n",
         );
     }
     if adopted.is_standby && !loaded.config.wait_for_first_standby {

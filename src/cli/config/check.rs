@@ -113,7 +113,7 @@ fn voters(config: &Config) -> Checked {
         |member: &MemberConfig| member.no_vote && member.kind == MemberKind::Witness;
     if let Some((node, _)) = config.members.iter().find(|(_, member)| is_non_voting_witness(member))
     {
-        let why = "a witness exists only to vote; remove this line or the whole member";
+        let why = "a witness exists only to vote; remove this line, or remove the member";
         return Err(config.error(&format!("members.{}.no_vote", node.0), why));
     }
     let count = config.members.values().filter(|member| !member.no_vote).count();
@@ -242,8 +242,8 @@ pub(super) fn directories(config: &Config, resolve: &dyn Fn(&Path) -> PathBuf) -
         return Err(config.error(
             key,
             format!(
-                "`{}` is inside the data directory `{}`, which a new base backup replaces; choose \
-                 a path outside it",
+                "`{}` is inside the data directory `{}` and would be replaced by a new base \
+                 backup; choose a path outside that directory",
                 path.display(),
                 data_dir.display()
             ),
@@ -387,7 +387,7 @@ fn parameters(config: &Config) -> Checked {
     };
     Err(config.error(
         &format!("postgres.parameters.{name}"),
-        format!("pg_replica sets `{name}` itself, because the cluster relies on it; {remedy}"),
+        format!("`{name}` is managed by pg_replica and cannot be set; {remedy}"),
     ))
 }
 

@@ -141,13 +141,13 @@ pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
         )
     } else if !is_on_volume(&server.data) {
         format!(
-            "no volume is mounted at {parent}, so the database would be lost with the container; \
-             add `--volume NAME:{parent}`, or `--tmpfs {parent}:uid=999` for a test"
+            "no volume is mounted at {parent}, so the database would be lost when the container is \
+             removed; add `--volume NAME:{parent}`, or `--tmpfs {parent}:uid=999` for a test"
         )
     } else if let Some(wal) = server.wal_parent.as_ref().filter(|wal| !is_on_volume(wal)) {
         format!(
-            "no volume is mounted at POSTGRES_INITDB_WALDIR={}, so the WAL would be lost with the \
-             container; mount a volume there, or unset the variable",
+            "no volume is mounted at POSTGRES_INITDB_WALDIR={}, so the WAL would be lost when the \
+             container is removed; mount a volume there, or unset the variable",
             wal.display()
         )
     } else {

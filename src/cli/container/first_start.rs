@@ -232,8 +232,8 @@ fn decide(
                 if *of == id => {}
             (ProbeResponse::Waiting { volume: Volume::Primary(_) | Volume::Replica(_) }, _) => {
                 bail!(
-                    "{host} has a database that a new cluster would replace; list the current \
-                     primary first in CLUSTER_MEMBERS, or empty the volume on {host}"
+                    "{host} has a database that would be overwritten by a new cluster; list the \
+                     current primary first in CLUSTER_MEMBERS, or empty the volume on {host}"
                 );
             }
             (ProbeResponse::Waiting { volume: Volume::OfCluster } | ProbeResponse::Node(_), _) => {

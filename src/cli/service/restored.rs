@@ -40,7 +40,7 @@ pub(crate) struct BackupChoice {
     /// Stop at this named restore point, created with `pg_create_restore_point()`.
     #[arg(long, value_name = "NAME", group = "target")]
     pub(crate) target_name: Option<String>,
-    /// Timeline to recover along. If the target is a time or a restore point, the default is the
+    /// Recovery target timeline. If the target is a time or a restore point, the default is the
     /// timeline that was current at that point. Otherwise the default is the newest timeline.
     #[arg(long, value_name = "NUMBER")]
     pub(crate) target_timeline: Option<u32>,
@@ -109,12 +109,10 @@ impl BackupChoice {
         let makes_backups = purpose == Purpose::NewCluster && !self.no_backups;
         if makes_backups && plan.cluster.has_outdated_backup_settings {
             bail!(
-                "the new cluster's backups would use a repository or passphrase that may be \
-                 outdated\n\
-                 DETAIL: Stanza {} has been superseded, and the newer stanza cannot be read with \
-                 these settings.\n\
-                 HINT: Add --no-backups. After the restore, enable backups with the current \
-                 settings.",
+                "the repository or passphrase for the new cluster's backups may be \
+                 outdated\nDETAIL: Stanza {} has been superseded, and the newer stanza cannot be \
+                 read with these settings.\nHINT: Add --no-backups. After the restore, enable \
+                 backups with the current settings.",
                 plan.stanza()
             );
         }

@@ -35,7 +35,7 @@ pub enum NetworkError {
     /// The peer has an unexpected store ID, because its disk was replaced or the address now
     /// belongs to another node. The request had no effect.
     #[error(
-        "{0} has a different store ID than the cluster has on record (was its disk replaced?); \
+        "{0} has a store ID that does not match the cluster's records (was its disk replaced?); \
          remove the member and add it under a new number"
     )]
     WrongStoreId(NodeId),

@@ -256,7 +256,9 @@ impl Loaded {
         let [authority, certificate, _] = &self.pem;
         verify_chain(&self.chain, &self.roots, usage).map_err(|error| {
             let authority = &authority.file;
-            certificate.error(format!("is not valid for the CA certificate {authority}: {error}"))
+            certificate.error(format!(
+                "could not be verified against the CA certificate {authority}: {error}"
+            ))
         })
     }
 }

@@ -373,10 +373,7 @@ impl ControlState {
             ));
         }
         if sync.standbys.len() < sync.confirmations as usize {
-            return refuse(
-                "there are too few synchronous standbys to provide the required number \
-                 of confirmations",
-            );
+            return refuse("there are too few synchronous standbys to confirm a commit");
         }
         Ok(())
     }

@@ -212,7 +212,7 @@ impl ControlState {
             return String::new();
         }
         format!(
-            "; its disk still holds {secrets}, so erase the disk or replace these secrets \
+            "; its disk still holds {secrets}, so erase the disk or rotate these secrets \
              (docs/tasks/backup.md)"
         )
     }

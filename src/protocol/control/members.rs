@@ -432,7 +432,7 @@ fn check_tags(node: NodeId, member: &Member) -> Result<(), Refusal> {
     }
     if delay_seconds > 0 && !no_vote {
         return refuse(format!(
-            "{node} must be tagged no_vote while it has a replay delay, so that it cannot hold up \
+            "{node} must be tagged no_vote while it has a replay delay, to keep it from holding up \
              a failover; change the tag and the delay in the same command"
         ));
     }
@@ -460,7 +460,8 @@ fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
         }
         if let Some(other) = addresses.insert(&member.address, node) {
             return refuse(format!(
-                "{other} and {node} have the same peer address, {}; give each member its own",
+                "{other} and {node} have the same peer address, {}; each member needs a unique \
+                 address",
                 member.address
             ));
         }
@@ -468,7 +469,8 @@ fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
             && let Some(other) = servers.insert(&member.postgres, node)
         {
             return refuse(format!(
-                "{other} and {node} have the same PostgreSQL address, {}; give each member its own",
+                "{other} and {node} have the same PostgreSQL address, {}; each member needs a \
+                 unique address",
                 member.postgres
             ));
         }

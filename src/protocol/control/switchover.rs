@@ -134,7 +134,8 @@ impl ControlState {
         }
         if kind == SwitchoverKind::Planned && self.has_no_primary() {
             return refuse(
-                "the cluster has no primary to switch over from; use `pg_replica failover` instead",
+                "cannot switch over, because the cluster has no primary; use `pg_replica failover` \
+                 instead",
             );
         }
         if let Some(to) = to {

@@ -204,8 +204,8 @@ impl ControlState {
             let others = self.candidates().filter(|it| is_standby(it) && *it != keep).count();
             if others < self.standbys_for_upgrade() {
                 return refuse(format!(
-                    "cannot keep {keep} on the old version, because too few standbys would be \
-                     upgraded; add another standby to use --keep"
+                    "cannot keep {keep} on the old version, because that would leave too few \
+                     upgraded standbys; add another standby to use --keep"
                 ));
             }
         }

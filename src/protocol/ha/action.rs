@@ -250,14 +250,14 @@ impl fmt::Display for Operation {
             Self::Initdb(_) => f.write_str("running initdb"),
             Self::BaseBackup(_) => f.write_str("taking a base backup"),
             Self::Rewind(source) => {
-                write!(f, "running pg_rewind with {} as source", source.node)
+                write!(f, "running pg_rewind with {} as the source", source.node)
             }
             Self::Start(StartMode::Primary { .. }) => f.write_str("starting PostgreSQL as primary"),
             Self::Start(StartMode::Standby { upstream: None }) => {
-                f.write_str("starting PostgreSQL as standby")
+                f.write_str("starting PostgreSQL as a standby")
             }
             Self::Start(StartMode::Standby { upstream: Some(upstream) }) => {
-                write!(f, "starting PostgreSQL as standby of {}", upstream.node)
+                write!(f, "starting PostgreSQL as a standby of {}", upstream.node)
             }
             Self::Promote(_) => f.write_str("promoting PostgreSQL"),
             Self::Follow(upstream) => write!(f, "connecting PostgreSQL to {}", upstream.node),

@@ -290,7 +290,11 @@ impl fmt::Display for Event {
                 write!(f, "{id} interrupted, outcome unknown")
             }
             Self::GuardArmed { lease, ok: true, .. } => {
-                write!(f, "guard has the lease for epoch {} until {}", lease.epoch.0, lease.until)
+                write!(
+                    f,
+                    "guard accepted the lease for epoch {} until {}",
+                    lease.epoch.0, lease.until
+                )
             }
             Self::GuardArmed { lease, ok: false, .. } => {
                 write!(f, "guard did not accept the lease for epoch {}", lease.epoch.0)
@@ -305,10 +309,10 @@ impl fmt::Display for Event {
             Self::HeartbeatAnswered { to, answer: Some(answer), .. } => write!(f, "{to} {answer}"),
             Self::HeartbeatAnswered { to, answer: None, .. } => write!(f, "{to} did not answer"),
             Self::ReadConfirmed { term: Some(term), .. } => {
-                write!(f, "raft: a quorum confirms the leader of term {}", term.0)
+                write!(f, "raft: leadership confirmed for term {}", term.0)
             }
             Self::ReadConfirmed { term: None, .. } => {
-                f.write_str("raft: no quorum confirms this leader")
+                f.write_str("raft: could not confirm leadership")
             }
             Self::MemberRequest { member_request, .. } => {
                 write!(f, "operator requests: {member_request}")

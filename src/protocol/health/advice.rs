@@ -97,9 +97,9 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
     let is_standby = view.control.elected.primary != Some(member);
     let hint: &str = match finding.code {
         Code::NoQuorum => &format!(
-            "Start the other hosts or repair the network. Writes have stopped, unless a majority \
-             is still running and {observer} simply cannot reach it. Keep the data on {observer}, \
-             because it may be the last copy."
+            "Start the other hosts or repair the network. Either writes have stopped, or \
+             {observer} is cut off from a majority that is still running. Keep the data on \
+             {observer}, because it may be the last copy."
         ),
         Code::PrimaryDiskFull => {
             "Free up space or enlarge the disk, but never delete files in pg_wal. If the standbys \
@@ -114,8 +114,8 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
             None => "An election normally takes a few seconds.",
         },
         Code::CommitsBlocked if is_short_of_standbys(view) => {
-            "Start a standby. If you cannot, `pg_replica config set mode=async` lets clients \
-             write, but a failover can then lose commits."
+            "Start a standby. If that is not possible, run `pg_replica config set mode=async` to \
+             unblock writes. In async mode, a failover can lose commits."
         }
         Code::CommitsBlocked | Code::PrimaryUnresponsive => {
             "Check the primary's disks, its firewall and the standbys. The primary will be \
@@ -166,7 +166,8 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
             "Replaying a large WAL record can take a while. Restart only if the stall persists."
         }
         Code::FailoverPaused if failover_may_lose_rows(view) => {
-            "`pg_replica resume` allows a failover, which can lose recent commits in async mode."
+            "Run `pg_replica resume` to allow a failover. In async mode, recent commits may be \
+             lost."
         }
         Code::FailoverPaused => "Resume automatic failover when the maintenance is complete.",
         Code::StandbyNotReady => "A standby normally catches up automatically.",
@@ -187,7 +188,7 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         Code::NoRecoveryWindow => "This warning clears once a backup has been taken and verified.",
         Code::ClockSkew => "Enable NTP. Point-in-time recovery depends on accurate clocks.",
         Code::ServiceOutdated => {
-            "If the member is safe to stop, run `systemctl restart pg_replica` on its host. \
+            "If it is safe to stop the member, run `systemctl restart pg_replica` on its host. \
              Restart only one member at a time."
         }
         Code::BackupWarning => "The most recent data is not affected.",

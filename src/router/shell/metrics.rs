@@ -102,7 +102,7 @@ fn collect(shared: &Shared) -> MetricSet {
     out.counter("pg_replica_router_sessions_moved_total", help, counts.moved.load(Relaxed));
     let help = "Number of sessions closed by the router.";
     out.counter("pg_replica_router_sessions_closed_total", help, counts.closed.load(Relaxed));
-    let help = "Number of sessions that a switchover would close, by reason.";
+    let help = "Number of sessions that would be closed in a switchover, by reason.";
     for (reason, count) in &*counts.pinned.0.lock() {
         out.gauge_series("pg_replica_router_sessions_pinned", help, &[("reason", reason)], *count);
     }

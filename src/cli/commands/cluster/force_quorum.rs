@@ -45,8 +45,9 @@ pub(super) async fn run(args: &ForceQuorumArgs, client: &ApiClient) -> Result<()
         warn_of_unlogged_tables(status, "forcing a quorum");
     }
     if !args.yes {
-        let question =
-            format!("The lost members ({lost}) must be powered off. Continue without them?");
+        let question = format!(
+            "Make sure that the lost members ({lost}) are powered off. Continue without them?"
+        );
         confirm(&question, false)?;
         send(false).await?;
     }

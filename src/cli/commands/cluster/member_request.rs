@@ -26,7 +26,7 @@ pub(super) async fn reload(args: MemberArgs) -> Result<(), ClientError> {
 pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
     let question = format!(
         "Delete the old data directories and WAL retained on {}? They may contain rows that are \
-         missing from the cluster. If there is no retained data and a base backup is waiting for \
+         missing from the cluster. If nothing has been retained and a base backup is waiting for \
          disk space, the current data directory will be deleted instead.",
         args.member
     );
@@ -38,7 +38,7 @@ pub(super) async fn reinitialise(args: MemberArgs) -> Result<(), ClientError> {
     let member = &args.member;
     let question = format!(
         "Rebuild {member} from a new base backup? The old data directory will be retained, and \
-         {member} cannot take over until the backup is complete."
+         {member} will not be able to take over until the backup is complete."
     );
     confirm(&question, args.yes)?;
     request(args, MemberRequest::Reinitialise).await

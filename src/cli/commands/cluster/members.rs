@@ -29,7 +29,7 @@ pub(crate) enum MembersCommand {
     /// pg_replica must already be running on the new host. Use `pg_replica init --join` to generate
     /// the new member's configuration and certificate.
     Add(AddArgs),
-    /// Replace a member. The new member inherits its name and tags.
+    /// Replace a member. The replacement inherits the old member's name and tags.
     ///
     /// pg_replica must already be running on the new host; use `pg_replica init --join` to generate
     /// the new member's configuration and certificate. If the old member is down, it is removed

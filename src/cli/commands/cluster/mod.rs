@@ -37,7 +37,7 @@ const EPOCH: &str = "The epoch increases by one whenever a primary is elected, s
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the health of the cluster, what to do next, and the state of each member.
+    /// Show cluster health, recommended actions and the state of each member.
     #[command(after_help = EPOCH)]
     Status(status::StatusArgs),
     /// Show the cluster's history.
@@ -50,7 +50,7 @@ pub(crate) enum ClusterCommand {
     Switchover(switchover::SwitchoverArgs),
     /// Fail over manually when automatic failover is paused or blocked.
     Failover(failover::FailoverArgs),
-    /// Continue with the surviving members after permanently losing the majority.
+    /// Continue with the surviving members after a majority is permanently lost.
     ///
     /// The surviving members keep their data, settings and history, but any commits that did not
     /// reach them are lost. Power off the lost hosts first. If they are still running and cannot
@@ -82,8 +82,8 @@ pub(crate) enum ClusterCommand {
     Reinit(member_request::MemberArgs),
     /// Delete old data directories and WAL retained after a base backup or rewind.
     ///
-    /// A standby with no retained data may still be waiting for disk space for a base backup. In
-    /// that case, this command deletes the standby's current data directory to make room.
+    /// If a standby needs disk space for a base backup but has no retained data, this command
+    /// deletes its current data directory instead.
     Purge(member_request::MemberArgs),
     /// Show or change cluster-wide settings.
     Config(WithSubcommand<config::ConfigCommand>),

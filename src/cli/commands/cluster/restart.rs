@@ -36,7 +36,7 @@ pub(crate) struct RestartArgs {
     #[arg(required_unless_present_any = ["pending", "all"])]
     pub member: Option<String>,
     /// Restart PostgreSQL on all members. The standbys are restarted first, one at a time. The
-    /// primary is then restarted by means of a switchover.
+    /// primary is then restarted using a switchover.
     #[arg(long, conflicts_with_all = ["member", "pending"])]
     pub all: bool,
     /// Like --all, but restart only members with pending parameter changes or updated binaries.

@@ -118,7 +118,7 @@ impl Attempts {
             "enlarge the disk".into()
         } else if take_recent(&mut self.0.lock().purge_requested) {
             blocking(move || retained::delete_data(&instance)).await?;
-            "the old data directory has now been deleted as requested".into()
+            "the old data directory has been deleted as requested".into()
         } else {
             self.0.lock().purge_offered = Some(Instant::now());
             format!(

@@ -87,9 +87,9 @@ pub async fn leave_until_copied(instance: &PostgresInstance) -> anyhow::Result<(
     let cannot_read = || format!("could not read {data}");
     if !is_copy && (!control.clean || has_tables(&instance.data).with_context(cannot_read)?) {
         bail!(
-            "the database in {data} has already been used, and joining the cluster would replace \
-             it with a base backup of another member. To create the cluster from this database, \
-             set pg_replica.bootstrap = on for this member only. If you do not need the database, \
+            "the database in {data} has already been used. Joining the cluster would replace it \
+             with a base backup of another member. To create the cluster from this database, set \
+             pg_replica.bootstrap = on for this member only. If you do not need the database, \
              replace it with an empty one using initdb"
         );
     }

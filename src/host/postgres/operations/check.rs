@@ -171,7 +171,8 @@ async fn check_room_for_slots(session: &Session, node: NodeId) -> Result<(), Che
     let rows = session.rows(IF_FULL, LOCAL_TIMEOUT).await.unwrap_or_default();
     let Some(all) = rows.first().and_then(|row| row.number(0)) else { return Ok(()) };
     Err(CheckFailure::Unfit(diagnostic!(
-        "no standby could follow this member, because all its replication slots are in use; {}",
+        "standbys would be unable to follow this member, because all its replication slots are in \
+         use; {}",
         slots::how_to_make_room(node, all)
     )))
 }

@@ -97,8 +97,8 @@ async fn invalidate_slots(
     let Some(names) = row.text(0) else { return Ok(()) };
     set_slot_limit(server, Some(limit >> 20))?;
     tracing::warn!(
-        "invalidating replication slots {names} because they retain more WAL than there is free \
-         disk space; affected members will take a base backup, and affected subscriptions must be \
+        "invalidating replication slots {names} because the WAL they retain exceeds the free disk \
+         space; affected members will take a base backup, and affected subscriptions must be \
          recreated"
     );
     sleep(INTERVAL).await;

@@ -170,8 +170,8 @@ async fn append_history(
     let ended = session.rows(END_LOCK_HOLDERS, LOCAL_TIMEOUT).await?.len();
     if ended > 0 {
         tracing::warn!(
-            "terminated {ended} sessions in database {DATABASE} that held event log locks \
-             without having write permission"
+            "terminated {ended} sessions in database {DATABASE} because they held event log locks \
+             without write permission"
         );
     }
     let scripts = event_log_script() + &migration_script("pg_replica", &SCRIPTS);

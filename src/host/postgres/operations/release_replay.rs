@@ -40,8 +40,8 @@ pub(super) async fn remove_replay_hold(
     };
     if let Some(done) = done {
         tracing::warn!(
-            "{done} so that this standby can replay its local WAL and start streaming. A delay \
-             could hold up commits or a failover. To exempt this member, tag it no_failover"
+            "{done} so that this standby can replay its local WAL and start streaming. Delayed \
+             replay could hold up commits or a failover. To exempt this member, tag it no_failover"
         );
     }
     sleep(RESUME_DELAY).await;

@@ -56,7 +56,7 @@ pub(super) async fn restore_settings(
 fn hint_for(name: &str) -> String {
     let way = match name {
         "synchronous_commit" => {
-            "A session or a transaction can still choose another value with SET."
+            "You can still use SET to override it for a session or transaction."
         }
         "synchronous_standby_names" => {
             "Use `pg_replica config set mode=async` or `mode=quorum-sync` instead."

@@ -151,7 +151,7 @@ async fn wait_until_ready(
             kill_server(&instance.data, KillReason::WalMissing).await;
             set_inconsistent(&instance.data).map_err(transient)?;
             let why = "WAL needed to reach a consistent state is missing from the disk, and will \
-                       be streamed from the primary at the next start";
+                       be streamed from the primary on the next startup";
             return Err(PostgresError::Transient(why.into()).into());
         }
         sleep(POLL_INTERVAL).await;

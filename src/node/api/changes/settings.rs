@@ -250,8 +250,9 @@ fn synchronous_mode(value: &Value) -> anyhow::Result<Mode> {
 }
 
 fn timing(value: &Value, current: &Timing) -> anyhow::Result<Timing> {
-    let wanted =
-        value.as_object().context("timing must be an object of durations in milliseconds")?;
+    let wanted = value
+        .as_object()
+        .context("timing must be an object that maps setting names to durations in milliseconds")?;
     let mut all = json!(current);
     for (key, value) in wanted {
         if all.get(key).is_none() {

@@ -84,7 +84,8 @@ impl MetricsPage<'_> {
         let help = "Unix time of the latest possible recovery target.";
         let end = window.map(|it| it.to.0 / 1_000);
         out.optional_gauge("pg_replica_recovery_window_end_timestamp_seconds", help, end);
-        let help = "Number of gaps in the recovery window. A time within a gap cannot be restored.";
+        let help = "Number of gaps in the recovery window. You cannot restore to a point within a \
+                    gap.";
         out.optional_gauge("pg_replica_recovery_window_gaps", help, window.map(|it| it.gaps.len()));
         let help = "Unix time at which the recovery window was last verified.";
         let verified = window.map(|it| it.verified_at.0 / 1_000);
@@ -180,7 +181,7 @@ impl MetricsPage<'_> {
         out.gauge("patroni_pending_restart", help, pending);
         let help = "Always 0; standbys receive WAL only by streaming.";
         out.gauge("patroni_postgres_in_archive_recovery", help, false);
-        let help = "Always 0; a primary never keeps running without a majority.";
+        let help = "Always 0; the primary is stopped if it loses its majority.";
         out.gauge("patroni_failsafe_mode_is_active", help, false);
         let help = "PostgreSQL's state: 4 creating replica, 5 running, 6 starting, 11 stopping, \
                     12 stopped, -1 unknown.";
@@ -353,8 +354,7 @@ impl MetricsPage<'_> {
         let help = "1 if archiving failed and has not succeeded since then.";
         let failing = archive.map(|archive| archive.failed_file.is_some());
         out.optional_gauge("pg_replica_archive_failing", help, failing);
-        let help =
-            "Number of heartbeats sent by this member that got no response from the Raft leader.";
+        let help = "Number of this member's heartbeats that the Raft leader did not acknowledge.";
         out.counter("pg_replica_heartbeats_unanswered_total", help, counters.unanswered);
         let name = "pg_replica_postgres_operations_total";
         let help = "Operations on PostgreSQL, by name and outcome.";

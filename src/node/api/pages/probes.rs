@@ -286,7 +286,7 @@ fn synchronous(snapshot: &Snapshot) -> ProbeResult {
     if all {
         Ok(())
     } else {
-        Err(anyhow!("commits wait for only some of the synchronous standbys"))
+        Err(anyhow!("commits wait only for a quorum of the synchronous standbys"))
     }
 }
 

@@ -392,7 +392,7 @@ fn zones(view: &ClusterView<'_>) -> Vec<ZoneStatus> {
                 (false, "writes would stop until the zone returned or an operator intervened")
             }
             ZoneLoss::NeedsForceQuorum => {
-                (false, "the cluster would need `pg_replica force-quorum`")
+                (false, "you would have to run `pg_replica force-quorum`")
             }
             ZoneLoss::EverythingLost => (false, "the data would have to be restored from a backup"),
         };

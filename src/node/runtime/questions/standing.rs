@@ -132,7 +132,9 @@ pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Optio
     context.raft.went_back_at().filter(|at| now.since(*at) < NOTICE_FOR)?;
     let state = match context.raft.has_recalled_log() {
         true => "the missing entries have been recovered, and no action is needed",
-        false => "this member's voting is restricted until a Raft leader sends the missing entries",
+        false => {
+            "voting is restricted on this member until a Raft leader sends the missing entries"
+        }
     };
     Some(format!(
         "its Raft store is now older than it was before the restart (was the host restored from a \

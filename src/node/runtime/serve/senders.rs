@@ -304,8 +304,8 @@ impl Suspect {
         let address = &self.address;
         match self.doubt {
             Doubt::Copy => format!(
-                "a clone of {node} was seen at {source}, while the real {node} is at \
-                 {address}; the cluster is ignoring the clone, which should be shut down"
+                "a clone of {node} was seen at {source}, while the real {node} is at {address}; \
+                 the cluster is ignoring the clone, but you should shut it down"
             ),
             Doubt::NoAnswerYet | Doubt::NoAnswer => format!(
                 "a process at {source} claims to be {node}, but {node} is not responding at \

@@ -82,7 +82,7 @@ impl Agent {
             )),
             _ if self.is_of_other_cluster(cx) => refuse(format!(
                 "the data directory of {me} belongs to another cluster, so pg_replica will not \
-                 touch it; move it away"
+                 modify it; move the directory elsewhere"
             )),
             MemberRequest::Restart if self.has_nothing_to_restart(cx) => Ok(format!(
                 "PostgreSQL on {me} is not running; it will be started as soon as possible"
@@ -94,7 +94,8 @@ impl Agent {
             },
             MemberRequest::Restart if self.could_not_reopen(cx) => refuse(format!(
                 "the primary {me} might not come back from a restart, because one of its disks is \
-                 full or not writable; fix the disk that `pg_replica status` shows, or switch over"
+                 full or not writable; fix the disk problem shown by `pg_replica status`, or \
+                 switch over"
             )),
             MemberRequest::Restart => Ok(format!("{me} is restarting PostgreSQL")),
             MemberRequest::Reload => Ok(format!("{me} is reloading the PostgreSQL configuration")),

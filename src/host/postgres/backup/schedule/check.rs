@@ -321,8 +321,8 @@ fn warnings(map: &ArchiveMap<'_>, inventory: &Inventory) -> Vec<String> {
     }
     if let Some(gap) = map.first_missing_wal() {
         warnings.push(format!(
-            "archived WAL after {} is missing or damaged; `pg_replica backup list` shows which \
-             times cannot be restored",
+            "archived WAL after {} is missing or damaged; `pg_replica backup list` shows the gaps \
+             in the recovery window",
             gap.lsn
         ));
     }

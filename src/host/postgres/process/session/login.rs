@@ -277,7 +277,7 @@ async fn connect_locally(
 ) -> Result<Session, SessionError> {
     if !has_room_for_node(&instance.data).await {
         return Err(SessionError::Failed(
-            "too many earlier pg_replica sessions are still hung".into(),
+            "too many of pg_replica's earlier sessions are still hanging".into(),
         ));
     }
     loop {

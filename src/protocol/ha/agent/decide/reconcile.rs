@@ -177,8 +177,8 @@ impl Situation<'_> {
         match &self.agent.state {
             RoleState::Primary(state) => self.as_elected_primary(state),
             _ if self.agent.is_of_other_cluster(self.cx) => NextStep::NeedsOperator(
-                "the data directory belongs to another cluster; move it away so that this member \
-                 can take a base backup"
+                "the data directory belongs to another cluster; move it elsewhere so that this \
+                 member can take a base backup"
                     .into(),
             ),
             RoleState::Standby(state) => self.as_standby(state),

@@ -133,8 +133,9 @@ impl Situation<'_> {
             let refusal = state.refusal.permanent.as_ref().map(Diagnostic::public);
             let why = self.seen.damage().cloned().or(refusal);
             return NextStep::NeedsOperator(diagnostic!(
-                "this member is still not streaming after repeated base backups ({}); further \
-                 attempts would fill the disk, so an operator must request the next base backup",
+                "this member is still not streaming after repeated base backups ({}); automatic \
+                 retries have stopped to avoid filling the disk, so the next base backup must be \
+                 requested manually",
                 why.unwrap_or("see the pg_replica log".into())
             ));
         }

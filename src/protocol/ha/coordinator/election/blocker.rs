@@ -25,7 +25,7 @@ pub enum ElectionBlocker {
     AwaitingReports(BTreeSet<NodeId>),
     /// Every standby is unfit, and the former primary may still come back.
     #[display(
-        "every standby is unfit to be primary, so the election is waiting for {_0} to return (up \
+        "all standbys are unfit to be primary, so the election is waiting for {_0} to return (up \
          to unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
     )]
     AwaitingLastPrimary(NodeId),
@@ -59,8 +59,8 @@ pub enum ElectionBlocker {
     NoCandidate,
     /// An operator has chosen this member as the next primary, but the member has not reported yet.
     #[display(
-        "{_0}, which was requested as the new primary, has not reported its WAL position; start \
-         it, or run `pg_replica failover` with another member"
+        "the requested candidate, {_0}, has not reported its WAL position; start it, or run \
+         `pg_replica failover` with another member"
     )]
     RequestedIsSilent(NodeId),
     /// I4: electing the best candidate would lose too much WAL.
@@ -79,9 +79,9 @@ pub enum ElectionBlocker {
     },
     /// I4: these voters may have received a later WAL position from the former primary.
     #[display(
-        "no primary can be elected yet: the Raft leader has had no report from {} since the \
-         primary failed, so it cannot tell how much WAL would be lost; check pg_replica and the \
-         network on those members, or run `pg_replica failover --accept-data-loss`",
+        "no primary can be elected yet: the Raft leader has not heard from {} since the primary \
+         failed, so it cannot tell how much WAL would be lost; check pg_replica and the network on \
+         those members, or run `pg_replica failover --accept-data-loss`",
         _0.iter().join(", ")
     )]
     UnheardVoters(BTreeSet<NodeId>),

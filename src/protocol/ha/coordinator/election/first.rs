@@ -86,7 +86,7 @@ impl Election<'_> {
 
     fn elect_first(&self, primary: NodeId, positions: Positions, why: &str) -> Decision {
         let epoch = self.control.elected.epoch.next();
-        let reason = format!("electing {primary} as first primary (epoch {}): {why}", epoch.0);
+        let reason = format!("electing {primary} as the first primary (epoch {}): {why}", epoch.0);
         let command = self.elect(primary, positions, FencingProof::LeaseExpired, BTreeSet::new());
         Decision { command, reason: Some(reason) }
     }
