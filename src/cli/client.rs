@@ -24,9 +24,8 @@ use crate::screen::{print_json, print_line};
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for the `/liveness` probe that is used to skip unresponsive members.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for requests that change the cluster. The server also limits how long it waits for
-/// the outcome. This timeout is longer, so that the client does not give up before the server
-/// responds.
+/// The timeout for requests that change the cluster. It is longer than the server's own timeout, so
+/// that the client does not give up before the server responds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// Connection options shared by all subcommands that use the HTTP API.
@@ -80,8 +79,8 @@ impl ApiArgs {
         let config = read(&file.display().to_string(), &text, &Overrides::default());
         let Ok(config) = config else { return args };
         args.api = config.api_urls();
-        // If the certificate is derived from a secret, it exists on disk only in the copy written
-        // for PostgreSQL.
+        // A certificate derived from a secret has no file of its own, so use the copy that was
+        // written for PostgreSQL.
         let [ca, own, _] = ServerTls::files(&config.home_dir());
         let tls = config.tls_files().unwrap_or(TlsFiles { ca, cert: own.clone(), key: own });
         let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
@@ -107,7 +106,7 @@ impl ApiArgs {
 pub enum ClientError {
     /// The cluster refused the request, or the operator did not confirm it.
     Refused(String),
-    /// The cluster accepts the request only if the operator confirms it.
+    /// The request requires confirmation from the operator.
     Unconfirmed(String),
     /// The arguments are invalid.
     Usage(String),

@@ -110,7 +110,8 @@ pub(crate) fn name_before(member: &MemberStatus) -> &str {
     member.member.strip_suffix(&name_after("", member.number)).unwrap_or(&member.member)
 }
 
-/// A member's original host, even if its addresses have been replaced with placeholders.
+/// Returns a member's original host. This works even after its addresses have been replaced with
+/// placeholders.
 pub(crate) fn host_before(member: &MemberStatus) -> String {
     let host = member.address.parse().map(|at: Address| at.host().to_owned()).unwrap_or_default();
     let lost = host.strip_prefix(&format!("{}.", member.number));

@@ -20,7 +20,8 @@ pub struct BackupState {
     /// The current backup problem, if any. The primary reports why its latest data is not safely
     /// backed up, while a standby reports why it cannot use the repository.
     pub problem: Option<Diagnostic>,
-    /// Warnings from pgBackRest, and reports of repository damage that affects only older data.
+    /// Warnings from pgBackRest. Repository damage is also reported here if it affects only older
+    /// data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Diagnostic>,
     /// The result of the primary's last repository check. This is `None` on a standby, and also
@@ -29,7 +30,7 @@ pub struct BackupState {
     pub recovery_window: Option<RecoveryWindow>,
 }
 
-/// The range of times to which the database can be restored. A point in time is restorable if the
+/// The time range available for point-in-time recovery. A point in time is restorable if the
 /// repository holds an earlier verified backup and all the WAL in between.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryWindow {

@@ -2,8 +2,8 @@
 
 use crate::ids::NodeId;
 
-/// The suffix for certificate names. It is used both for members and for the user certificates that
-/// `pg_replica certs` issues.
+/// The suffix of the names in member certificates and in user certificates issued by `pg_replica
+/// certs`.
 pub const DOMAIN: &str = ".pg-replica";
 
 /// The name in a member's certificate, such as `n2.main.pg-replica`.

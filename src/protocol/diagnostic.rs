@@ -13,7 +13,7 @@
 //! ```
 //!
 //! The defaults are safe: an interpolated string is private unless it is wrapped in
-//! [`Diagnostic::public`], and formatting a diagnostic hides its private parts.
+//! [`Diagnostic::public`], and formatting a diagnostic redacts any private text.
 
 use std::{fmt, io, path};
 
@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Epoch, Lsn, NodeId, Timeline};
 
-/// The placeholder shown instead of a private part.
+/// The placeholder shown instead of private text.
 pub const HIDDEN: &str = "(hidden)";
 
-/// Who will read a message, which determines whether its private parts are shown.
+/// The intended reader of a message. Only admins see private text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
     /// Any caller, including anonymous ones.
@@ -33,9 +33,9 @@ pub enum Audience {
     Admin,
 }
 
-/// A message that may have private parts. There is deliberately no conversion from `String`.
+/// A message that may contain private text. There is deliberately no conversion from `String`.
 ///
-/// The serialized form includes the private parts, because it is meant for other members.
+/// The serialized form includes the private text, because it is meant for other members.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Diagnostic(Versions);
@@ -113,7 +113,7 @@ impl Diagnostic {
     }
 }
 
-/// Hides the private parts.
+/// Redacts any private text.
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.text(Audience::Public))
@@ -136,7 +136,7 @@ impl From<&'static str> for Diagnostic {
 
 /// A value that can be an argument of [`diagnostic!`](crate::diagnostic!).
 pub trait ToDiagnostic {
-    /// The value as text, with its private parts marked.
+    /// Converts the value to a message in which any private text is marked.
     fn to_diagnostic(&self) -> Diagnostic;
 }
 

@@ -63,8 +63,8 @@ impl FromStr for NodeId {
 }
 
 number!(
-    /// A counter for primary elections. Each election increments the epoch, so an epoch has at most
-    /// one primary (I2). Zero means that no primary has been elected yet.
+    /// Counts how many times a primary has been elected. Each election increments the epoch, so an
+    /// epoch has at most one primary (I2). Zero means that no primary has been elected yet.
     Epoch(u64), "e"
 );
 number!(
@@ -129,8 +129,8 @@ impl Epoch {
 }
 
 impl CommandId {
-    /// Number of random bits below the timestamp. The whole ID fits in 53 bits, so that JSON
-    /// parsers can read it without rounding.
+    /// Number of low-order bits that are random. The whole ID fits in 53 bits, so that JSON parsers
+    /// can read it without rounding.
     const RANDOM_BITS: u32 = 11;
 
     /// Generates an ID from the wall-clock time and a random number.
@@ -255,7 +255,7 @@ impl Moment {
         self.0
     }
 
-    /// The time from `earlier` to this instant; zero if `earlier` is in fact later.
+    /// The time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)

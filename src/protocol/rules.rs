@@ -111,13 +111,13 @@ rules! {
     /// L4: a voter honours any lease that it has promised. Until that lease expires, the voter does
     /// not accept an election that relies on lease expiry.
     keep_lease_promise: BreakLeasePromise,
-    /// I4: a voter that promises a lease saves the primary's WAL position on disk.
+    /// I4: when a voter promises a lease, it also saves the primary's WAL position to disk.
     save_primary_position: ForgetPrimaryPosition,
     /// I4: in async mode, an election waits for reports from a majority of the voters.
     hear_voters_before_election: ElectWithoutVoters,
     /// A standby disconnects from the former primary before it reports its WAL position.
     detach_before_election: ElectWithoutDetaching,
-    /// Candidates are compared by the WAL that they have flushed, not by what they have replayed.
+    /// Candidates are ranked by flush position, not by replay position.
     rank_by_flush_lsn: RankByReplayed,
     /// The candidate with the most WAL is elected.
     elect_most_advanced: PickAnyStandby,
@@ -127,8 +127,8 @@ rules! {
     /// L5: an election needs reports from enough synchronous standbys to guarantee that one of them
     /// has every acknowledged commit.
     require_enough_reports: ElectWithOneReportTooFew,
-    /// A standby's WAL epoch proves that it has all commits from earlier epochs, but proves nothing
-    /// about commits in that same epoch.
+    /// A standby with WAL from a given epoch is known to have all commits from earlier epochs. It
+    /// may still be missing commits from that epoch itself.
     require_later_epoch_as_proof: CoverBySameEpoch,
     /// The guard kills PostgreSQL at the deadline.
     guard_kills_at_deadline: GuardNeverFires,
@@ -142,7 +142,8 @@ rules! {
     require_lease_to_write: PromoteWithoutLease,
     /// The elected primary cannot be removed from the cluster.
     refuse_to_remove_primary: RemovePrimary,
-    /// No member that has the data can be removed until a new primary has been promoted.
+    /// During a failover, members with a copy of the data cannot be removed until the new primary
+    /// has been promoted.
     refuse_to_remove_last_primary: RemoveBeforeSuccessor,
     /// Timeline IDs are derived from the epoch, so no ID is used twice.
     number_timelines_by_epoch: ReuseTimelineNumber,
@@ -176,10 +177,10 @@ rules! {
     persist_applied_state: ForgetAppliedState,
     /// A member whose disk was replaced cannot vote under its old identity.
     refuse_wiped_member: AcceptWipedVoter,
-    /// Before a request is attributed to a member, the sender is verified by a callback to that
-    /// member's address.
+    /// A node verifies that a request really came from a member by connecting back to that member's
+    /// address.
     confirm_sender: TrustAnySender,
-    /// A node does not start replication until another member has reached the node at its
+    /// A node starts replication only after another member has successfully contacted it at its
     /// registered address.
     stream_only_as_member: StreamAsCopy,
     /// On startup, a member checks its state against the other voters before taking part in Raft.
@@ -193,8 +194,7 @@ rules! {
     new_epoch_per_election: ReuseEpoch,
     /// I4: a failover that would lose more than `max_lag_bytes` needs an operator's consent.
     enforce_max_lag: IgnoreMaxLag,
-    /// The lag calculation ignores any WAL that a standby has beyond the point where the timelines
-    /// diverge.
+    /// The lag calculation ignores any WAL past the point where a standby's timeline diverged.
     measure_lag_on_common_history: LagAcrossTimelines,
     /// A primary is considered dead only if two conditions hold: its node has stopped reporting to
     /// the Raft leader, and no standby can reach its PostgreSQL server.
@@ -221,7 +221,8 @@ rules! {
     bootstrap_only_without_data: BootstrapOverData,
     /// Raft leadership is transferred away from the primary's host.
     move_raft_leader_off_primary: LeadershipStaysOnPrimary,
-    /// The node remembers that it has stopped PostgreSQL, even if later observations fail.
+    /// The node remembers that it has stopped PostgreSQL, even if it cannot check the server's
+    /// state afterwards.
     remember_stopped_postgres: ForgetStoppedPostgres,
     /// The cluster's parameters are applied on every server.
     apply_cluster_parameters: ForgetParameters,
@@ -244,8 +245,8 @@ rules! {
     health_check_requires_lease: HealthCheckIgnoresLease,
     /// A standby is treated as a primary from the moment its promotion is requested.
     pending_promotion_counts_as_primary: IgnorePendingPromotion,
-    /// Before promotion, a standby discards a timeline's history file if it has no WAL from that
-    /// timeline.
+    /// If a standby has a history file for a timeline but no WAL from that timeline, the file is
+    /// discarded before promotion.
     promote_from_own_timeline: PromoteOnStaleHistory,
     /// Before following a new primary, a standby discards the history file of an abandoned
     /// timeline.
@@ -262,7 +263,8 @@ rules! {
     /// R10: an active replication stream does not prove that a primary is running, because the
     /// upstream may have become a standby.
     ignore_stream_from_standby: TrustStreamFromStandby,
-    /// If stalled replay keeps a standby's WAL receiver from starting, the node unblocks replay.
+    /// If a standby's WAL receiver cannot start because replay is blocked, the node unblocks
+    /// replay.
     release_replay_for_receiver: WaitForHeldReplay,
     /// A standby is restarted if its startup is stuck waiting for WAL from a former primary.
     restart_standby_of_former_primary: WaitForFormerPrimary,
@@ -275,10 +277,10 @@ rules! {
     promote_only_reported_wal: PromoteWithLessWal,
     /// L6: an election ignores a member's report if the member is behind its recorded WAL position.
     discount_member_that_went_back: CountMemberThatWentBack,
-    /// L6: rather than rely on a report from a recently restarted member, an election waits for all
-    /// members.
+    /// L6: if an election would depend on a recently restarted member, it waits until all members
+    /// have reported.
     election_wait_after_restart: ElectWithoutGathering,
-    /// I3: the number of required confirmations is lowered by at most one per witness.
+    /// I3: each witness reduces the number of required confirmations by at most one.
     spare_one_standby_per_witness: LowerKWithoutWitness,
     /// Commits wait for fewer standbys while the Raft majority depends on a witness.
     wait_for_fewer_after_site_loss: KeepKAfterSiteLoss,
@@ -291,8 +293,8 @@ rules! {
     /// The first election after a forced quorum chooses the member with the most WAL, even if that
     /// member failed recently.
     rank_all_after_forced_quorum: PassOverAfterForcedQuorum,
-    /// I1: after most voters have restarted, an election waits for the members on which
-    /// `force-quorum` may have been run.
+    /// I1: after a majority of the voters have restarted, the election waits for any member on
+    /// which an operator might have run `force-quorum`.
     await_far_zone_after_restart: ElectWithoutFarZone,
     /// L6: an election keeps waiting for a missing member as long as that member's crash recovery
     /// is making progress.
@@ -301,12 +303,13 @@ rules! {
     await_advancing_promotion: GiveUpAdvancingPromotion,
     /// Whenever a promotion times out, the next promotion is given twice as long.
     double_promotion_limit: KeepPromotionLimit,
-    /// A change of voters never makes the majority depend on an unresponsive member.
+    /// The voters are never changed in a way that makes the majority depend on an unresponsive
+    /// member.
     keep_majority_when_voters_change: CountOnSilentVoter,
     /// A synchronous standby is removed only after commits have stopped depending on it.
     leave_sync_sets_before_removal: RemoveSyncStandbyAtOnce,
-    /// After an election, standbys tagged `no_sync` confirm commits until other standbys can take
-    /// over.
+    /// After an election, even standbys tagged `no_sync` are used as synchronous standbys until the
+    /// others are ready.
     confirm_by_tagged_standbys_at_first: WaitForUntaggedStandby,
     /// I3: a standby relinks for an upgrade only if it has replayed the shutdown checkpoint.
     relink_only_with_checkpoint: RelinkWithoutCheckpoint,
@@ -332,7 +335,8 @@ rules! {
     /// I12: a router moves a session only after a restart or failover, when the old backend is
     /// known to be gone.
     move_only_to_another_start: MoveWithinOneStart,
-    /// I12: all remaining statements of a lost transaction fail, including its `COMMIT`.
+    /// I12: once a transaction has been lost, all of its remaining statements fail, including
+    /// `COMMIT`.
     fail_lost_transaction: ContinueLostTransaction,
     /// I12: a session is closed if a failover may have lost any of the session's commits.
     close_sessions_after_loss: MoveAfterLoss,

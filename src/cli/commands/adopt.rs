@@ -1,4 +1,4 @@
-//! `pg_replica adopt`: prepares an existing database for bootstrapping a cluster.
+//! `pg_replica adopt`: prepares an existing database so that a cluster can be bootstrapped from it.
 
 use std::path::{Path, PathBuf};
 

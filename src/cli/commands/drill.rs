@@ -109,8 +109,9 @@ async fn drill(client: &ApiClient, instance: &PostgresInstance, status: &Status)
         .port(instance.port)
         .user(NODE_ROLE)
         .dbname("postgres");
-    // The router's socket uses port number 1 to avoid clashing with PostgreSQL's socket. The fixed
-    // name also prevents concurrent drills, because the second drill finds the socket in use.
+    // The router's socket uses port number 1 to avoid clashing with PostgreSQL's socket. Using a
+    // fixed socket name also prevents concurrent drills, because a second drill would find the
+    // socket in use.
     let mut routed = Config::new();
     routed.host_path(instance.socket_directory()).port(1).user(DRILL_ROLE).dbname("postgres");
     routed.options("-c search_path=replica_drill");

@@ -1,5 +1,5 @@
-//! `pg_replica init`: generates a commented configuration file, or the configuration files and
-//! certificates for a whole cluster.
+//! `pg_replica init`: generates a commented configuration file. It can also generate the
+//! configuration files and certificates for a whole cluster.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -120,7 +120,7 @@ impl InitArgs {
         }
     }
 
-    /// Creates a directory for each member with the files to install in `/etc/pg_replica`. Also
+    /// Creates one directory per member, containing the files to install in `/etc/pg_replica`. Also
     /// creates a `tls` directory, which holds the CA and all certificates and keys.
     fn create_cluster(&self, directory: &Path) -> Result<(), CliError> {
         let shown = directory.display();
@@ -255,7 +255,7 @@ fn write_members(directory: &Path, texts: &[String]) -> Result<String, CliError>
     Ok(copies)
 }
 
-/// Creates a file that must not already exist, and removes it again if the write fails.
+/// Writes a new file, and fails if the file already exists. A partially written file is removed.
 fn write_new(file: &Path, text: &str) -> io::Result<()> {
     let mut new = OpenOptions::new().write(true).create_new(true).open(file)?;
     let written = new.write_all(text.as_bytes()).and_then(|()| new.sync_all());

@@ -172,8 +172,8 @@ pub fn main() -> ExitCode {
 }
 
 /// Whether the binary was invoked as `node`, for example by `cargo run --bin node`. The name is
-/// checked at run time because the same binary may be installed as `pg_replica`, where starting a
-/// demo by default would be unexpected.
+/// checked at run time because the same binary may be installed as `pg_replica`. Under that name,
+/// it should not start a demo by default.
 fn is_called_node() -> bool {
     std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("node"))
 }

@@ -9,8 +9,8 @@ use crate::config::ConfigArgs;
 use crate::error::CliError;
 use crate::service;
 
-/// systemd restarts the service after only 300 ms, so that a killed node comes back quickly. A node
-/// that keeps failing would flood the log at that rate, so it waits this long before exiting.
+/// How long a failed node waits before exiting. systemd restarts the service after only 300 ms, so
+/// without this delay, repeated failures would flood the log.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
 
 /// The arguments of `pg_replica run`.
@@ -28,7 +28,8 @@ impl RunArgs {
         // Raising the priority may require root, so do it before dropping privileges.
         priority::raise();
         let or_last_good = |error| self.config.last_good(&error).ok_or(error);
-        // An error here exits with code 2, which tells systemd not to restart the service.
+        // If this fails, the process exits with code 2, which tells systemd not to restart the
+        // service.
         let loaded =
             self.config.load_in_two_steps().or_else(|error| or_last_good(error).map(Ok))?;
         let loaded = loaded.or_else(or_last_good).map_err(CliError::from);

@@ -33,7 +33,8 @@ impl ConfigArgs {
     }
 
     /// If `error` was caused by the configuration file, falls back to the last version of the file
-    /// that worked. Otherwise, deploying a typo to every host could take down the cluster.
+    /// that worked. Without this fallback, a typo deployed to every host could take down the
+    /// cluster.
     pub(crate) fn last_good(&self, error: &ConfigError) -> Option<LoadedConfig> {
         let is_in_file = matches!(error.set_at, ConfigSource::Line { .. } | ConfigSource::File(_));
         if !is_in_file {

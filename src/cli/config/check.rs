@@ -23,7 +23,7 @@ const SOCKET_PATH_MAX: usize = 107;
 
 type Checked = Result<(), ConfigError>;
 
-/// Checks that each member has the keys required for its kind, and that the local member is listed.
+/// Checks that each member has all of its required keys, and that the local member is listed.
 pub(super) fn members(config: &Config) -> Checked {
     for (node, member) in &config.members {
         let key = format!("members.{}.postgres", node.0);
@@ -273,7 +273,7 @@ fn socket(config: &Config) -> Checked {
 fn timings(config: &Config) -> Checked {
     let timing = &config.settings.timing;
     timing.check().map_err(|wrong| {
-        // Several keys conflict. Report the error at the first one that the user set explicitly.
+        // Several keys conflict. Point the error at the first key that the user set explicitly.
         let mut names = wrong.fields.iter().map(|field| format!("settings.{field}"));
         let set = names.find(|name| config.entries.has(name));
         config.error(set.as_deref().unwrap_or("settings"), wrong.why)
@@ -321,7 +321,8 @@ fn hba(config: &Config, key: &str, rules: &[String]) -> Checked {
     Ok(())
 }
 
-/// Uses an allowlist, because other options could relocate the database or lock the node out.
+/// Checks the `initdb` options against an allowlist. Arbitrary options could relocate the database
+/// or lock the node out.
 fn initdb_options(config: &Config) -> Checked {
     const ALLOWED: [&str; 12] = [
         "--locale",

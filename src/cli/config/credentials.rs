@@ -17,18 +17,19 @@ use super::{Config, ConfigError, TlsFiles};
 /// Minimum token length, to prevent guessing.
 const TOKEN_MIN: usize = 16;
 
-/// The certificates as last loaded from disk or derived from the shared secret.
+/// The current certificates, which were either loaded from disk or derived from the shared secret.
 #[derive(Clone)]
 pub struct Credentials {
     /// The member certificate and PostgreSQL's server certificate.
     pub tls: ServerTls,
-    /// The secret that the member certificate was derived from, or `None` if it came from a file.
+    /// The secret that the member certificate was derived from. `None` if the certificate was read
+    /// from a file.
     secret: Option<SharedSecret>,
 }
 
 impl Credentials {
-    /// Loads and validates the certificates. If `before` has the same secret, the previously
-    /// derived certificate is reused.
+    /// Loads and validates the certificates. If the secret has not changed, the previously derived
+    /// certificate is reused.
     pub fn read(config: &Config, before: Option<&Self>) -> Result<Self, ConfigError> {
         let node = config.member;
         let cluster = &config.cluster;
@@ -56,8 +57,7 @@ impl Credentials {
         Ok(Self { tls: ServerTls { member, server }, secret })
     }
 
-    /// Replaces the certificates with `new` everywhere they are in use. Returns whether anything
-    /// changed.
+    /// Switches to the new certificates, and returns whether they differ from the old ones.
     pub fn replace(&mut self, new: Self) -> bool {
         self.secret = new.secret;
         self.tls.member.replace(&new.tls.member) | self.tls.server.replace(&new.tls.server)

@@ -72,8 +72,8 @@ impl Overrides {
 }
 
 /// Whether a variable has our prefix but is not a configuration key. Some of these variables select
-/// the configuration file or are used by client commands and hooks. Kubernetes sets the others if
-/// there is a service named `pg-replica`.
+/// the configuration file or are used by client commands and hooks. Others are injected by
+/// Kubernetes when there is a service named `pg-replica`.
 fn is_reserved(rest: &str) -> bool {
     ["API", "API_CA", "API_CERT", "API_KEY", "CONFIG", "PORT"].contains(&rest)
         || ["PORT_", "SERVICE_", "HOOK_"].iter().any(|start| rest.starts_with(start))
@@ -110,7 +110,7 @@ impl Entries {
         let error = |what: String| ConfigError::at(source.clone(), what);
         if value.is_table() {
             keys::check_section(path).map_err(|why| error(why.to_string()))?;
-            // Deeper tables are only prefixes of dotted parameter names.
+            // A more deeply nested table is not a section, but part of a dotted parameter name.
             if path.len() <= 2 {
                 self.set(&name, source, RawValue::empty_table());
             }
@@ -157,7 +157,7 @@ impl Entries {
         &self.sources
     }
 
-    /// Fails if the key is unset, suggesting a line to add.
+    /// Fails if the key is not set. The error suggests a line to add.
     pub(super) fn require(&self, name: &str) -> Result<(), ConfigError> {
         if self.has(name) { Ok(()) } else { Err(self.missing(name)) }
     }
@@ -172,8 +172,8 @@ impl Entries {
         ConfigError::at(self.source(name), what)
     }
 
-    /// Returns the location where a key was set. For an unset key, returns the location of its
-    /// section or, failing that, the file as a whole.
+    /// Returns the location where a key was set. If the key is not set, this falls back to its
+    /// section, and then to the file as a whole.
     pub(super) fn source(&self, name: &str) -> ConfigSource {
         match (self.sources.get(name), name.rsplit_once('.')) {
             (Some(source), _) => source.clone(),
@@ -191,7 +191,7 @@ fn validate(name: &str, source: &ConfigSource, value: &RawValue) -> Result<(), C
     let mut table = RawValue::empty_table();
     table.insert(name, value.clone());
     let why = match ConfigFile::deserialize(table) {
-        // serde reports missing keys only after accepting all the keys that are present.
+        // serde checks for missing keys last, so that error means the value was accepted.
         Ok(_) | Err(ValueError::MissingKey(_)) => return Ok(()),
         Err(error @ ValueError::Expected(_)) => format!("{error}, found {}", value.describe()),
         Err(ValueError::Invalid(why)) => why,
@@ -225,7 +225,8 @@ fn line_at(file: &str, text: &str, offset: usize) -> ConfigSource {
     }
 }
 
-/// Builds the error for an invalid value. Keys set in the file are shown without their section.
+/// Builds the error for an invalid value. If the key was set in the file, the message omits the
+/// section name.
 fn invalid(name: &str, source: &ConfigSource, why: &str) -> ConfigError {
     let last = name.rsplit('.').next().unwrap_or(name);
     let what = match (source, example(name)) {

@@ -108,8 +108,8 @@ impl LoadedConfig {
 }
 
 /// Returns the path of the last good copy of the configuration. The copy is available only under
-/// systemd, which lets us find the state directory without parsing the configuration. Root must not
-/// read the copy, because the node's user can modify it.
+/// systemd, because otherwise we would need a valid configuration to find the state directory. Root
+/// must not read the copy, because the node's user can modify it.
 pub(super) fn last_good_file() -> Option<PathBuf> {
     if geteuid().is_root() {
         return None;
@@ -139,14 +139,14 @@ pub(crate) fn read_settings_file(file: &Path) -> anyhow::Result<Map<String, Valu
     })
 }
 
-/// Includes `localhost` for the benefit of local clients.
+/// The default includes `localhost`, so that local clients can connect.
 fn default_listen(address: &Address) -> String {
     let host = address.host();
     if address.is_loopback() { host.to_owned() } else { format!("{host}, localhost") }
 }
 
 impl Config {
-    /// Lists the directories whose mounts are checked, with symlinks resolved where possible.
+    /// Lists the directories to check for missing mounts. Symlinks are resolved where possible.
     pub(crate) fn disks(&self) -> Disks {
         let of_postgres = self.postgres.wal_dir.iter().chain(&self.postgres.data_dir);
         let directories = of_postgres.chain([&self.state_dir]).map(|directory| resolved(directory));

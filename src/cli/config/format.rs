@@ -289,7 +289,8 @@ fn default_priority() -> u32 {
 }
 
 impl MemberConfig {
-    /// Builds a data member with the given host and ports, and defaults for everything else.
+    /// Builds a data member with the given host and ports. All other fields get their default
+    /// values.
     pub fn on_host(host: &str, peers_port: u16, postgres_port: u16) -> anyhow::Result<Self> {
         let peers = value::parse_address(&host_and_port(host, peers_port))?;
         let kind = default_kind();

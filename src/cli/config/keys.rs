@@ -109,7 +109,7 @@ pub(super) fn of_variable(rest: &str) -> Result<String> {
     found.with_context(|| unknown_variable(rest))
 }
 
-/// Returns the key at this path or, for a section, its first key.
+/// Returns the key at this path. If the path refers to a section, returns the section's first key.
 fn first_at(path: &[&str]) -> Result<&'static Key> {
     let pattern = match path {
         ["members", number, rest @ ..] => {

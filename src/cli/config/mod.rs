@@ -105,7 +105,7 @@ impl Config {
         self.peers.listen.clone().unwrap_or_else(|| self.me().peers.clone())
     }
 
-    /// The HTTP API's listen address, which defaults to [`API_PORT`] on this member's host.
+    /// The HTTP API's listen address. By default, this is [`API_PORT`] on this member's host.
     #[must_use]
     pub fn api_listen(&self) -> Address {
         self.api.listen.clone().unwrap_or_else(|| self.me().peers.at_port(API_PORT))
@@ -149,7 +149,7 @@ impl Config {
         ConfigError::at(self.entries.source(key), what)
     }
 
-    /// Validates explicit member names, and names the remaining members after their hosts.
+    /// Validates the configured member names. Members without a name are named after their hosts.
     fn name_members(&mut self) -> Result<(), ConfigError> {
         let mut taken: Vec<String> = Vec::new();
         for (node, member) in &mut self.values.members {

@@ -78,7 +78,7 @@ impl RawValue {
         self
     }
 
-    /// Sets the key with this dotted name, creating its sections. Existing sections are kept.
+    /// Sets the key with this dotted name, creating any missing sections.
     pub(super) fn insert(&mut self, name: &str, value: Self) {
         let mut slot = self;
         // Any further dots are part of a parameter name, as in `auto_explain.log_timing`.
@@ -91,7 +91,8 @@ impl RawValue {
         }
     }
 
-    /// Describes the value for a type error, without quoting strings from the file.
+    /// Describes the value for use in a type error. The contents of strings from the file are never
+    /// included.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Untyped(text) | Self::Number(text) => quoted(text),
@@ -103,7 +104,8 @@ impl RawValue {
         }
     }
 
-    /// Reads untyped text as an integer, boolean or array, for fields that are not strings.
+    /// Parses untyped text as an integer, boolean or array. This is used when the target field is
+    /// not a string.
     fn parse_untyped(self) -> Self {
         let Self::Untyped(text) = &self else { return self };
         if text.parse::<i64>().is_ok() {

@@ -18,8 +18,8 @@ const MEMBERS: u64 = 3;
 pub struct TemplateInput {
     /// The cluster's name.
     pub cluster: String,
-    /// The member number. If it exceeds the initial member count, the member joins an existing
-    /// cluster.
+    /// The member number. If it is not one of the initial members' numbers, the member joins an
+    /// existing cluster.
     pub member: u64,
     /// The initial members' hosts, ordered by member number. When joining an existing cluster, the
     /// list contains only the local host. If the list is empty, three members share one host. An
@@ -80,7 +80,7 @@ impl TemplateInput {
     /// The keys that the file sets, with their values as TOML.
     fn values(&self) -> BTreeMap<String, String> {
         let Self { cluster, member, .. } = self;
-        // Several members on one host each need their own directories.
+        // Members that share a host need separate directories.
         let [state, data] = if self.hosts.is_empty() {
             [format!("/{cluster}-n{member}"), format!("{cluster}-n{member}")]
         } else {

@@ -1,4 +1,4 @@
-//! Field deserializers for keys that accept fewer values than their Rust type can represent.
+//! Deserializers for keys that need stricter validation than their Rust type provides.
 //!
 //! The structs in `format` select these functions with `deserialize_with`. Functions that are
 //! generic over `T: From<_>` work for both plain and `Option` fields.

@@ -134,7 +134,7 @@ impl BecomeMemberArgs {
         let text = self.configuration(state, None).map_err(in_settings)?;
         read(&file.display().to_string(), &text, &Overrides::default())
             .map_err(|why| in_settings(anyhow!(why.what)))?;
-        // The file gets its final name when the member's database is ready.
+        // Write the file under a temporary name until the database is ready.
         let unfinished = sibling(file, "unfinished");
         let write = |text: &str| {
             replace_file(&unfinished, text.as_bytes()).map_err(write_error(&unfinished))
@@ -213,8 +213,8 @@ impl BecomeMemberArgs {
         ))
     }
 
-    /// Determines the system identifier of the cluster's initial database, which is either local or
-    /// on another member.
+    /// Determines the system identifier of the cluster's initial database. That database may be on
+    /// this member or on another one.
     async fn find_database(&self, file: &Path) -> Result<SystemId, CliError> {
         let loaded = load(Some(file), &Overrides::default())?;
         let mut instance = loaded.postgres_instance()?.expect("this member is not a witness");

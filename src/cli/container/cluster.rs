@@ -110,9 +110,9 @@ fn lease_ms(environment: &Environment) -> Result<u64, CliError> {
     Ok(lease_ms)
 }
 
-/// Returns the member hosts and this member's number. If the host list comes from a file, it can
-/// change at run time, so a container that is not yet listed waits until it is added. Exiting would
-/// only put the pod in `CrashLoopBackOff`.
+/// Returns the member hosts and this member's number. A host list that is read from a file can
+/// change at run time. If this container is not in that file yet, we wait for it to be added.
+/// Exiting would only put the pod in `CrashLoopBackOff`.
 fn wait_until_listed(environment: &Environment) -> Result<(Vec<String>, u64), CliError> {
     let mut has_logged = false;
     loop {
@@ -157,7 +157,7 @@ fn own_number(members: &[String], environment: &Environment) -> Result<u64, CliE
     })
 }
 
-/// A member may be listed with its domain, as in `db-0.db`.
+/// Host names in the list may include a domain, as in `db-0.db`.
 fn number_of(name: &str, members: &[String]) -> Option<u64> {
     let is_own = |host: &String| host == name || host.split('.').next() == Some(name);
     members.iter().zip(1..).find(|(host, _)| is_own(host)).map(|(_, number)| number)

@@ -30,7 +30,7 @@ const COMPLETE: &str = "complete";
 /// Directory containing the user's initialization scripts.
 const INIT_DIRECTORY: &str = "/docker-entrypoint-initdb.d";
 
-/// Options for a new database, from the same variables as in the official image.
+/// Options for a new database. They are read from the same variables that the official image uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DatabaseOptions {
     user: String,
@@ -67,8 +67,8 @@ impl DatabaseOptions {
 }
 
 /// Creates the server's directories and makes `account` their owner. The parent of the data
-/// directory could be a system directory such as `/var/lib`, so its owner is changed only if it is
-/// newly created or is a mount point.
+/// directory could be a system directory such as `/var/lib`. We therefore change the parent's owner
+/// only if the parent is new or is a mount point.
 pub(super) fn chown_directories(
     account: &Account,
     data: &Path,
@@ -167,8 +167,8 @@ fn missing_wal_directory(data: &Path) -> Option<PathBuf> {
     if link.exists() { None } else { fs::read_link(&link).ok() }
 }
 
-/// Looks for a database elsewhere on the volume, if PGDATA has its default value. Cluster members
-/// skip this check, because they take a base backup rather than create a second database.
+/// If PGDATA has its default value, looks for an existing database elsewhere on the volume. Cluster
+/// members skip this check, because they take a base backup rather than create a second database.
 fn overlooked_database(data: &Path) -> Option<PathBuf> {
     let is_first_start = data == Path::new(DATA) && !is_member(data);
     if !is_first_start {
@@ -184,8 +184,8 @@ fn overlooked_database(data: &Path) -> Option<PathBuf> {
     all.find(|directory| directory.join("global/pg_control").exists())
 }
 
-/// PostgreSQL rejects a data directory that is group-writable or accessible to other users, but
-/// Kubernetes grants the volume's group access to everything on the volume.
+/// Kubernetes makes everything on a volume accessible to the group. This has to be undone, because
+/// PostgreSQL rejects a data directory that is group-writable or world-accessible.
 pub(super) fn restrict_permissions(data: &Path) -> io::Result<()> {
     const GROUP_WRITES_OR_OTHERS: u32 = 0o027;
     match fs::metadata(data) {
@@ -211,7 +211,7 @@ pub(super) fn is_standby(server: &LocalServer) -> bool {
     server.data.join("standby.signal").exists()
 }
 
-/// Whether a node has configured this database.
+/// Whether this database has been configured for use in a cluster.
 pub(super) fn belongs_to_cluster(server: &LocalServer) -> bool {
     server.data.join("pg_replica.conf").exists()
 }
@@ -349,8 +349,8 @@ fn run_with_input(what: &str, command: &mut Command, input: Option<&str>) -> Res
     Err(CliError::failed(format!("{what} failed ({status}); see its output above")))
 }
 
-/// A server that listens only on a socket in its data directory, out of reach of clients and health
-/// checks. Dropping this value stops the server.
+/// A server that listens only on a socket in its data directory, so that clients and health checks
+/// cannot reach it. Dropping this value stops the server.
 pub(super) struct TemporaryServer<'a>(Option<&'a LocalServer>);
 
 impl<'a> TemporaryServer<'a> {
@@ -444,7 +444,7 @@ fn run_init_files(server: &LocalServer, options: &DatabaseOptions) -> Result<(),
     Ok(())
 }
 
-/// Builds a pipeline that decompresses `file` into the standard input of `reader`.
+/// Builds a pipeline that decompresses `file` and pipes the output to `reader`.
 fn pipe_from_gzip(file: &Path, reader: &Command) -> Command {
     let mut command = Command::new("bash");
     command.args(["-c", "set -o pipefail; gzip -dc \"$0\" | \"$@\""]).arg(file);

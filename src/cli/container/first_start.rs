@@ -52,7 +52,7 @@ pub(super) enum FirstStart {
     /// Become an initial member of a new cluster, and take a base backup from the first primary.
     Standby,
     /// Join the running cluster under this number, replacing any previous member on this host. The
-    /// map holds the members to trust, all of which are listed in `CLUSTER_MEMBERS`.
+    /// map contains the trusted members. All of them are listed in `CLUSTER_MEMBERS`.
     Joins(u64, BTreeMap<NodeId, MemberConfig>),
 }
 
@@ -119,9 +119,9 @@ impl Hosts {
         status_of_leader(&probe(self.all.iter().map(String::as_str), tls).await).cloned()
     }
 
-    /// Picks the next unused member number from this host's own sequence. For example, the second
-    /// of three hosts uses 2, 5, 8 and so on. Containers that join concurrently therefore never
-    /// pick the same number.
+    /// Picks an unused member number. Each host draws from a separate sequence. For example, the
+    /// second of three hosts uses 2, 5, 8 and so on. Containers that join concurrently therefore
+    /// never pick the same number.
     fn next_number(&self, status: &Status) -> u64 {
         let step = self.all.len() as u64;
         self.position + status.next_number.saturating_sub(self.position).next_multiple_of(step)
@@ -144,7 +144,7 @@ pub(super) fn discover(
         let response =
             (StatusCode::SERVICE_UNAVAILABLE, response.expect("the enum is serializable"));
         let router = Router::new().fallback(async move || response);
-        // The server is dropped with the runtime, which frees the port for the node.
+        // Dropping the runtime stops this server and frees the port for the node.
         drop(tokio::spawn(http::serve::<Tcp>(listener, router, Some(as_server))));
         let mut last_logged = String::new();
         loop {
@@ -184,7 +184,8 @@ async fn probe(
     join_all(hosts.map(probe)).await
 }
 
-/// If no decision is possible yet, the error explains what the container is waiting for.
+/// Decides how to start. If it is too early to tell, the error explains what the container is
+/// waiting for.
 fn decide(
     hosts: &Hosts,
     own: Volume,

@@ -100,7 +100,7 @@ See docs/install/docker.md for details.";
 struct LocalServer {
     installation: Installation,
     data: PathBuf,
-    /// Where a new database stores its WAL, or `None` to keep it in the data directory.
+    /// The WAL location for a new database. `None` keeps the WAL in the data directory.
     wal_parent: Option<PathBuf>,
     /// Server options from the container's command line.
     options: Vec<OsString>,

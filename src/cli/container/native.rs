@@ -14,7 +14,8 @@ use super::database::{
 use super::environment::Environment;
 use super::{CliError, LocalServer, failed, log};
 
-/// Marks the data directory of a promoted replica, whose `REPLICATION_ROLE` is still `replica`.
+/// This marker file shows that a replica has been promoted, even though `REPLICATION_ROLE` is still
+/// set to `replica`.
 const PROMOTED: &str = "pg_replica.promoted";
 
 /// Replication options from the environment.

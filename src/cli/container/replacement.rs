@@ -1,5 +1,4 @@
-//! Joins a container to a running cluster, either as an additional member or after losing its
-//! volume.
+//! Adds a container to a running cluster. The container is either new or has lost its volume.
 //!
 //! A member that loses its volume also loses its Raft votes, so its number must not be reused (I8).
 //! The container therefore replaces that member under a new number. The pending join is recorded in
@@ -84,8 +83,8 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
     Ok(())
 }
 
-/// Replaces any members that previously ran on this host. The newest is replaced first, because it
-/// has the name that the new member will inherit.
+/// Replaces any members that previously ran on this host. The most recent one is replaced first, so
+/// that the new member inherits its name.
 fn next_step(status: &Status, address: &Address, new: NodeId) -> ReplacementStep {
     let postgres = address.at_port(POSTGRES_PORT);
     let mut others = status.members.iter().filter(|member| member.number != new);

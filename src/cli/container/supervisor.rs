@@ -47,8 +47,8 @@ pub(super) fn start(file: &Path) -> Result<(), CliError> {
     remove_file(file).map_err(failed(&format!("could not remove {}", file.display())))
 }
 
-/// Runs the command and propagates its exit code. The command is kept stopped while the stop file
-/// for `data` exists.
+/// Runs the command and propagates its exit code. The command does not run while the stop file
+/// exists.
 pub(super) fn supervise(command: Command, data: Option<&Path>) -> Result<(), CliError> {
     let runtime = start_runtime(Builder::new_current_thread())?;
     let exit_code =
@@ -114,8 +114,8 @@ async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
     }
 }
 
-/// Tells [`stop`] that the server has stopped, by writing to the stop file. If the file has just
-/// been removed, it is not recreated.
+/// Writes to the stop file to let [`stop`] know that the server is down. If the file has just been
+/// removed, it is not recreated.
 fn acknowledge_stop(data: &Path, just_stopped: bool) {
     let file = &stop_file(data);
     if just_stopped {

@@ -15,7 +15,7 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 
 /// Creates the demo's role, database and table on a primary, unless they already exist.
 ///
-/// The connection uses the Unix socket in the directory `socket`. `superuser` is a pair of a role
+/// The connection uses the Unix socket in the directory `socket`. `superuser` consists of a role
 /// and an OS account. The role must be able to log in without a password from that account. `None`
 /// stands for the current account.
 pub async fn create_demo_database(

@@ -70,7 +70,7 @@ impl DemoFault {
         matches!(self, Self::Freeze | Self::CutOff | Self::FillDisk)
     }
 
-    /// Injects the fault if `active` is true, and otherwise undoes a persistent fault.
+    /// Injects the fault, or undoes it if `active` is false. Only persistent faults can be undone.
     async fn set(self, cluster: &DemoCluster, member: usize, active: bool) -> Result<()> {
         let directory = cluster.directory_of(member);
         let data = directory.join(DATA);

@@ -16,7 +16,7 @@ use super::lines::binary_path;
 /// Namespace names start with this prefix, followed by the demo's process ID.
 const PREFIX: &str = "pgd";
 const DISK_SIZE: &str = "1g";
-/// Shrinking a disk to its used size races with concurrent writes, so it may take several attempts.
+/// Shrinking a disk can fail because of concurrent writes, so the resize is retried.
 const RESIZE_ATTEMPTS: u32 = 20;
 
 /// The members' network namespaces and disks, which are removed on drop.
@@ -99,7 +99,8 @@ impl Lab {
         ip(&format!("-n {} link set m{member} {state}", self.switch()))
     }
 
-    /// Simulates a full disk by shrinking it to its used size, or restores its original size.
+    /// Simulates a full disk by shrinking the disk until no space is free. If `full` is false,
+    /// restores the original size.
     pub(super) fn set_disk_full(&self, member: usize, full: bool) -> Result<()> {
         let disk = &self.disks[member - 1];
         let resize = |size: &str| {

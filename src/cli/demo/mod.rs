@@ -1,10 +1,10 @@
 //! The demo, which runs a three-member cluster in a temporary directory on this host.
 //!
-//! `nodes` runs each member as a separate process, as a service manager would, and `lab` gives each
-//! member its own network and disk where the host allows it. `writer` runs clients that write
-//! continuously through a router and measure every outage. On a terminal, `faults` injects a fault
-//! on a key press and reports the outcome. Without a terminal, `lines` prints the status whenever
-//! it changes. The nodes always exit with the demo, even if the demo is killed.
+//! `nodes` runs each member as a separate process, as a service manager would. If the host allows
+//! it, `lab` gives each member its own network and disk. `writer` runs clients that write
+//! continuously through a router and measure every outage. In a terminal, the user can press a key
+//! to inject a fault and see the outcome (`faults`). Without a terminal, `lines` prints the status
+//! whenever it changes. The nodes always exit with the demo, even if the demo is killed.
 #![allow(clippy::disallowed_methods, reason = "the demo uses real time and tasks")]
 
 mod database;
@@ -39,7 +39,7 @@ use nodes::DemoCluster;
 use poller::{Polled, Poller};
 use writer::{WriteResults, Writers};
 
-/// The screen refresh interval, which is also the time covered by one column of the chart.
+/// The screen refresh interval. Each column of the chart covers one interval.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How long the cluster may take to elect its first primary.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

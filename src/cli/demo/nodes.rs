@@ -377,7 +377,7 @@ fn remove_directories_of_killed_demos() {
             continue;
         };
         let alive = Path::new("/proc").join(number).exists();
-        // Any user can create a directory with this name, so only touch our own.
+        // Any user can create a directory with this name, so skip directories that we do not own.
         let is_own = entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw());
         if number.parse::<u32>().is_err() || alive || !is_own {
             continue;

@@ -75,7 +75,8 @@ async fn poll(addresses: &[String]) -> Polled {
     Polled { at, status: Some(status), events: events.iter().map(event_line).collect() }
 }
 
-/// Queries one node. The timeout also covers connecting, which hangs if the node is partitioned.
+/// Queries one node. The timeout includes the connection attempt, which can hang if the node is
+/// partitioned.
 async fn get<T: DeserializeOwned>(address: &str, path: &str) -> Option<T> {
     let response = timeout(TIMEOUT, HttpRequest::get(path).send(address, None, TIMEOUT)).await;
     serde_json::from_slice(&response.ok()?.ok()?.body).ok()

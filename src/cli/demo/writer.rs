@@ -157,7 +157,8 @@ pub(crate) fn error_text(error: &Error) -> String {
     error.as_db_error().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// Behaves like a typical application, which sets no timeouts and reconnects after an error.
+/// Writes rows the way a typical application would: it sets no timeouts, and reconnects after an
+/// error.
 async fn write_rows(writer: u32, config: Config, tally: Arc<Mutex<Tally>>) {
     let writer_id = i32::try_from(writer).unwrap_or_default();
     let mut number = 0_i64;

@@ -8,8 +8,8 @@ pub(crate) fn event_line(event: &Value) -> String {
     format!("{}  {}", time(&event["happened_at"]), event_summary(event))
 }
 
-/// Summarizes an event. Long lines are truncated, so a request's sender is placed last, after the
-/// more important details.
+/// Summarizes an event. The sender of a request comes last, so that the more important details
+/// survive if the line is truncated.
 pub(crate) fn event_summary(event: &Value) -> String {
     let data = &event["data"];
     if event["type"] != "request_submitted" {

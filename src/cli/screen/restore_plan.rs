@@ -73,8 +73,8 @@ fn settings_lines(cluster: &SavedCluster) -> Vec<String> {
     let settings = &cluster.settings;
     let mut lines = vec![format!("mode = {}", settings.mode)];
     for (name, value) in &settings.parameters {
-        // The plan ends up in logs, so show only single-word values of built-in parameters.
-        // Anything else might contain a password, for example as part of a command.
+        // The plan ends up in logs. Show a value only if it is a single word and the parameter is
+        // built in. Anything else might contain a password, for example as part of a command.
         let is_word = value.chars().all(|it| it.is_alphanumeric() || "._-,".contains(it));
         let is_shown = is_word && !name.contains('.');
         lines.push(format!("parameters.{name} = {}", if is_shown { value } else { HIDDEN }));

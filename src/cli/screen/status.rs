@@ -89,7 +89,7 @@ pub(super) fn can_take_over(member: &MemberStatus) -> &'static str {
     }
 }
 
-/// Informational lines that belong neither in the member table nor in a health check.
+/// Additional notes that are not covered by the member table or the health checks.
 pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();
     lines.extend(status.failover.iter().map(|forecast| forecast.summary.clone()));

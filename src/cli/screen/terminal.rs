@@ -1,4 +1,4 @@
-//! Full-screen terminal handling, which displays the dashboard and reads key presses.
+//! Displays the dashboard in full-screen mode and reads key presses.
 #![allow(clippy::disallowed_methods, reason = "the interactive display uses real time")]
 
 use std::io::{self, IsTerminal};

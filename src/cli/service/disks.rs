@@ -37,7 +37,8 @@ pub(super) fn wait_until_mounted(config: &Config) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Periodically publishes the free disk space, and whether the node's binary has been replaced.
+/// Periodically reports how much disk space is free and whether the node's binary has been
+/// replaced.
 pub(super) async fn watch(config: Config, board: Arc<StatusBoard>) {
     let config = Arc::new(config);
     loop {

@@ -1,8 +1,8 @@
 //! The node's log, which is written to standard error with one line per event.
 //!
-//! Member IDs are replaced by names in each field before the line is formatted. Substituting names
-//! in the finished line would not work for JSON, because quoted text is left unchanged and JSON
-//! quotes the entire message.
+//! Member IDs are replaced by names in each field before the line is formatted. Doing this after
+//! formatting would not work for JSON logs. The substitution skips quoted text, and in JSON the
+//! entire message is quoted.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -25,8 +25,8 @@ use tracing_subscriber::{Layer, Registry};
 
 use crate::config::{LogConfig, LogFormat, LogLevel};
 
-/// The sources of member names. The names from the configuration file are used only until the
-/// status board has a control state.
+/// Where to look up member names. The names in the configuration file are used until the control
+/// state is available.
 static NAMES: RwLock<Option<(Arc<StatusBoard>, MemberNames)>> = RwLock::new(None);
 
 /// Makes all subsequent log lines refer to members by name.
@@ -43,8 +43,8 @@ fn with_names(value: &dyn fmt::Debug) -> String {
     names.put_into(&text)
 }
 
-/// Prevents log injection, since a message may quote a name chosen by a client. The escape
-/// sequences are also valid in JSON.
+/// Messages may contain client-supplied names, so control characters are escaped to prevent log
+/// injection. The escape sequences are also valid in JSON.
 fn escape_control_characters(text: &str) -> String {
     let escape = |letter: char| {
         if letter.is_control() {
@@ -127,8 +127,8 @@ pub fn install(log: LogConfig) {
     let (level, raft_level) = match log.level {
         LogLevel::Error => (LevelFilter::ERROR, LevelFilter::ERROR),
         LogLevel::Warn => (LevelFilter::WARN, LevelFilter::ERROR),
-        // Suppress the Raft library's warning about every lost message. The node logs significant
-        // failures itself.
+        // The Raft library warns about every lost message, so suppress its warnings. The node logs
+        // significant failures itself.
         LogLevel::Info => (LevelFilter::INFO, LevelFilter::ERROR),
         LogLevel::Debug => (LevelFilter::DEBUG, LevelFilter::INFO),
         LogLevel::Trace => (LevelFilter::TRACE, LevelFilter::TRACE),

@@ -24,8 +24,9 @@ const FILES_INTERVAL: Duration = Duration::from_secs(2);
 const WARNING_DAYS: u64 = 30;
 const DAY_MS: u64 = 86_400_000;
 
-/// Installs the member list and certificates for PostgreSQL whenever the membership changes, and at
-/// least every [`FILES_INTERVAL`]. The periodic update also restores deleted files.
+/// Updates PostgreSQL's copy of the member list and certificates. This happens whenever the
+/// membership changes, and at least every [`FILES_INTERVAL`]. The periodic update also restores
+/// deleted files.
 pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgres) {
     let mut written = BTreeSet::new();
     let mut written_at = Instant::now();

@@ -103,7 +103,8 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, Some(tls.clone())));
     let hooks = hooks(config);
     let no_more_changes = CancellationToken::new();
-    // Allow two rounds of hooks at shutdown: the one in progress, and the final role change.
+    // Allow enough time at shutdown for the hooks to run twice. They may already be running, and
+    // must then run again for the final role change.
     let hooks_timeout = 2 * hooks.iter().map(|hook| hook.limit).sum::<Duration>();
     let ended = no_more_changes.clone().cancelled_owned();
     let mut running_hooks = tokio::spawn(hooks::run(board.role_changes(), hooks, ended));
@@ -144,11 +145,11 @@ async fn begin_scheduled_switchovers(board: Arc<StatusBoard>, backend: Arc<dyn B
     match api::begin_scheduled_switchovers(&board, &*backend, &OsClock).await {}
 }
 
-/// Lets `systemctl start` return once other members can connect, because the operator's next
-/// command may be `members add`. We do not wait for a primary, since the election may need members
-/// that the operator has yet to start. If the Raft store is empty, we also wait until the node has
-/// queried its peers. They may report that this member previously joined with a different store, in
-/// which case the node must exit.
+/// Notifies systemd once other members can connect. `systemctl start` must not return any earlier,
+/// because the operator's next command may be `members add`. We do not wait for a primary, since
+/// the election may need members that the operator has yet to start. If the Raft store is empty, we
+/// also wait until the node has queried its peers. They may report that this member previously
+/// joined with a different store, in which case the node must exit.
 async fn notify_when_ready(network: OsNetwork, board: Arc<StatusBoard>) {
     board.wait_until_store_accepted().await;
     network.wait_until_accepting().await;
@@ -162,8 +163,8 @@ fn notify_service_manager(state: NotifyState<'_>) {
     }
 }
 
-/// Runs the main loop until the first signal, and keeps it running while the shutdown is being
-/// prepared. A second signal cuts the preparation short.
+/// Runs the main loop until a signal has arrived and the node has prepared to shut down. A second
+/// signal skips the rest of the preparation.
 async fn run_until_signal(
     node: impl Future<Output = Result<(), RunError>>,
     signals: &mut Signals,

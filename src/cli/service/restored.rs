@@ -129,7 +129,7 @@ impl BackupChoice {
     }
 
     /// Chooses between the member list in the backup and the one in the configuration file. Clears
-    /// `cluster.members` if the file's list is to be used.
+    /// `cluster.members` if the configuration file is chosen.
     ///
     /// A configuration file lists the members that existed when its host was set up. If a member
     /// was replaced later, the older files still list the old member, and only the backup has the
@@ -170,8 +170,8 @@ impl BackupChoice {
         if self.no_backups {
             settings.backup.clear();
         }
-        // `quorum-sync` requires two primary candidates. A single-member cluster keeps its mode,
-        // which takes effect once it has a standby.
+        // `quorum-sync` requires two members that can be promoted. A single-member cluster keeps
+        // its mode, which takes effect once it has a standby.
         if members.values().filter(|it| it.is_candidate()).count() < 2 && members.len() > 1 {
             settings.mode = Mode::Async;
         }
@@ -218,7 +218,8 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
     }
 
     // The lowest-numbered voter bootstraps the cluster, so a backup restored on any other member
-    // would be ignored. A witness is skipped if a member with a lower number has been replaced.
+    // would be ignored. If a witness has the lowest number only because an earlier member was
+    // replaced, skip the witness.
     let was_replaced = |node: NodeId| {
         !cluster.members.is_empty() && cluster.removed_members.iter().any(|other| *other < node)
     };
@@ -272,8 +273,8 @@ pub(crate) async fn for_new_cluster(
     instance: &mut PostgresInstance,
 ) -> Result<()> {
     let file = file(config);
-    // Once this file exists, a node that is started too early waits for the restore instead of
-    // creating an empty database.
+    // Write this file first. If the node is started too early, it will then wait for the restore
+    // instead of creating an empty database.
     fs::create_dir_all(&config.state_dir)
         .and_then(|()| replace_file(&file, &serde_json::to_vec(&plan.cluster)?))
         .with_context(|| format!("could not write {}", file.display()))?;

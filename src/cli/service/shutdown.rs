@@ -1,5 +1,5 @@
-//! Graceful shutdown of a node. A primary switches over to a standby before PostgreSQL is stopped,
-//! unless a second signal interrupts the wait.
+//! Graceful shutdown of a node. A primary switches over to a standby before it stops PostgreSQL. A
+//! second signal makes the node stop without waiting for the switchover.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,7 +24,7 @@ const ANNOUNCE_DELAY: Duration = Duration::from_millis(600);
 const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
 /// How long a single fsync may take while PostgreSQL is shutting down.
 const SLOW_SYNC: Duration = Duration::from_secs(10);
-/// How long the shutdown waits for a step that is making no progress, such as a switchover.
+/// How long a shutdown step, such as a switchover, may stall before we give up on it.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// Polling interval for the waits in this module.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -48,7 +48,7 @@ impl Signals {
         })
     }
 
-    /// Waits for SIGINT, SIGTERM, or the parent process to exit.
+    /// Waits until SIGINT or SIGTERM arrives, or until the parent process exits.
     pub(super) async fn next(&mut self) {
         let parent_exit = async {
             match &mut self.parent {
@@ -74,7 +74,7 @@ fn end_of_input() -> Receiver<Infallible> {
     closed
 }
 
-/// Does the part of the shutdown that requires the main loop to be running.
+/// Performs the shutdown steps that need the main loop to be running.
 ///
 /// A primary switches over to a standby. If every standby is ineligible or is also shutting down,
 /// the primary runs a checkpoint instead. This leaves little work for the shutdown checkpoint,
@@ -143,9 +143,9 @@ pub(super) async fn prepare(
     }
 }
 
-/// Waits until writes would continue without this member, or until the whole cluster is stopping.
-/// The wait also ends during a prolonged outage, because the operator may be restarting this member
-/// to fix the problem.
+/// Waits until this member can stop without blocking writes, or until the whole cluster is
+/// stopping. We also stop waiting during a prolonged outage, because the operator may be restarting
+/// this member to fix the problem.
 async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
     let mut last_logged = String::new();
     let mut last_writable = Instant::now();
@@ -190,8 +190,8 @@ async fn reports(board: &StatusBoard, backend: &dyn Backend) -> Vec<Report> {
     recent.map(|member| member.report).collect()
 }
 
-/// Whether another member is the primary and is also shutting down. That member stops reporting
-/// once it has prepared its shutdown, so the caller does not wait indefinitely.
+/// Whether the primary is another member that is also shutting down. The primary stops sending
+/// reports once it is ready to exit, so the caller does not wait indefinitely.
 async fn other_primary_is_leaving(board: &StatusBoard, backend: &dyn Backend) -> bool {
     let snapshot = board.snapshot();
     let primary = snapshot.control.elected.primary.filter(|primary| *primary != snapshot.node);

@@ -56,7 +56,7 @@ impl FromStr for AccessRole {
     }
 }
 
-/// The caller's role is lower than the operation requires.
+/// The caller's role is not sufficient for the operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this operation requires the {needed} role, but {credential} has role \"{actual}\"")]
 pub struct InsufficientRole {
@@ -83,13 +83,14 @@ pub enum Credential {
     /// A certificate with this name, signed by a trusted CA.
     #[display("certificate {_0:?}")]
     Certificate(String),
-    /// The token that was granted under this name.
+    /// An API token, identified by the name of its grant.
     #[display("token {_0:?}")]
     Token(String),
     /// The token configured locally on the node that received the request.
     #[display("the token in api.token_file")]
     TokenOfHost,
-    /// A database role that called one of the SQL functions and has permission to execute it.
+    /// A database role that called one of the SQL functions. PostgreSQL has already checked that
+    /// the role may execute the function.
     #[display("database role {_0:?}")]
     DatabaseRole(String),
     /// A node acting on its own behalf. The string gives the reason for the request.
@@ -166,8 +167,8 @@ impl ControlState {
     /// The effective role of a caller with this credential.
     ///
     /// Data members are always admins, because they already hold the database and can become the
-    /// primary. This also means that revoking grants cannot lock out every admin. Witnesses are
-    /// only viewers.
+    /// primary. This also means that admin access is still possible after all grants have been
+    /// revoked. Witnesses are only viewers.
     #[must_use]
     pub fn role_of(&self, credential: &Credential) -> AccessRole {
         let granted = |name: &str, is_token: bool| {

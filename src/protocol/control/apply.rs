@@ -263,7 +263,8 @@ impl ControlState {
             self.check_evidence(election, rules)?;
         } else if *proof == FencingProof::StandbysDetached {
             // This fencing proof is valid only if enough standbys have reported that they are
-            // detached. A forced election does not count the reports, so it cannot use this proof.
+            // detached. A forced election does not check the number of reports, so it cannot use
+            // this proof.
             return refuse("a failover that accepts data loss must wait for the lease to expire");
         }
         if forced || self.may_lose_commits(election) {
@@ -296,9 +297,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Whether the former primary may have acknowledged a commit that the elected member does not
-    /// have. The former primary's own report is trusted only in a switchover, because its disk may
-    /// have lost writes in a crash.
+    /// Whether the elected member might be missing an acknowledged commit. The former primary's own
+    /// report is trusted only in a switchover, because its disk may have lost writes in a crash.
     fn may_lose_commits(&self, election: &ProposedElection<'_>) -> bool {
         let end_of = |node| election.reports.get(&node).copied().flatten();
         let switchover = self.switchover.as_ref().filter(|it| it.kind == SwitchoverKind::Planned);
@@ -308,8 +308,9 @@ impl ControlState {
         self.has_had_primary() && !self.sync.relies_on_standbys() && !has_all
     }
 
-    /// Checks that the former primary is fenced (I1), that the elected member has every
-    /// synchronously replicated commit (I3), and that no other candidate reported more WAL (I4).
+    /// Checks the three conditions for a safe election. The former primary must be fenced (I1). The
+    /// elected member must have every synchronously replicated commit (I3). It must also have at
+    /// least as much WAL as any other candidate reported (I4).
     ///
     /// The Raft leader checked all this before proposing the election, but the members or the
     /// synchronous standbys may have changed since. Lease expiry (L4) and replication lag cannot be
@@ -472,8 +473,7 @@ impl ControlState {
     }
 
     /// Drops every synchronous set except the target set. The Raft leader proposes this once the
-    /// standbys in the target set have all the WAL that was acknowledged under the earlier sets
-    /// (I3).
+    /// target standbys have received all commits acknowledged under the earlier sets (I3).
     fn settle_sync(&mut self, epoch: Epoch, version: u64) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if version != self.sync.version {
@@ -530,8 +530,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Records how much WAL each member has (L6). This command never lowers a recorded position. If
-    /// a member loses WAL, its reports are therefore disregarded until it has caught up again.
+    /// Records how much WAL each member has (L6). This command never lowers a recorded position. As
+    /// a result, reports from a member that has lost WAL are ignored until it catches up.
     fn note_known_wal(
         &mut self,
         epoch: Epoch,

@@ -160,9 +160,8 @@ impl BackupPlan {
         Ok(Some(Self { options, minutes, full_every_days, keep_days }))
     }
 
-    /// Whether a scheduled backup time has passed since the previous backup finished at `last`. A
-    /// clock error can put `last` in the future, in which case backups must continue rather than
-    /// wait for that time.
+    /// Whether a scheduled backup is due. `last` is the time when the previous backup finished. A
+    /// clock error can put that time in the future, which must not prevent further backups.
     #[must_use]
     pub fn is_due(&self, last: UnixTime, now: UnixTime) -> bool {
         let day = |at: UnixTime, minute: u64| at.0.saturating_sub(minute * MINUTE_MS) / DAY_MS;
@@ -202,7 +201,7 @@ impl ControlState {
         Ok(RequestOutcome::Done(String::new()))
     }
 
-    /// Returns a warning that a removed member's disk still holds backup secrets. This applies even
+    /// Builds a warning about the backup secrets left on a removed member's disk. This applies even
     /// to witnesses, because every member stores the settings. The result is empty if the backup
     /// settings contain no secrets.
     pub(super) fn exposed_backup_secrets(&self) -> String {

@@ -65,8 +65,8 @@ pub enum EndReason {
 /// a proof (I1).
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum FencingProof {
-    /// L5: the former primary cannot get a commit confirmed, because too many of its synchronous
-    /// standbys have detached. This proof does not depend on clocks.
+    /// L5: so many synchronous standbys have detached that the former primary can no longer
+    /// acknowledge commits. This proof does not depend on clocks.
     #[display(
         "the former primary cannot acknowledge commits, because its synchronous standbys no longer \
          follow it"
@@ -154,8 +154,8 @@ pub enum ClusterRequest {
     /// Cancel the scheduled switchover.
     #[display("cancel the scheduled switchover")]
     CancelSwitchover {
-        /// If set, the switchover is cancelled only if it was scheduled by the request with this
-        /// ID.
+        /// The ID of the request that scheduled the switchover. If this is set, no other switchover
+        /// can be cancelled.
         scheduled: Option<CommandId>,
     },
     /// Start the scheduled switchover. The Raft leader submits this request when the switchover is
@@ -277,8 +277,8 @@ pub enum Command {
         waits_for_first_standby: bool,
         /// The grants to carry over when a cluster is restored; `None` to use the defaults.
         grants: Option<BTreeMap<String, Grant>>,
-        /// For a restored cluster, the members that had previously been removed. They must be
-        /// remembered because their certificates may still be valid.
+        /// The members that were removed from the original cluster. A restored cluster must
+        /// remember them, because their certificates may still be valid.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         removed_members: BTreeSet<NodeId>,
         /// The oldest release among the initial members.
@@ -319,8 +319,8 @@ pub enum Command {
         primary: NodeId,
         /// The synchronous standbys for the new epoch.
         sync: SyncStandbys,
-        /// The version of [`ControlState::sync`](super::ControlState::sync) against which the
-        /// reports were checked.
+        /// The reports were checked against this version of
+        /// [`ControlState::sync`](super::ControlState::sync).
         sync_version: u64,
         /// The WAL position that each member reported after detaching; `None` for a member without
         /// data.
@@ -328,7 +328,7 @@ pub enum Command {
         /// Why the former primary cannot acknowledge any more commits.
         proof: FencingProof,
         /// L6: the members that had not reported when the election stopped waiting. Without their
-        /// reports, a disk that has lost its most recent commits could go undetected.
+        /// reports, the election might not notice that a disk has lost recent commits.
         not_gathered: BTreeSet<NodeId>,
     },
     /// The elected member was promoted.
@@ -431,8 +431,8 @@ pub enum Command {
         epoch: Epoch,
         /// How long ago writes resumed.
         up_ms: u64,
-        /// The voters that have been down since the outage began. This applies only to outages that
-        /// began with a switchover.
+        /// The voters that have been down since the outage began. This is used only if a switchover
+        /// caused the outage.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         absent: BTreeSet<NodeId>,
     },
@@ -442,7 +442,7 @@ pub enum Command {
     CorrectOutage {
         /// The former primary's epoch.
         epoch: Epoch,
-        /// Time since the former primary's last commit.
+        /// Time since the former primary last committed a transaction.
         ago_ms: u64,
     },
     /// Executes an operator's request.

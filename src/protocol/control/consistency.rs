@@ -1,6 +1,6 @@
 //! Consistency checks for the control state. These invariants must hold after any sequence of
-//! commands. They are checked only with the `sim` feature, and make a simulation fail at the
-//! offending command rather than when a symptom appears later.
+//! commands. They are checked only with the `sim` feature. A simulation then fails as soon as a
+//! command breaks an invariant, instead of later when symptoms appear.
 
 use crate::ids::Epoch;
 use crate::rules::Rules;

@@ -1,12 +1,13 @@
-//! The evidence that an election needs (L4, L5). The evidence must show that the former primary can
-//! no longer acknowledge commits, and that the new primary has every commit that was acknowledged.
+//! The evidence required for an election (L4, L5). It must prove two things: the former primary can
+//! no longer acknowledge commits, and the new primary has every acknowledged commit.
 //!
 //! Suppose that n1 was the primary with `ANY 2 (n2, n3, n4, n5)`, and that n2 and n3 have detached
 //! and reported their WAL positions. That proves nothing yet: n1 may still be committing with
 //! confirmations from n4 and n5. A third report, say from n4, settles both questions. Only n5 is
 //! left to confirm commits, so n1 is fenced. In addition, every acknowledged commit is stored on
-//! two standbys, so it cannot exist on n5 alone. The most advanced standby that has reported
-//! therefore has every acknowledged commit. In general, `ANY k (S)` requires `|S| - k + 1` reports.
+//! two standbys, so it cannot exist on n5 alone. Of the three standbys that reported, the most
+//! advanced must therefore have every acknowledged commit. In general, `ANY k (S)` requires `|S| -
+//! k + 1` reports.
 //!
 //! [`missing_evidence`] is evaluated twice: by the Raft leader before it proposes an election
 //! (`ha::coordinator::election`), and by every member that applies the election (`apply`). The
@@ -119,7 +120,8 @@ pub fn missing_evidence(
     (*proof == FencingProof::PrimaryStopped && !has_stopped).then_some(MissingEvidence::LeaseOrStop)
 }
 
-/// L6: whether `chosen` would still have every confirmed commit if `doubted` had silently lost WAL.
+/// L6: whether it would still be safe to elect `chosen` if the member `doubted` had silently lost
+/// WAL.
 #[must_use]
 pub fn holds_without(
     doubted: NodeId,
@@ -162,7 +164,7 @@ impl<'a> Evidence<'a> {
     }
 
     /// I3: whether the candidate has every commit that was confirmed under `set`. The comments
-    /// below write this set as `ANY k (S)`. If `must_fence` is true, the reports must also show
+    /// below refer to this set as `ANY k (S)`. If `must_fence` is true, the reports must also show
     /// that the set can no longer confirm commits.
     fn is_covered(&self, set: &SyncStandbys, must_fence: bool) -> bool {
         if set.confirmations == 0 {
@@ -228,8 +230,7 @@ impl<'a> Evidence<'a> {
 }
 
 impl ControlState {
-    /// Whether the `no_failover` tag is the only thing that prevents this member from being
-    /// elected.
+    /// Whether this member could be elected if it were not tagged `no_failover`.
     #[must_use]
     pub fn is_barred(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|member| member.no_failover && !member.tags.no_vote)

@@ -1,7 +1,7 @@
 //! The cluster's history, in both human-readable and machine-readable form.
 //!
 //! The primary's node appends every entry to the event log in PostgreSQL. The control state buffers
-//! the entries that may not have reached that log.
+//! any entries that might not have been written there yet.
 
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +69,8 @@ pub enum ClusterEvent {
         planned: bool,
         /// How long the primary had been unreachable or down.
         down_ms: u64,
-        /// Whether clients were able to write until the epoch ended.
+        /// Whether this event starts an outage. This is false if clients were already unable to
+        /// write.
         begins_outage: bool,
     },
     /// Writes stopped, but the epoch did not end. The outage started `down_ms` before this event.
@@ -91,8 +92,8 @@ pub enum ClusterEvent {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         overrun: Option<String>,
     },
-    /// An outage started later than was first recorded. The corrected start time is `ago_ms` before
-    /// this event.
+    /// An outage actually started later than its recorded start time. The corrected start time is
+    /// `ago_ms` before this event.
     OutageCorrected {
         /// The number of the entry that recorded the start of the outage.
         outage: u64,

@@ -21,10 +21,11 @@ use super::state::{ControlState, ElectedPrimary, MemberKind, RequestOutcome};
 /// this many epochs, so that the corresponding timeline IDs are not reused. Each skipped ID costs
 /// one small file.
 const SKIPPED_EPOCHS: u64 = 100;
-/// A forced quorum also makes control state versions and Raft log indexes jump ahead. This is
-/// necessary because routers and the event log compare versions to determine which state is newer.
+/// A forced quorum also advances the control state version and the Raft log index by a large step.
+/// This is necessary because routers and the event log compare versions to determine which state is
+/// newer.
 const VERSIONS_PER_FORCED_QUORUM: u64 = 1 << 32;
-/// A forced quorum makes the Raft term jump past any term that the lost members may have reached.
+/// A forced quorum advances the Raft term beyond any term that the lost members may have reached.
 const TERMS_PER_FORCED_QUORUM: u64 = 1_000_000;
 
 /// The cluster's most recent forced quorum.
@@ -32,8 +33,8 @@ const TERMS_PER_FORCED_QUORUM: u64 = 1_000_000;
 pub struct ForcedQuorum {
     /// Number of times that a quorum has been forced, including this one.
     pub count: u64,
-    /// A random identifier. If a quorum is forced on both sides of a network partition, this
-    /// identifier tells the two groups apart.
+    /// A random identifier. If a quorum is forced on both sides of a network partition, the two
+    /// groups get different identifiers.
     pub id: u64,
     /// The epoch that precedes the survivors' first election.
     pub epoch: Epoch,
@@ -62,8 +63,7 @@ impl ControlState {
         self.forced_quorum.as_ref().is_some_and(|forced| forced.epoch == self.elected.epoch)
     }
 
-    /// Computes the initial control state for the members that are not `lost`. `by` identifies the
-    /// operator.
+    /// Computes the initial control state for the surviving members. `by` identifies the operator.
     #[must_use]
     pub fn with_forced_quorum(
         &self,
@@ -74,8 +74,7 @@ impl ControlState {
     ) -> Self {
         let mut next = self.clone();
         let count = self.forced_quorums() + 1;
-        // Start one below the target version, because the version is incremented at the end, just
-        // as it is for a command.
+        // Subtract one, because the version is incremented at the end of this function.
         next.version = count * VERSIONS_PER_FORCED_QUORUM - 1;
         next.give_up_primary();
         let id = random();
@@ -90,7 +89,7 @@ impl ControlState {
         next.forced_quorum = Some(ForcedQuorum { count, id, epoch, lost: addresses });
         let end_reason = Some(EndReason::MajorityLost);
         next.elected = ElectedPrimary { epoch, end_reason, ..ElectedPrimary::default() };
-        // Clear the tags that could prevent the member with the most WAL from being elected.
+        // Clear any tags that could exclude the most advanced member from the election.
         for member in next.members.values_mut() {
             member.store_id = StoreId(random());
             member.no_failover = false;

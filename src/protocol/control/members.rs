@@ -69,7 +69,8 @@ impl ControlState {
         voters.into_iter().collect()
     }
 
-    /// The members that are not tagged `no_vote`, in the order in which they become voters.
+    /// The members that are eligible to vote, in order of precedence. Members tagged `no_vote` are
+    /// excluded.
     fn may_vote(&self) -> Vec<NodeId> {
         self.join_order.iter().copied().filter(|node| !self.has_no_vote(*node)).collect()
     }
@@ -184,8 +185,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// The settings as the operator configured them. A cluster that is temporarily in async mode
-    /// while waiting for its first standby is still reported as quorum-sync.
+    /// The settings as the operator configured them. A quorum-sync cluster may run in async mode
+    /// until its first standby is ready, but this function still returns quorum-sync.
     #[must_use]
     pub fn configured_settings(&self) -> Settings {
         let mode = if self.quorum_sync_after_copy { Mode::QuorumSync } else { self.settings.mode };
@@ -209,9 +210,9 @@ impl ControlState {
     /// Removes a member. The elected primary cannot be removed, and a removed member's ID is never
     /// reused (I6).
     ///
-    /// During a failover, a member that has the data cannot be removed until the new primary has
-    /// been promoted (I9). If the promotion fails, the next election may need that member's WAL or
-    /// its report.
+    /// During a failover, a member with a copy of the data cannot be removed until the new primary
+    /// has been promoted (I9). If the promotion fails, the next election may need that member's WAL
+    /// or its report.
     pub(super) fn remove_member(
         &mut self,
         node: NodeId,
@@ -346,7 +347,7 @@ impl ControlState {
     }
 
     fn check_loss_of_vote(&self, node: NodeId) -> Result<(), Refusal> {
-        // The last primary can be re-elected regardless of its tags.
+        // The most recent primary can be re-elected regardless of its tags.
         if self.elected.last_primary == Some(node) {
             return Err(Refusal::IsPrimary(node));
         }

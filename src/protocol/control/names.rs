@@ -15,7 +15,7 @@ use super::state::{ControlState, Member};
 /// Long enough for a DNS label plus the suffix that is added while a member is being replaced.
 const NAME_MAX: usize = 80;
 
-/// Why a member cannot be given a name.
+/// Why a member name was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each message describes its variant")]
 pub enum MemberNameError {

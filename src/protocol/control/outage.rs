@@ -71,8 +71,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// Describes the request that is stopping the primary, and who made it. The requester is not
-    /// always an operator, because a member also requests a switchover when its host shuts down.
+    /// Describes why the primary is being stopped and who requested it. The requester is not always
+    /// an operator, because a member also requests a switchover when its host shuts down.
     pub(super) fn planned_stop_reason(&self) -> String {
         let Some(switchover) = &self.switchover else {
             let reason = if self.upgrade.is_some() { "a major upgrade" } else { "a planned stop" };
@@ -85,8 +85,8 @@ impl ControlState {
         }
     }
 
-    /// Returns the start time of the current outage, provided that it was caused by a switchover or
-    /// manual failover.
+    /// Returns the start time of the current outage. Returns `None` unless a switchover or manual
+    /// failover caused the outage.
     #[must_use]
     pub fn switchover_pause_began_at(&self) -> Option<UnixTime> {
         let Writes::Stopped { entry, down_ms } = self.writes else { return None };

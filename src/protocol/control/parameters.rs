@@ -9,8 +9,8 @@ use std::ops::RangeInclusive;
 
 use crate::diagnostic::HIDDEN;
 
-/// PostgreSQL parameters that the node sets itself, because replication, fencing or failover relies
-/// on them. Operators cannot change them.
+/// PostgreSQL parameters that are managed by pg_replica. Operators cannot change them, because
+/// replication, fencing and failover depend on them.
 pub const OWN_PARAMETERS: &[&str] = &[
     "cluster_name",
     "config_file",
@@ -55,7 +55,7 @@ pub const OWN_PARAMETERS: &[&str] = &[
     "wal_sender_shutdown_timeout",
 ];
 
-/// Whether this parameter is reserved for the node. The comparison is case-insensitive.
+/// Whether this parameter is managed by pg_replica. The comparison is case-insensitive.
 #[must_use]
 pub fn is_own_parameter(name: &str) -> bool {
     OWN_PARAMETERS.contains(&name.to_ascii_lowercase().as_str())
@@ -85,7 +85,7 @@ const TEXT_BYTES_MAX: usize = 8_192;
 
 /// The minimum value for the parameters in [`COUNTS`]. PostgreSQL's defaults all meet this minimum.
 const COUNT_MIN: u64 = 10;
-/// Parameters that limit resources needed by the cluster itself.
+/// Resource limits that would break the cluster if they were set too low.
 const COUNTS: [&str; 3] = ["max_connections", "max_replication_slots", "max_wal_senders"];
 
 /// Duration parameters, each with its allowed range in milliseconds and its error message.
@@ -178,9 +178,9 @@ pub(super) fn check_value(name: &str, value: &str) -> Result<(), ParameterError>
     Ok(())
 }
 
-/// Sets parameters, and removes those whose value is `None`. Only new values are validated, so an
-/// existing bad value can always be corrected. Names are stored in lower case, because PostgreSQL
-/// treats them as case-insensitive.
+/// Applies parameter changes. A value of `None` removes the parameter. Only new values are
+/// validated, so an existing bad value can always be corrected. Names are stored in lower case,
+/// because PostgreSQL treats them as case-insensitive.
 pub(super) fn change_parameters(
     parameters: &mut BTreeMap<String, String>,
     changes: &BTreeMap<String, Option<String>>,

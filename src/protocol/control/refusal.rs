@@ -21,7 +21,7 @@ pub enum Refusal {
     /// There would be no standby left to confirm commits in `quorum-sync` mode.
     #[display("quorum-sync needs two members that have the data and are eligible for promotion")]
     TooFewForQuorumSync,
-    /// The request would remove the last possible primary.
+    /// The request would leave no member that can become primary.
     #[display("no remaining member would be able to become primary")]
     NoCandidateLeft,
     /// There is no switchover to cancel.
@@ -33,8 +33,8 @@ pub enum Refusal {
     /// The command was proposed for an earlier version of the synchronous standby configuration.
     #[display("the synchronous standbys have changed in the meantime")]
     SyncHasChanged,
-    /// Any other reason, as text intended only for display. HTTP clients receive every reason in
-    /// this form.
+    /// Any other reason. The text is intended only for display. HTTP clients receive every reason
+    /// in this form.
     #[from]
     Other(Diagnostic),
 }

@@ -34,7 +34,7 @@ impl Release {
     /// The release of this binary.
     pub const THIS: Self = Self { version: Cow::Borrowed(env!("CARGO_PKG_VERSION")), level: 1 };
 
-    /// Checks that this release supports the format level required by `needs`.
+    /// Checks that this release supports the required format level.
     pub fn satisfies(&self, needs: &Self) -> Result<(), TooOld> {
         let too_old = || TooOld { runs: self.clone(), needs: needs.clone() };
         if self.level < needs.level { Err(too_old()) } else { Ok(()) }
@@ -57,8 +57,8 @@ pub struct TooOld {
 }
 
 impl Command {
-    /// If this command sets the level, returns the release required to read the rest of the Raft
-    /// log.
+    /// Returns the minimum release needed to read the Raft log after this command. Returns `None`
+    /// if the command does not set the format level.
     #[must_use]
     pub fn raises_level(&self) -> Option<&Release> {
         if let Self::Bootstrap { release, .. }
@@ -69,7 +69,7 @@ impl Command {
         None
     }
 
-    /// The lowest level that can represent this command.
+    /// The lowest format level that supports this command.
     fn level(&self) -> u32 {
         #[cfg(feature = "sim")]
         if self.as_read_by(&Release::THIS) != *self {
@@ -99,7 +99,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// The `release finalize` request that the Raft leader has yet to resolve, if any.
+    /// The ID of the pending `release finalize` request, if any.
     #[must_use]
     pub fn pending_finalization(&self) -> Option<CommandId> {
         let mut pending = self.requests.iter().filter(|it| !it.has_ended());

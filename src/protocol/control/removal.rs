@@ -1,7 +1,7 @@
-//! Requests that stop a member from confirming commits: removing it, or tagging it `no_vote` or
-//! `no_failover`. This module calls all three a *removal*. A removal stays pending as long as
-//! commits or an election could depend on the member. The Raft leader eventually completes or
-//! refuses the request (`ha::coordinator::requests`).
+//! A member stops confirming commits when it is removed, or when it is tagged `no_vote` or
+//! `no_failover`. This module refers to all three requests as *removals*. A removal stays pending
+//! as long as commits or an election could depend on the member. The Raft leader eventually
+//! completes or refuses the request (`ha::coordinator::requests`).
 
 use crate::ids::{CommandId, NodeId};
 use crate::rules::Rules;
@@ -11,7 +11,8 @@ use super::refusal::Refusal;
 use super::state::{ControlState, RequestOutcome, RequestRecord};
 
 impl ControlState {
-    /// The oldest pending removal and the member it concerns. Removals are processed one at a time.
+    /// Returns the oldest pending removal and the affected member. Removals are processed one at a
+    /// time.
     #[must_use]
     pub fn pending_removal(&self) -> Option<(&RequestRecord, NodeId)> {
         let mut pending = self.requests.iter().filter(|known| !known.has_ended());

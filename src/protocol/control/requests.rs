@@ -102,8 +102,8 @@ impl ControlState {
         }
     }
 
-    /// Returns the response for a possible duplicate request. Either the ID has been used before,
-    /// or it is so old that earlier use cannot be ruled out.
+    /// Returns the response to send if the request might be a duplicate. This is the case if its ID
+    /// has been used before, or is too old for us to tell.
     fn answer_known_request(
         &self,
         id: CommandId,
@@ -129,8 +129,8 @@ impl ControlState {
         })
     }
 
-    /// Returns the newest expired request ID, unless its timestamp is in the future. Such an ID
-    /// would make every correctly generated ID look too old.
+    /// Returns the newest expired request ID. An ID with a future timestamp is ignored, because it
+    /// would make all valid IDs look too old.
     fn newest_expired_request_at(&self, at: UnixTime) -> Option<CommandId> {
         self.newest_expired_request.filter(|id| id.wall_ms() <= at.0)
     }

@@ -76,8 +76,8 @@ const UNRESPONSIVE_MIN_MS: u64 = 10_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timing {
-    /// How long the primary may accept writes after a successful lease renewal. The time is
-    /// measured from when the renewal request was sent (L1).
+    /// How long the primary may accept writes after a successful lease renewal. The lease starts
+    /// when the renewal request is sent (L1).
     pub lease_ms: u64,
     /// How often the primary renews its lease and every member sends a report.
     pub heartbeat_ms: u64,
@@ -100,8 +100,8 @@ pub struct Timing {
     pub stop_ms: u64,
     /// If a running primary cannot serve clients for this long, another member is elected.
     pub unresponsive_ms: u64,
-    /// L6: how long an election waits for all members to report. This wait applies only when the
-    /// election would otherwise rely on a member that has not caught up since it restarted.
+    /// L6: how long an election waits for all members to report. The election waits only if it
+    /// would otherwise depend on a member that has restarted and not yet caught up.
     pub election_wait_ms: u64,
 }
 
@@ -292,8 +292,9 @@ pub struct Settings {
     pub longest_lease_ms: u64,
     /// I4: how many bytes of WAL an automatic failover may lose in `async` mode.
     pub max_lag_bytes: u64,
-    /// I1: whether an election waits for every data member after most voters have restarted. An
-    /// operator may have run `force-quorum` on any data member in the meantime.
+    /// I1: if this is set and a majority of the voters have restarted, the election waits for every
+    /// data member. While the voters were down, an operator may have run `force-quorum` on one of
+    /// those members.
     pub wait_for_all: bool,
     /// Whether automatic failover is disabled. A primary whose lease expires is still fenced.
     pub paused: bool,
@@ -396,11 +397,11 @@ pub struct SettingsChange {
     pub max_lag_bytes: Option<u64>,
     /// The new value of [`Settings::wait_for_all`].
     pub wait_for_all: Option<bool>,
-    /// PostgreSQL parameters to set, or to remove if the value is `None`.
+    /// PostgreSQL parameters to change. A value of `None` removes the parameter.
     pub parameters: BTreeMap<String, Option<String>>,
     /// Replaces all of [`Settings::hba`].
     pub hba: Option<Vec<String>>,
-    /// Backup settings to set, or to remove if the value is `None`.
+    /// Backup settings to change. A value of `None` removes the setting.
     pub backup: BTreeMap<String, Option<String>>,
 }
 

@@ -24,8 +24,8 @@ use super::upgrade::{FormerVersion, Upgrade};
 /// Number of recent requests whose outcomes are retained. The outcome of an older request is
 /// reported as unknown.
 pub(super) const REQUESTS_MAX: usize = 64;
-/// Number of timelines retained. A member that falls further behind than the oldest retained
-/// timeline needs a new base backup.
+/// Number of timelines retained. A member that is still on an older timeline needs a new base
+/// backup.
 pub(super) const TIMELINES_MAX: usize = 256;
 
 /// The minimum lease duration while all commits are synchronous.
@@ -64,12 +64,12 @@ pub struct Member {
     pub address: String,
     /// The PostgreSQL `host:port`; empty for a witness.
     pub postgres: String,
-    /// The ID of the Raft store that the member joined with. If a node presents this member's ID
-    /// with a different store ID, it has lost its voting record and is rejected (I8).
+    /// The ID of the Raft store that the member joined with. If the member comes back with a
+    /// different store ID, it has lost its voting record and is rejected (I8).
     pub store_id: StoreId,
     /// Breaks ties between candidates with the same WAL position. The highest priority wins.
     pub priority: u32,
-    /// Excludes the member from elections, unless it was the last primary. Tagging the current
+    /// Excludes the member from elections. The most recent primary is exempt. Tagging the current
     /// primary does not demote it.
     pub no_failover: bool,
     /// The remaining tags.
@@ -144,9 +144,9 @@ pub struct SyncConfigs {
     pub version: u64,
     /// The synchronous sets, oldest first. The list is never empty after the first election.
     pub configs: Vec<SyncStandbys>,
-    /// The [`ControlState::version`] at which the target was set. Reports from before this version
-    /// do not prove that the target is in effect. If the target changes from A to B and back to A,
-    /// a delayed report can show A while PostgreSQL is actually using B.
+    /// The [`ControlState::version`] at which the target was set. Older reports do not prove that
+    /// the target is in effect. If the target changes from A to B and back to A, a delayed report
+    /// can show A while PostgreSQL is actually using B.
     pub target_since: u64,
 }
 
@@ -210,7 +210,7 @@ impl fmt::Display for RequestOutcome {
 pub struct RequestRecord {
     /// The client-assigned ID.
     pub id: CommandId,
-    /// The request itself, kept so that a different request with the same ID can be refused.
+    /// The request itself. It is stored to detect when an ID is reused for a different request.
     pub request: ClusterRequest,
     /// Who made the request, if known.
     pub by: Option<String>,
@@ -267,8 +267,8 @@ pub struct ControlState {
     pub grants: BTreeMap<String, Grant>,
     /// The current epoch and its primary.
     pub elected: ElectedPrimary,
-    /// The last epoch whose election may have lost acknowledged commits; zero if there was none.
-    /// Routers close any sessions that predate this epoch.
+    /// The most recent epoch that began with possible data loss, or zero if there is none. Routers
+    /// close any sessions that predate this epoch.
     pub last_lossy_epoch: Epoch,
     /// The last epoch that ended because PostgreSQL failed while the node kept running. Zero means
     /// that this has never happened. Routers do not retry a request that may have caused the crash.
@@ -279,8 +279,8 @@ pub struct ControlState {
     /// field holds the epoch and history entry number for the latest such outage. It is cleared
     /// once the former primary has corrected the estimate.
     pub estimated_outage: Option<(Epoch, u64)>,
-    /// Number of consecutive epochs that ended because the primary could not serve clients. The
-    /// wait before failing over for this reason doubles each time.
+    /// Number of consecutive epochs that ended because the primary could not serve clients. Each
+    /// such failover doubles the timeout for the next one.
     pub unserved_epochs: u32,
     /// Number of consecutive promotions that have timed out. The timeout doubles each time, because
     /// promotion may be equally slow on every member.
@@ -288,10 +288,10 @@ pub struct ControlState {
     /// PostgreSQL's system identifier. `None` until the first primary is promoted, unless the
     /// cluster was bootstrapped on an existing database.
     pub system_id: Option<SystemId>,
-    /// The database versions that major upgrades have replaced, oldest first.
+    /// Earlier versions of the database from before each major upgrade, oldest first.
     pub former_versions: Vec<FormerVersion>,
-    /// The `archive_command` values that upgrades have replaced. `None` stands for a command that
-    /// was set in the hosts' own configuration files.
+    /// Previous `archive_command` values that were replaced during upgrades. `None` stands for a
+    /// command that was set in the hosts' own configuration files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_archive_commands: Vec<Option<String>>,
     /// The major upgrade in progress.
@@ -374,8 +374,7 @@ impl ControlState {
         self.settings.timing.lease_wait(self.settings.longest_lease_ms)
     }
 
-    /// I4: whether the primary's WAL position must be recorded again, because `position` is too far
-    /// ahead of `recorded`.
+    /// I4: whether the primary has written enough WAL that its position must be recorded again.
     #[must_use]
     pub fn must_record_position(
         &self,
@@ -389,8 +388,8 @@ impl ControlState {
             })
     }
 
-    /// L6: detects a member that has lost WAL. Returns the member's recorded position if that is
-    /// ahead of `position`.
+    /// L6: detects a member that has lost WAL. If the member is now behind its recorded position,
+    /// returns the recorded position.
     #[must_use]
     pub fn went_back_from(&self, node: NodeId, position: WalPosition) -> Option<WalPosition> {
         self.known_wal.get(&node).copied().filter(|known| position < *known)

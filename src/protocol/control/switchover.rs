@@ -54,7 +54,7 @@ pub struct PendingSwitchover {
     pub id: CommandId,
     /// Whether the old primary shuts down cleanly first.
     pub kind: SwitchoverKind,
-    /// The epoch that the request should end.
+    /// The epoch that this switchover ends.
     pub from: Epoch,
     /// The member that was elected in epoch `from`. This is set even if that epoch ended before the
     /// request arrived.
@@ -62,8 +62,8 @@ pub struct PendingSwitchover {
     /// The requested new primary; `None` means the most advanced standby.
     pub to: Option<NodeId>,
     /// Whether the switchover has passed the point of no return. This happens when the request ends
-    /// the epoch, or when the next election takes place. From then on, the outcome depends on which
-    /// member becomes the primary, so a timeout no longer causes the request to be refused.
+    /// the epoch, or when the next election takes place. From then on, the request is no longer
+    /// refused if it times out. Its outcome depends on which member becomes the primary.
     pub begun: bool,
 }
 
@@ -103,7 +103,8 @@ pub(super) fn with_data_loss(is_accepted: bool) -> &'static str {
 }
 
 impl ControlState {
-    /// Returns the pending planned switchover, unless the new primary has already been elected.
+    /// Returns the planned switchover in progress. Returns `None` once the new primary has been
+    /// elected.
     pub(crate) fn planned_switchover(&self) -> Option<&PendingSwitchover> {
         self.switchover.as_ref().filter(|switchover| {
             switchover.from == self.elected.epoch && switchover.kind == SwitchoverKind::Planned
@@ -209,8 +210,8 @@ impl ControlState {
 
     /// Updates the pending switchover when its epoch ends. If the primary stepped down as
     /// requested, the switchover continues with an election. If the primary failed, the switchover
-    /// is refused and a failover follows. The failure may have been caused by the shutdown for the
-    /// switchover, so the election waits for the old primary's WAL. This wait is skipped if the
+    /// is refused and a failover follows. The switchover's own shutdown may have caused the
+    /// failure, so the election waits for the old primary's WAL. This wait is skipped if the
     /// primary was still running but unable to serve clients.
     pub(super) fn switchover_after_epoch_end(&mut self, epoch: Epoch, why: &EndReason) {
         let Some(switchover) =
@@ -242,8 +243,8 @@ impl ControlState {
     }
 
     /// Completes a switchover when a primary is promoted in a later epoch. If the request named a
-    /// member, it succeeds only if that member was promoted. Otherwise it succeeds as long as the
-    /// primary has changed.
+    /// member, it succeeds only if that member was promoted. If no member was named, it succeeds as
+    /// long as the primary has changed.
     pub(super) fn finish_switchover(&mut self, epoch: Epoch, primary: NodeId) {
         // If the request arrived after this primary was elected but before it was promoted, the
         // request stays pending.

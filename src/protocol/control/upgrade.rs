@@ -6,10 +6,10 @@
 //! during an upgrade.
 //!
 //! A single Raft entry determines the outcome.
-//! [`Command::CommitUpgrade`](super::Command::CommitUpgrade) selects the new version, and anything
-//! else that ends the upgrade selects the old one. Each member then deletes the directory that was
-//! not selected, and a normal election follows. The steps are driven by `ha::coordinator::upgrade`
-//! and carried out by each member's agent.
+//! [`Command::CommitUpgrade`](super::Command::CommitUpgrade) selects the new version. If the
+//! upgrade ends in any other way, the old version is kept. Each member then deletes the directory
+//! that it no longer needs, and a normal election follows. The steps are driven by
+//! `ha::coordinator::upgrade` and carried out by each member's agent.
 
 use std::collections::BTreeSet;
 
@@ -103,8 +103,8 @@ pub struct FormerVersion {
 }
 
 impl UpgradePlan {
-    /// The default for `max_pause_seconds`. It is shorter than the default time that a router waits
-    /// for a primary.
+    /// The default for `max_pause_seconds`. By default, a router waits longer than this for a
+    /// primary.
     pub const DEFAULT_PAUSE_S: u64 = 25;
 
     fn settings_change(&self) -> Option<SettingsChange> {
@@ -279,8 +279,8 @@ impl ControlState {
         self.recorded_position = Some(new_end);
         self.known_wal.clear();
         self.timelines.retain(|of, _| *of == epoch);
-        // I3: each of these standbys has every commit, so record a set in which all of them are
-        // required to confirm.
+        // I3: each of these standbys has every commit, so record them as a synchronous set that
+        // requires confirmation from all of them.
         let standbys = if self.confirmations() > 0 { standbys.clone() } else { BTreeSet::new() };
         let confirmations = u32::try_from(standbys.len()).unwrap_or(u32::MAX);
         self.sync.configs = vec![SyncStandbys { epoch, confirmations, standbys }];

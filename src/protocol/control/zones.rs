@@ -1,8 +1,8 @@
 //! Zones, which group members that may fail together, such as those in one data centre.
 //!
 //! The guarantees do not depend on zones, because a commit is stored on a majority of the voting
-//! data members regardless of their location. Zones are used to tell the operator what losing a
-//! site would mean, and to reduce traffic between sites.
+//! data members regardless of their location. Zones are used to show the operator the impact of
+//! losing a site, and to reduce traffic between sites.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,7 +10,7 @@ use crate::units::duration_text;
 
 /// NTP keeps clocks within milliseconds of each other. The margin allows for delayed reports.
 const CLOCK_SKEW_MAX_MS: u64 = 2_000;
-/// The primary normally verifies the backup repository far more often than this.
+/// The maximum age of the last backup repository check. The primary normally checks far more often.
 const VERIFICATION_AGE_MAX_MS: u64 = 3_600_000;
 
 pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
@@ -148,8 +148,8 @@ fn clocks(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Finds members that are due to lose their vote but are still voters in the Raft configuration.
-/// Removing a voter takes a few seconds, or longer if members are down.
+/// Finds voters that are still waiting to be removed from the Raft configuration. Removing a voter
+/// takes a few seconds, or longer if members are down.
 fn leaving_voters(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     view.voters.iter().filter_map(|voter| {
         let detail = match view.control.members.get(voter) {

@@ -41,7 +41,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// The cluster's verdict when this is the highest severity among the failing checks.
+    /// The verdict to report if the worst failing check has this severity.
     #[must_use]
     pub fn verdict(self) -> Verdict {
         match self {

@@ -1,5 +1,4 @@
-//! Cluster health, which consists of a list of failing checks and an overall verdict derived from
-//! that list.
+//! Cluster health: a list of failing checks, and an overall verdict based on those checks.
 //!
 //! `status`, the web page, the SQL functions, the metrics, the alerts and the log all show this
 //! list. It is built in three steps:
@@ -179,8 +178,8 @@ fn check(
     }
 }
 
-/// Formats the details, combining members that report the same detail on one line. This is common,
-/// because the same mistake is often made on every host.
+/// Formats the details. If several members report the same detail, they share one line. This
+/// happens frequently, because the same mistake is often made on every host.
 fn details(findings: &[Finding], audience: Audience) -> Vec<String> {
     let mut members_by_detail: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for finding in findings.iter().filter(|finding| !finding.detail.reveal().is_empty()) {

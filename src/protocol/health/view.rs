@@ -59,7 +59,8 @@ impl<'a> ClusterView<'a> {
         Forecaster::new(self.control, self.live_reports(), self.primary_position)
     }
 
-    /// The primary's report, provided that the primary is known to be running with a valid lease.
+    /// The primary's report. Returns `None` unless the primary is known to be running with a valid
+    /// lease.
     #[must_use]
     pub fn running_primary(&self) -> Option<&'a Report> {
         if self.why_stale.is_some() || !self.control.primary_is_promoted() {
@@ -69,7 +70,7 @@ impl<'a> ClusterView<'a> {
         (report.runs_as_primary() && report.leased).then_some(report)
     }
 
-    /// Whether a responsive primary is running, which makes it safe to replace a standby's data
+    /// Whether the primary is running and responsive. If so, it is safe to replace a standby's data
     /// directory. `pg_replica reinit` is suggested and accepted only when this is true.
     #[must_use]
     pub fn has_sound_primary(&self) -> bool {
@@ -78,7 +79,8 @@ impl<'a> ClusterView<'a> {
     }
 }
 
-/// Returns an explanation if fewer than a majority of the voters are reporting to this Raft leader.
+/// Checks that a majority of the voters are reporting to this Raft leader. If not, returns an
+/// explanation.
 ///
 /// A partitioned leader keeps its role even though the majority may have elected a new leader.
 /// Leadership alone therefore does not prove that a member's view is current.

@@ -40,7 +40,7 @@ pub const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome<T> {
-    /// The operation succeeded, and its durability guarantees have been met.
+    /// The operation succeeded, and any changes that must be durable are on disk.
     Done(T),
     /// The operation did not take effect.
     Failed(PostgresError),
@@ -103,7 +103,7 @@ pub enum Process {
         clean: bool,
     },
     /// The server is replaying local WAL, or streaming the WAL it needs to become consistent. It
-    /// does not accept connections and cannot be promoted yet.
+    /// cannot accept connections or be promoted yet.
     Starting,
     /// The server is accepting connections.
     ///
@@ -217,13 +217,13 @@ pub struct Progress {
     pub done_bytes: u64,
     /// The expected total, if known.
     pub total_bytes: Option<u64>,
-    /// Whether the operation is blocked on disk I/O that does not advance the byte count, such as
-    /// an fsync. This is also set while a shutdown is waiting for the kernel to tear down
-    /// processes.
+    /// Whether the operation is waiting for the disk, for example in an fsync. The byte count does
+    /// not increase during such a wait. This flag is also set while a shutdown is waiting for the
+    /// kernel to tear down processes.
     pub waits_for_disk: bool,
-    /// A value that changes whenever a recovery or promotion moves on to another table. It reveals
-    /// progress while the server is syncing thousands of files and the byte count is not advancing.
-    /// During a shutdown, the value changes while large processes are exiting.
+    /// A value that changes whenever a recovery or promotion moves on to another table. This lets
+    /// us detect progress while the server is syncing thousands of files, which does not increase
+    /// the byte count. During a shutdown, the value changes while large processes are exiting.
     pub open_tables: u64,
 }
 
@@ -312,8 +312,9 @@ pub struct RewindReport {
     pub diverged_to: Lsn,
 }
 
-/// A periodic probe that tests something needed by clients or for a failover. Ordinary observations
-/// are not enough, because they never open a new session or write to disk.
+/// A periodic test of whether disk writes and logins still work. Clients and failovers depend on
+/// both. Ordinary observations are not enough, because they never open a new session or write to
+/// disk.
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Check {
     /// Write and sync a small file on the volumes that hold the data, the WAL and the node's state.
@@ -335,8 +336,8 @@ pub enum CheckFailure {
     /// is alive, and because a client could cause one deliberately.
     #[error("{0}")]
     Refused(Diagnostic),
-    /// The server is alive and the node can log in, but the server could not serve clients if it
-    /// were the primary.
+    /// The server is alive and the node can log in, but the server would be unable to serve clients
+    /// as the primary.
     #[error("{0}")]
     Unfit(Diagnostic),
     /// A volume that holds tables is full. The server still responds to queries.
@@ -417,7 +418,7 @@ pub enum ReplayHold {
     Query,
 }
 
-/// Monitoring information about a running server. It is not used for any other purpose.
+/// Information about a running server that is used only for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerFacts {
     /// The version as a number, such as 150004 for 15.4.
@@ -434,8 +435,8 @@ pub struct ServerFacts {
 /// Why PostgreSQL cannot be started on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unusable {
-    /// A rewind ran crash recovery but was interrupted before `pg_rewind` changed anything. The WAL
-    /// that crash recovery appended is not part of any primary's history, so the rewind must be
+    /// A rewind ran crash recovery but was interrupted before `pg_rewind` changed anything. Crash
+    /// recovery has written WAL that is not part of any primary's history, so the rewind must be
     /// repeated.
     AwaitsRewind,
     /// `pg_upgrade` is running or was interrupted. [`UpgradeWork::KeepOld`] repairs the directory.
@@ -459,11 +460,12 @@ pub enum SecondDirectory {
     Old,
 }
 
-/// A step of a major upgrade on one member. A step's changes are durable by the time it completes.
+/// A step of a major upgrade on one member. Each step syncs its changes to disk before it
+/// completes.
 #[derive(Clone, Debug, Display, PartialEq, Eq)]
 pub enum UpgradeWork {
-    /// Starts creating and checking a [`SecondDirectory::Empty`] in the background, while the
-    /// server keeps running.
+    /// Starts a background task that creates and checks a [`SecondDirectory::Empty`]. The server
+    /// keeps running in the meantime.
     #[display("checking PostgreSQL {}", plan.to)]
     Check {
         /// The ID of the upgrade request.
@@ -482,7 +484,7 @@ pub enum UpgradeWork {
         cluster: ClusterId,
         /// The target version and options.
         plan: UpgradePlan,
-        /// Whether to fail if the standbys would be unable to relink.
+        /// Whether the standbys must be able to relink for this step to succeed.
         needs_standbys: bool,
     },
     /// Builds and installs the upgraded database from the upstream's catalogs and the local table
@@ -528,17 +530,17 @@ pub struct Observation {
     /// Whether the directory has all the WAL it needs to reach consistency. After a rewind, this is
     /// false until the server has streamed the WAL that the source wrote during the rewind.
     pub complete: bool,
-    /// Whether the directory may be missing commits that this member once confirmed. The flag is
-    /// set when the directory is restored from a backup or adopted without the latest commits. It
-    /// is cleared once the member has caught up with a primary.
+    /// Whether the directory may be missing commits that this member previously confirmed. The flag
+    /// is set when the directory is restored from a backup or adopted without the latest commits.
+    /// It is cleared once the member has caught up with a primary.
     pub restored: bool,
     /// The end of the last complete WAL record on disk.
     ///
     /// `None` if the position cannot be determined without recovery. The position is unknown while
     /// the server is starting, or while a standby is still replaying the WAL it had at startup. It
     /// is also unknown for a stopped server, unless that server was a primary that shut down
-    /// cleanly. Reporting too low a value could make an election lose commits, whereas `None` only
-    /// delays the election.
+    /// cleanly. Underreporting the position could cause data loss in a failover, whereas `None`
+    /// only delays the election.
     pub flush_lsn: Option<Lsn>,
     /// The replay LSN. On a primary it equals `flush_lsn`.
     pub replay_lsn: Option<Lsn>,
@@ -644,8 +646,8 @@ impl Observation {
     }
 
     /// The end of the local WAL. Returns `None` if the position cannot be determined without
-    /// recovery, or is about to change because of a pending promotion. A restored directory that is
-    /// missing commits has no position either.
+    /// recovery, or is about to change because of a pending promotion. Also returns `None` for a
+    /// restored directory that is missing commits.
     #[must_use]
     pub fn position(&self) -> Option<WalPosition> {
         if self.promoting.is_some() || self.restored {

@@ -38,8 +38,8 @@ pub(super) async fn run(args: &CanStopArgs, client: &ApiClient) -> Result<(), Cl
     Ok(())
 }
 
-/// Waits until the named member is safe to stop. With `None`, waits until the cluster could
-/// tolerate stopping any single member.
+/// Waits until the named member is safe to stop. If no member is given, waits until any one member
+/// could be stopped safely.
 pub(crate) async fn wait(
     client: &ApiClient,
     member: Option<&str>,

@@ -69,9 +69,9 @@ async fn await_primary(
     let limit = OsClock.now() + WAIT_LIMIT;
     let mut blocker = None;
     while OsClock.now() < limit {
-        // Normally we know that the status is current once the lost members have disappeared from
-        // it. However, containers with empty volumes immediately rejoin under the same names, so we
-        // also accept a higher epoch as proof.
+        // Make sure that the status is current. Normally it is enough to check that the lost
+        // members are no longer listed. However, containers with empty volumes immediately rejoin
+        // under the same names, so we also accept a higher epoch as proof.
         if let Ok(status) = client.status().await
             && (status.epoch > epoch_before || lost.iter().all(|it| status.member(it).is_none()))
         {

@@ -176,7 +176,7 @@ pub(super) async fn wait_for_voter_removal(
     )))
 }
 
-/// Whether the named member is a Raft voter, or `None` if the status is inconclusive. If the
+/// Whether the named member is a Raft voter. Returns `None` if the status is inconclusive. If the
 /// responding node cannot reach the Raft leader, we trust only what it reports about itself.
 fn votes(status: &Status, name: &str) -> Option<bool> {
     let knows = status.raft_leader_unreachable.is_none() || status.member == name;

@@ -104,8 +104,8 @@ fn progress_of(status: &Status, new: &MemberStatus) -> Option<String> {
 /// Validates the replacement before anything is changed. Returns the member's name and the plan.
 async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacement), ClientError> {
     // Look for an interrupted replacement, in which the old member has already been renamed.
-    // Another member may now have the original name. Since member numbers always increase, that
-    // member is the successor only if its number is higher than the old member's.
+    // Another member may now have the original name. Member numbers always increase, so that member
+    // can be the successor only if it has a higher number.
     let holder = status.member(&args.member).map(|it| it.number);
     let is_being_replaced = |it: &&MemberStatus| {
         name_before(it) == args.member && holder.is_none_or(|holder| holder > it.number)
@@ -160,9 +160,9 @@ fn at_host(host: &str, address: &str) -> Result<Address, ClientError> {
         .map_err(|_| ClientError::Usage(format!("{host:?} is not a valid host name or IP address")))
 }
 
-/// Returns `given` if it is set, and otherwise asks the node at `address` for its member number.
-/// The response need not be authenticated, because the cluster admits a node only if its
-/// certificate matches the number.
+/// Returns the new member's number. Unless the user supplied the number, it is fetched from the
+/// node at `address`. The response does not need to be authenticated, because the cluster later
+/// checks the number against the node's certificate.
 pub(super) async fn number_of_node(
     address: &str,
     given: Option<u64>,

@@ -172,7 +172,8 @@ impl RollingRestart {
     }
 }
 
-/// Returns the members that need a restart, and whether the primary was stuck for the whole wait.
+/// Returns the members that need a restart. Also returns whether the primary was stuck the whole
+/// time.
 ///
 /// After a parameter change, members take a moment to report that a restart is pending, so this
 /// polls until the list has stopped changing.
@@ -191,9 +192,9 @@ async fn pending_when_settled(client: &ApiClient) -> Result<(Vec<String>, bool),
     Ok((pending(&status), is_stuck))
 }
 
-/// Whether commits are blocked even though a promoted primary is running. Restarting with new
-/// parameters may fix that state, whereas restarting during an election or promotion would only
-/// prolong the outage.
+/// Whether commits are blocked even though the primary is promoted and running. A restart with new
+/// parameters may fix that. During an election or promotion, however, a restart would only prolong
+/// the outage.
 fn has_stuck_primary(status: &Status) -> bool {
     status.health.failing(HealthCode::CommitsBlocked).is_some()
         && status.members.iter().any(|member| member.is_primary)
@@ -206,8 +207,9 @@ fn pending(status: &Status) -> Vec<String> {
     in_restart_order(waiting.filter(|member| member.state != PostgresState::Unknown))
 }
 
-/// Puts standbys that are safe to stop first, and the primary last. For example, if n2 is
-/// unhealthy, commits depend on n3. Restarting n2 first may fix it, which makes n3 safe to stop.
+/// Sorts the members into restart order. The list starts with the standbys that can safely be
+/// stopped, and ends with the primary. For example, if n2 is unhealthy, commits depend on n3.
+/// Restarting n2 first may fix it, which makes n3 safe to stop.
 fn in_restart_order<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
     let in_order = members.sorted_by_key(|it| (it.is_primary, it.stop_blocker.is_some()));
     in_order.map(|member| member.member.clone()).collect()

@@ -1,12 +1,11 @@
-//! Every promotion empties unlogged tables, so commands that cause a promotion print a warning
-//! first.
+//! Warns the operator that a promotion will empty all unlogged tables.
 
 use pg_replica_node::api::{Status, bytes_text};
 
 use crate::screen::print_error;
 
-/// Warns if the primary has unlogged tables that are not empty. The warning is separate from the
-/// confirmation prompt, so that it also appears in the log of a script that passes `--yes`.
+/// Warns if any unlogged table on the primary contains data. The warning is separate from the
+/// confirmation prompt, so it is printed even with `--yes`.
 pub(crate) fn warn_of_unlogged_tables(status: &Status, operation: &str) {
     for member in &status.members {
         // Ignore a former primary, whose last report may date from before the failover.
