@@ -2,6 +2,8 @@
 
 use std::fs;
 use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use harness::{Cluster, Condition, LIMIT, Ledger, assert_contains, eventually, exits_with, within};
 use pg_replica_protocol::control::Mode;
@@ -364,4 +366,28 @@ fn an_open_transaction_does_not_look_like_a_stalled_replay() {
         assert_eq!(health.failing(HealthCode::ReplayStalled), None);
         cluster.sql("select count(*) from filler") == "15000"
     });
+}
+
+#[test]
+#[ignore = "release check"]
+fn an_outage_that_force_quorum_ends_is_recorded_from_the_loss_of_the_majority() {
+    for primary_survives in [false, true] {
+        let Some(mut cluster) = Cluster::builder().in_namespaces().start() else { return };
+        cluster.wait_for(Condition::Healthy);
+        let standbys = cluster.standbys();
+        let lost = [standbys[0], if primary_survives { standbys[1] } else { cluster.primary() }];
+        // This time must not become part of the outage.
+        sleep(Duration::from_secs(5));
+        let lost_at = Instant::now();
+        for host in lost {
+            cluster.kill(host);
+        }
+        sleep(Duration::from_secs(15));
+        cluster.admin(&format!("force-quorum --lost n{},n{} --yes", lost[0], lost[1]));
+
+        let recorded = Duration::from_millis(longest_outage(&cluster)["ms"].as_u64().unwrap());
+        // A surviving primary appears to be serving until its lease expires.
+        let expected = Duration::from_secs(13)..lost_at.elapsed() + Duration::from_secs(1);
+        assert!(expected.contains(&recorded), "{recorded:?} is not in {expected:?}");
+    }
 }

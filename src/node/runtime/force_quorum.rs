@@ -59,6 +59,9 @@ pub struct Survey {
 pub(crate) struct DatabaseCopy {
     pub(super) position: Option<WalPosition>,
     pub(super) last_commit: Option<UnixTime>,
+    /// How long ago the primary was last seen serving, if this member can tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) primary_silent_ms: Option<u64>,
 }
 
 /// Handles [`Request::Survey`].
@@ -106,10 +109,15 @@ pub(super) async fn force_quorum<E: NodeEnv>(
     }
     check(&newest, &request.lost, &surveys)?;
     if !request.is_preview {
-        let by = (&*request.by, newest.latest_time(UnixTime(context.env.clock().wall_ms())));
+        let at = newest.latest_time(UnixTime(context.env.clock().wall_ms()));
+        // Without a majority, the start of the outage could not be recorded when it happened.
+        let silences = surveys.values().filter_map(|survey| survey.copy.primary_silent_ms);
+        let down_ms = silences.min().unwrap_or_default();
         let random = || context.env.entropy().next_u64();
-        save(context, &newest.with_forced_quorum(&request.lost, by, random, context.config.rules))
-            .await?;
+        let rules = context.config.rules;
+        let next =
+            newest.with_forced_quorum(&request.lost, &request.by, at, down_ms, random, rules);
+        save(context, &next).await?;
         *is_saved = true;
     }
     Ok(describe_survivors(&newest, &surveys))

@@ -11,7 +11,7 @@ use futures_util::future::{Either, select};
 use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
 use pg_replica_protocol::ha::{Core, Event, RaftView, RequestId};
-use pg_replica_protocol::ids::{Moment, Term, UnixTime};
+use pg_replica_protocol::ids::{Moment, Term, UnixTime, millis};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::env::{Clock, Guard, ReplyTo};
@@ -212,7 +212,10 @@ impl<E: NodeEnv> NodeLoop<E> {
             NodeInput::Reports { reply } => {
                 reply.send(reports_of(&self.core, self.context.env.clock().now()));
             }
-            NodeInput::DatabaseCopy { reply } => _ = reply.send(database_copy(&self.core)),
+            NodeInput::DatabaseCopy { reply } => {
+                let now = self.context.env.clock().now();
+                _ = reply.send(database_copy(&self.core, now));
+            }
             NodeInput::Fatal(error) => return Err(error),
         }
         Ok(())
@@ -261,12 +264,13 @@ impl<E: NodeEnv> NodeLoop<E> {
     }
 }
 
-fn database_copy(core: &Core) -> DatabaseCopy {
+fn database_copy(core: &Core, now: Moment) -> DatabaseCopy {
     let seen = core.postgres();
     let replayed_ms = seen.and_then(|seen| seen.server?.replayed_ms);
     DatabaseCopy {
         position: seen.and_then(|it| it.position()),
         last_commit: replayed_ms.map(UnixTime),
+        primary_silent_ms: core.primary_last_seen().map(|at| millis(now.since(at))),
     }
 }
 

@@ -63,12 +63,15 @@ impl ControlState {
         self.forced_quorum.as_ref().is_some_and(|forced| forced.epoch == self.elected.epoch)
     }
 
-    /// Computes the initial control state for the surviving members. `by` identifies the operator.
+    /// Computes the initial control state for the surviving members. `by` identifies the operator,
+    /// and `down_ms` is how long the outage has lasted so far.
     #[must_use]
     pub fn with_forced_quorum(
         &self,
         lost: &BTreeSet<NodeId>,
-        (by, at): (&str, UnixTime),
+        by: &str,
+        at: UnixTime,
+        down_ms: u64,
         mut random: impl FnMut() -> u64,
         rules: Rules,
     ) -> Self {
@@ -76,7 +79,9 @@ impl ControlState {
         let count = self.forced_quorums() + 1;
         // Subtract one, because the version is incremented at the end of this function.
         next.version = count * VERSIONS_PER_FORCED_QUORUM - 1;
-        next.give_up_primary();
+        // The cluster still had a majority when it recorded its latest event.
+        let last_event_at = self.history.back().map_or(at, |entry| entry.at);
+        next.give_up_primary(down_ms.min(at.0.saturating_sub(last_event_at.0)));
         let id = random();
         let skipped = if rules.skip_epochs_of_lost_members() { SKIPPED_EPOCHS } else { 0 };
         let epoch = Epoch(self.elected.epoch.0 + skipped);
@@ -113,7 +118,7 @@ impl ControlState {
 
     /// Ends the epoch and drops the synchronous sets. Keeping those sets would make the next
     /// election wait for the lost members.
-    fn give_up_primary(&mut self) {
+    fn give_up_primary(&mut self, down_ms: u64) {
         if let Some(switchover) = self.switchover.take() {
             let why = "a majority of the members was declared lost".into();
             self.record_outcome(switchover.id, RequestOutcome::Unknown(why));
@@ -125,7 +130,7 @@ impl ControlState {
             self.record_outcome(upgrade.id, RequestOutcome::Unknown(why));
         }
         // This fails harmlessly if the epoch has already ended.
-        let _ = self.end_epoch(self.elected.epoch, &EndReason::MajorityLost, 0);
+        let _ = self.end_epoch(self.elected.epoch, &EndReason::MajorityLost, down_ms);
         self.scheduled_switchover = None;
         self.sync.configs.clear();
         self.sync.version += 1;

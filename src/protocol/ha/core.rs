@@ -143,6 +143,13 @@ impl Core {
         self.agent.has_sign_of_primary(&self.cx)
     }
 
+    /// When the primary last appeared to be serving, as far as this member can tell without a Raft
+    /// leader. Returns `None` if the member has neither served nor streamed since its node started.
+    #[must_use]
+    pub fn primary_last_seen(&self) -> Option<Moment> {
+        self.agent.primary_last_seen(&self.cx)
+    }
+
     /// Checks that the state and the current step's actions are consistent. `unfinished` is the
     /// operation that was in progress when the agent made its decision.
     #[cfg(feature = "sim")]

@@ -18,7 +18,7 @@ fn recovered(control: &ControlState, lost: &[u64]) -> ControlState {
     let lost = lost.iter().copied().map(NodeId).collect();
     let mut numbers = 1_000..;
     let random = || numbers.next().unwrap();
-    control.with_forced_quorum(&lost, ("an operator", UnixTime(2)), random, Rules::ALL_KEPT)
+    control.with_forced_quorum(&lost, "an operator", UnixTime(2), 0, random, Rules::ALL_KEPT)
 }
 
 #[test]

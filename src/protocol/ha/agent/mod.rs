@@ -174,6 +174,24 @@ impl Agent {
             || self.postgres.last().is_some_and(|seen| seen.process.is_down())
     }
 
+    /// See [`Core::primary_last_seen`](super::Core::primary_last_seen).
+    pub(super) fn primary_last_seen(&self, cx: &Context) -> Option<Moment> {
+        if let Some(primary) = self.state.primary() {
+            return primary.last_served;
+        }
+        let streamed_at = self.leader.stream_heard_at;
+        if streamed_at == Moment::default() {
+            return None;
+        }
+        // The time at which the Raft leader stopped responding serves as a second estimate. This
+        // standby's stream may have broken much earlier, or may come from another standby.
+        let leader_lost_at = self.leader.unheard_since;
+        if cx.control.cascade_source(cx.me).is_some() {
+            return leader_lost_at;
+        }
+        leader_lost_at.max(Some(streamed_at))
+    }
+
     pub(super) fn operation(&self) -> Option<&Operation> {
         self.running.as_ref().map(|running| &running.operation)
     }
