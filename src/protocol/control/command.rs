@@ -242,7 +242,7 @@ impl fmt::Display for MemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let flag = |value: Option<bool>| value.map(|flag| flag.to_string());
         let all = [
-            ("name", self.name.clone()),
+            ("name", self.name.as_ref().map(|name| format!("{name:?}"))),
             ("address", self.address.clone()),
             ("postgres", self.postgres.clone()),
             ("priority", self.priority.map(|priority| priority.to_string())),
