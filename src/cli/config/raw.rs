@@ -92,11 +92,13 @@ impl RawValue {
     }
 
     /// Describes the value for use in a type error. The contents of strings from the file are never
-    /// included.
+    /// included. An override is quoted only if it is a single word, because a hook command or an
+    /// access rule can contain a password.
     pub(super) fn describe(&self) -> String {
         match self {
-            Self::Untyped(text) | Self::Number(text) => quoted(text),
-            Self::String(_) => "a string".into(),
+            Self::Number(text) => quoted(text),
+            Self::Untyped(text) if text.chars().all(char::is_alphanumeric) => quoted(text),
+            Self::Untyped(_) | Self::String(_) => "a string".into(),
             Self::Bool(flag) => format!("`{flag}`"),
             Self::Strings(_) => "an array".into(),
             Self::Table(_) => "a table".into(),
