@@ -225,7 +225,10 @@ impl Agent {
         let sentence = diagnostic!("{} failed: {}", Diagnostic::public(operation), why);
         // Log only new errors, because the same one can recur for hours, for example on a full
         // disk.
-        if !self.problem.as_ref().is_some_and(|last| words(last).eq(words(&sentence))) {
+        let is_new = !self.problem.as_ref().is_some_and(|last| words(last).eq(words(&sentence)));
+        let starts_long_backoff = matches!(why, PostgresError::CopyFailed(_))
+            && self.retry.failed_copies == QUICK_COPIES_MAX;
+        if is_new || starts_long_backoff {
             cx.warn(format!("{}; next attempt in {retry_ms} ms", sentence.reveal()));
         }
         self.problem = Some(sentence);

@@ -142,6 +142,7 @@ fn failing_base_backups(error: &PostgresError) -> Bench {
 #[test]
 fn repeated_failures_of_pg_basebackup_back_off_until_an_operator_asks_for_a_reinit() {
     let mut bench = failing_base_backups(&PostgresError::CopyFailed("read error".into()));
+    assert!(bench.actions.iter().any(|it| it.to_string().ends_with("next attempt in 30000 ms")));
     assert_eq!(bench.operations().len(), 6);
     request(&mut bench, 30_100, MemberRequest::Reinitialise);
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
