@@ -1,4 +1,5 @@
-//! Configuration errors, which state where a value was set, what is wrong, and how to fix it.
+//! Configuration errors. Each message states where a value was set, what is wrong, and how to fix
+//! it.
 
 use std::fmt;
 

@@ -9,9 +9,10 @@
 //! 2. n1 keeps serving clients until n2's lag is within `max_lag_bytes`. Next, n1 writes a
 //!    checkpoint and shuts PostgreSQL down, which sends the remaining WAL to the standbys. Finally,
 //!    n1 ends epoch 7 (`ha/agent/decide/switchover.rs`).
-//! 3. The members detach and report their WAL positions. The election waits for n2's report, and n2
-//!    wins any tie for the most WAL (`ha/coordinator/election/switchover.rs`). There is no need to
-//!    wait for n1's lease to expire, because n1 has reported that it is stopped.
+//! 3. The members detach and report their WAL positions. The election waits up to two seconds for
+//!    n2's report, and n2 wins any tie for the most WAL (`ha/coordinator/election/switchover.rs`).
+//!    There is no need to wait for n1's lease to expire, because n1 has reported that it is
+//!    stopped.
 //! 4. n2 is promoted in epoch 8, which completes the request (this file). n1 restarts as a standby.
 //!
 //! If a step stalls, the Raft leader times the request out (`ha/coordinator/switchover.rs`).

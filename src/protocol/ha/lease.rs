@@ -105,7 +105,7 @@ impl GrantedLeases {
         self.over_at = None;
     }
 
-    /// Records a renewal that will definitely have expired by `over_at`.
+    /// Records a renewal. The renewed lease expires no later than `over_at`.
     pub(super) fn note_renewal(&mut self, over_at: Moment) {
         self.over_at = self.over_at.max(Some(over_at));
     }

@@ -418,7 +418,7 @@ pub enum ReplayHold {
     Query,
 }
 
-/// Information about a running server that is used only for monitoring.
+/// Information about a running server. Used only for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerFacts {
     /// The version as a number, such as 150004 for 15.4.

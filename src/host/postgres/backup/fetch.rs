@@ -50,7 +50,7 @@ impl RestorePlan {
             report(&format!("copying backup {}", backup.label));
             let Err(why) = copy(repository, backup, work, &report).await else { return Ok(()) };
             report(&format!("WARNING: could not restore backup {}: {why:#}", backup.label));
-            // An older backup does not help if the whole repository is unavailable.
+            // There is no point in trying an older backup if the whole repository is unavailable.
             ensure!(
                 repository.info().await?.is_some(),
                 "the stanza is no longer in the repository"

@@ -1,4 +1,4 @@
-//! Accepting and rejecting client connections.
+//! Controls whether PostgreSQL accepts client connections.
 
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;

@@ -7,7 +7,8 @@
 //! The guard also kills PostgreSQL (`src/host/guard/process.rs`). It is a separate process, because
 //! it has to work when the node has crashed or is frozen. The guard kills the server in three
 //! cases: the lease expires, the guard is shut down while the server is still running, or the guard
-//! is disarmed after the data directory has been moved.
+//! is disarmed after the data directory has been moved. In the demo, it also kills the server when
+//! the node disconnects.
 //!
 //! Other modules send less drastic signals. They request a fast shutdown, or terminate a single
 //! process such as a backend, the WAL receiver or an orphaned logging collector. Cancelling an

@@ -37,8 +37,8 @@ pub(in crate::ha) struct LeaderContact {
     pub(in crate::ha) primary_position: Option<WalPosition>,
     /// Round-robin counter for choosing a relay.
     relay_turn: usize,
-    /// The control state version that was last confirmed as current, and when the confirmation was
-    /// requested.
+    /// The control state version that was last confirmed as current, and the time at which that
+    /// confirmation was requested.
     pub(super) confirmed_version: Option<(u64, Moment)>,
     /// Set while the member is waiting for its control state to be confirmed. The data directory
     /// cannot be replaced until then.

@@ -43,7 +43,7 @@ pub(super) struct Retry {
     failed_copies: u32,
     /// The earliest time for the next operation.
     pub(super) at: Moment,
-    /// The earliest time for the next immediate stop.
+    /// The earliest time at which another kill may be attempted.
     pub(super) stop_at: Moment,
     /// The most recent restarts of a crashed primary, newest first.
     crashes: [Option<Moment>; CRASHES_MAX],

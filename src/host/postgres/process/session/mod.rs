@@ -183,7 +183,7 @@ impl Session {
         self.rows(sql, limit).await.map(drop)
     }
 
-    /// Terminates the local backends whose PIDs the query returns, and returns how many there were.
+    /// Terminates the local backends selected by the query. Returns the number terminated.
     /// This sends the signals directly, because `pg_terminate_backend` reads `pg_authid`, which any
     /// role can lock.
     pub(crate) async fn end_processes(&self, query: &str) -> Result<usize, SessionError> {

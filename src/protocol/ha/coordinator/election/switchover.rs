@@ -1,8 +1,9 @@
 //! How a switchover influences the election. `control/switchover.rs` describes the whole procedure.
 //!
-//! The operator's choice never overrides WAL positions. Among the members with the most WAL, the
-//! requested member ranks first and the old primary ranks last. Since the old primary always has
-//! all the WAL, it is re-elected if no standby has received the final WAL record.
+//! The operator's choice overrides WAL positions only in a failover with `--accept-data-loss`.
+//! Among the members with the most WAL, the requested member ranks first and the old primary ranks
+//! last. Since the old primary always has all the WAL, it is re-elected if no standby has received
+//! the final WAL record.
 
 use std::time::Duration;
 
