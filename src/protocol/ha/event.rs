@@ -244,6 +244,15 @@ impl fmt::Display for HeartbeatReply {
     }
 }
 
+fn write_control(f: &mut fmt::Formatter<'_>, control: &ControlState) -> fmt::Result {
+    let epoch = control.elected.epoch.0;
+    write!(f, "control state {}: ", control.version)?;
+    match control.elected.primary {
+        Some(primary) => write!(f, "{primary} is elected primary for epoch {epoch}"),
+        None => write!(f, "no elected primary after epoch {epoch}"),
+    }
+}
+
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -254,14 +263,7 @@ impl fmt::Display for Event {
             ),
             Self::Started { armed: None } => f.write_str("node started"),
             Self::Wake => f.write_str("timer"),
-            Self::Control(control) => {
-                let epoch = control.elected.epoch.0;
-                write!(f, "control state {}: ", control.version)?;
-                match control.elected.primary {
-                    Some(primary) => write!(f, "{primary} is elected primary for epoch {epoch}"),
-                    None => write!(f, "no elected primary after epoch {epoch}"),
-                }
-            }
+            Self::Control(control) => write_control(f, control),
             Self::Raft(raft) => match raft.leader {
                 Some(leader) => write!(f, "raft: {leader} leads term {}", raft.term.0),
                 None => write!(f, "raft: no leader in term {}", raft.term.0),
