@@ -132,7 +132,7 @@ fn a_standby_with_the_history_of_its_new_upstream_is_not_restarted() {
     });
 }
 
-/// If a node is killed, the programs that it started go on, in the directory of the next attempt.
+/// The child processes of a killed node keep running in the directory that the next attempt uses.
 #[test]
 fn initdb_first_kills_programs_that_another_node_process_left_running() {
     run(1, false, async |cluster| {

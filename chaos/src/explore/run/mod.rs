@@ -321,7 +321,7 @@ impl<'a> Explorer<'a> {
         let Promise { verdict, writes_continue, expected, complaints } = &promise;
         let (after, why) = (expected.map(|it| format!(", after {it:?}")), complaints.join("; "));
         self.note(format!(
-            "status: {verdict}; writes would go on: {writes_continue}{}; {why}",
+            "status: {verdict}; writes would resume: {writes_continue}{}; {why}",
             after.unwrap_or_default()
         ));
         promise

@@ -20,7 +20,7 @@ pub enum ClusterRequest {
         /// The new primary. `None`: the most advanced standby.
         to: Option<Target>,
     },
-    /// Let the cluster begin a switchover later, by itself.
+    /// Schedule a switchover for a later time.
     ScheduleSwitchover {
         /// The new primary. `None`: the most advanced standby.
         to: Option<Target>,
