@@ -3,8 +3,6 @@
 # shellcheck disable=SC2154
 
 documents=$PWD/docs
-# In the commands, this address takes the place of the releases on GitHub.
-releases=http://10.0.0.254:8000
 
 # commands DOCUMENT HEADING: prints the commands up to this heading.
 commands() {
@@ -25,42 +23,25 @@ inline_command() {
         grep '' || echo "fail '$1 has no command that starts with $2'"
 }
 
-# Serves the new directory $served at $releases, and gives gpg a throw-away key.
-start_release_server() {
-    export GNUPGHOME=$work/gnupg
-    served=$work/served
-    mkdir -m 700 "$GNUPGHOME" "$served"
-    gpg --batch --quiet --passphrase '' --quick-generate-key 'pg_replica test' rsa4096 sign never
-    (/usr/bin/python3 -m http.server --directory "$served" "${releases##*:}" &>"$work/served.log" &)
-    wait_for "the web server answers" curl --fail "$releases"
-}
-
-# Makes a repository of the Debian packages in $downloads.
-serve_packages() {
-    [[ -n ${served:-} ]] || start_release_server
-    install -Dm 644 -t "$served/v0" "$downloads"/*.deb
-    "$documents/../deploy/repository" "$served"
-}
-
-# Goes to the user's own computer: a home, and a directory with the artifacts, which is $downloads. They come from
-# target/artifacts, or from the directory in the argument.
+# Switches to the user's own computer, with a new home, and goes to the directory with the unpacked packages, which is
+# $downloads. The arguments are a command that prints another way to get them than from target/artifacts.
 # shellcheck disable=SC2120
 become_user() {
+    (($#)) || set -- commands_below install/packages.md '## Unpack'
     export HOME=$work/home
-    downloads=$HOME/downloads
-    mkdir -p "$downloads"
-    cp "${1:-target/artifacts}"/* "$downloads"
-    cd "$downloads" || exit
+    mkdir -p "$HOME"
     # If a command of `run` fails, the trap runs while the standard error is still redirected.
     exec {errors}>&2
     trap '(($? == 0)) || tail -n 30 "$work/output" >&$errors' EXIT
-    run "unpack" < <(commands_below install/packages.md '## Unpack')
+    run "unpack" < <("$@")
+    # shellcheck disable=SC2034
+    downloads=$PWD
 }
 
 # run TITLE: runs the commands that it reads. What they print is shown only if something fails.
 run() {
     echo "== $1"
-    sed "s|https://github.com/[^ ]*/releases/download|$releases|" >"$work/commands"
+    cat >"$work/commands"
     # shellcheck source=/dev/null
     . "$work/commands" >>"$work/output" 2>&1 </dev/null
 }

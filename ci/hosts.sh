@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Test hosts: Debian with systemd as its first process, each with its own files, processes and network address. They
+# Test hosts: $distribution with systemd as its first process, each with its own files, processes and network address. They
 # need root, and `enter_namespaces` of ci/lib.sh. A host reaches only the other hosts and the script.
 # shellcheck disable=SC2154
 
@@ -10,6 +10,8 @@ fi
 
 # The first process of each host, by its address.
 declare -A process
+# The address of `start_registry`.
+registry=10.0.0.254:5000
 
 # Sets $images, the directory with the root directories from which hosts begin, and creates them unless they exist. It needs
 # this host's network. The directory can be deleted whenever no test runs.
@@ -18,8 +20,7 @@ declare -A process
 #   docker     systemd and Docker
 #   debian     no host, but the base of container images: the essential packages, and the downloaded ones
 provide_images() {
-    # shellcheck source=/dev/null
-    images=/var/cache/pg_replica/hosts-$(. /etc/os-release && echo "$VERSION_CODENAME")-$(declare -f create_images | cksum | cut -d ' ' -f 1)
+    images=/var/cache/pg_replica/hosts-$distribution-$(declare -f create_images | cksum | cut -d ' ' -f 1)
     [[ ! -d $images ]] || return 0
     need debootstrap
     rm -rf --one-file-system "$images.new"
@@ -227,11 +228,21 @@ use_docker() {
         docker import --change 'ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin' - debian:bookworm-slim >/dev/null
 }
 
+# Starts an image registry with $tools/crane. It has no TLS, so a Docker host needs $work/docker as its /etc/docker.
+start_registry() {
+    ("$tools/crane" registry serve --address $registry &>"$work/registry.log" &)
+    mkdir "$work/docker"
+    echo "{\"insecure-registries\": [\"$registry\"]}" >"$work/docker/daemon.json"
+}
+
 # Builds the artifacts with the engine of the host NUMBER. Further arguments are a command that changes the image's base.
 build_with_docker() {
     use_docker "$1"
     "${@:2}"
-    deploy/build tarball image >"$work/log" 2>&1 || fail "cannot build the image: $(tail -n 20 "$work/log")"
+    # deploy/build chooses the base by this machine's distribution.
+    docker tag debian:bookworm-slim "debian:$distribution-slim"
+    docker tag debian:bookworm-slim "ubuntu:$distribution"
+    deploy/build >"$work/log" 2>&1 || fail "cannot build the image: $(tail -n 20 "$work/log")"
 }
 
 # Downloads with this function and with the machine's network, and then runs the script again without that network.

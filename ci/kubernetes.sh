@@ -52,13 +52,15 @@ END
 start_node() {
     local host=root@10.0.0.$1 other
     ssh "$host" "mkdir -p /etc/kubernetes /etc/cni/net.d && cat >$kubeconfig" <"$KUBECONFIG"
-    ssh "$host" 'cat >/etc/containerd/config.toml' <<'END'
+    ssh "$host" 'cat >/etc/containerd/config.toml' <<END
 version = 2
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "pause:1"
 restrict_oom_score_adj = true
 disable_apparmor = true
 cni.bin_dir = "/usr/lib/cni"
+[plugins."io.containerd.grpc.v1.cri".registry.mirrors."$registry"]
+endpoint = ["http://$registry"]
 END
     ssh "$host" 'cat >/etc/cni/net.d/pods.conf' <<END
 {"cniVersion": "0.4.0", "name": "pods", "type": "bridge", "isDefaultGateway": true, "hairpinMode": true,

@@ -2,10 +2,13 @@
 # What the scripts of ci/ share. They source it in the top directory of the checkout.
 #
 #   CI_PROGRAM=target/debug/pg_replica   every script uses this binary instead of building one
+#   DISTRIBUTION=noble                   the test hosts run this release of Debian or Ubuntu instead of this machine's
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # Downloads and compiled crates that all clones share. The directory can be deleted whenever no check is running.
 if ((EUID == 0)); then cache=/var/cache/pg_replica-ci; else cache=${XDG_CACHE_HOME:-$HOME/.cache}/pg_replica-ci; fi
+# shellcheck source=/dev/null
+distribution=${DISTRIBUTION:-$(. /etc/os-release && echo "${VERSION_CODENAME:-}")}
 # Every script builds the tests with these options, so that no crate is compiled twice.
 workspace=(--locked --workspace --features sim)
 
@@ -151,14 +154,26 @@ test_cgroups() {
     done </proc/self/cgroup
 }
 
-# Creates the root directory of a new Debian of this host's release, with these packages (a,b,c) beside the
-# essential ones and apt. Installing a package there starts no service.
+# Sets $keyring to a file with the keys of Ubuntu's archive. Debian 12 does not package them, but Debian 13 does.
+provide_ubuntu_keyring() {
+    keyring=/usr/share/keyrings/ubuntu-archive-keyring.gpg
+    [[ ! -e $keyring ]] || return 0
+    need mmdebstrap
+    mmdebstrap --quiet --variant=extract --include=ubuntu-keyring trixie "$work/keyring"
+    keyring=$work/keyring$keyring
+}
+
+# Creates the root directory of a new $distribution, with these packages (a,b,c) beside the essential ones and apt.
+# Installing a package there starts no service.
 empty_debian() {
-    local root=$1 release components=main
-    ! grep -q ^ID=ubuntu /etc/os-release || components+=,universe
-    # shellcheck source=/dev/null
-    release=$(. /etc/os-release && echo "$VERSION_CODENAME")
-    debootstrap --variant=minbase "--components=$components" "--include=$2" "$release" "$root" >"$work/log" 2>&1 ||
+    local root=$1 keyring arguments=("$distribution" "$1")
+    if [[ $(realpath "/usr/share/debootstrap/scripts/$distribution") != */sid ]]; then
+        need zstd
+        provide_ubuntu_keyring
+        # All releases of Ubuntu use the script of gutsy, including those that are newer than debootstrap.
+        arguments=('--components=main,universe' "--keyring=$keyring" "${arguments[@]}" '' gutsy)
+    fi
+    debootstrap --variant=minbase "--include=$2" "${arguments[@]}" >"$work/log" 2>&1 ||
         { tail "$work/log" >&2 && fail "debootstrap cannot create $root"; }
     printf '#!/bin/sh\nexit 101\n' >"$root/usr/sbin/policy-rc.d"
     chmod +x "$root/usr/sbin/policy-rc.d"

@@ -224,7 +224,6 @@ task_minor_update() {
     since=$(now)
     deb=$(ls "$downloads"/pg-replica_*.deb)
     next_version "$deb" "$deb"
-    serve_packages
     cd "$downloads" || exit
     follow tasks/minor-update.md 'On hosts' "s/for host in /&${db4:-} /"
     cd ~/cluster || exit
