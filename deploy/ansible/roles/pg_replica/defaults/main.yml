@@ -20,6 +20,8 @@ pg_replica_group: pg_replica
 pg_replica_wait_seconds: 3600
 # Restart a member even if that temporarily blocks writes, as it does when only two members store data.
 pg_replica_force: false
+# Pass --show-values to `config apply`, for example to see why a setting was rejected. The output may contain passwords.
+pg_replica_show_values: false
 
 # Cluster-wide settings. Every run applies them, overwriting any manual changes.
 pg_replica_mode: quorum-sync

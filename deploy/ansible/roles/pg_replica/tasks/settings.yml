@@ -1,6 +1,8 @@
 - name: Apply the settings from the role variables
   ansible.builtin.command:
-    cmd: pg_replica config apply /dev/stdin --json {{ ansible_check_mode | ternary('--dry-run', '') }}
+    cmd: >-
+      pg_replica config apply /dev/stdin --json {{ ansible_check_mode | ternary('--dry-run', '') }}
+      {{ pg_replica_show_values | bool | ternary('--show-values', '') }}
     stdin: "{{ pg_replica_settings | combine(named) | to_json }}"
   vars:
     named:
@@ -17,7 +19,7 @@
   # The input contains the repository credentials. The output does not, so the next task can show it.
   no_log: true
 
-- name: Show what has changed
+- name: Show what has changed (pg_replica_show_values=true reveals hidden text)
   ansible.builtin.debug:
     msg: "{{ pg_replica_applied.stderr or (pg_replica_applied.stdout | from_json).differences }}"
   run_once: true
