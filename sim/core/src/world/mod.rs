@@ -181,7 +181,9 @@ async fn run_phases(world: &Arc<World>, canary: bool) -> Measured {
         // A mutant has to be noticed by the check that its file names.
         *lock(&world.forecast) = ForecastCheck::of(&world.plan, began);
     }
-    if up && (world.rules.are_all_kept() || !world.rules.judge_writes_by_evidence()) {
+    let has_verdict_mutant =
+        !world.rules.judge_writes_by_evidence() || !world.rules.ignore_stream_from_standby();
+    if up && (world.rules.are_all_kept() || has_verdict_mutant) {
         *lock(&world.verdict) = Some(VerdictCheck::new(world.rules));
     }
     let clients = world.clients.clone();
