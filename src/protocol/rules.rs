@@ -256,6 +256,8 @@ rules! {
     remove_half_copied_wal: ReadHalfCopiedWal,
     /// A primary that is running but cannot serve clients is replaced.
     replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
+    /// When a partition heals, the standbys get time to retry their logins to the primary.
+    wait_for_checks_after_partition: FailOverWhenPartitionHeals,
     /// A primary that is out of disk space switches over to a standby that has free space.
     switch_over_from_full_disk: StayOnFullDisk,
     /// R10: a lease and an open port are not sufficient evidence that clients can write.

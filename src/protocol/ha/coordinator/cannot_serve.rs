@@ -26,6 +26,9 @@ impl Coordinator {
     /// Ends the epoch if the primary has been failing for too long and a healthy standby can take
     /// over.
     pub(super) fn replace_primary(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
+        if Alive::new(&self.control, self.recent_reports(now)).is_cut_off(primary) {
+            self.current.cut_off_at = Some(now);
+        }
         let may_replace =
             !self.control.settings.paused && self.rules.replace_primary_that_cannot_serve();
         let trouble = if may_replace { self.trouble_of_primary(now, primary) } else { None };
@@ -72,7 +75,7 @@ impl Coordinator {
         let outages = &self.current.outages;
         let mut longest = now.since(outages.runs_since?);
         let alive = Alive::new(&self.control, self.recent_reports(now));
-        if alive.is_cut_off(primary) {
+        if self.was_recently_cut_off(now) {
             // The fault may be limited to the links between members. If commits are still
             // completing, clients can reach the primary, and a failover would lose their commits.
             longest = longest.min(now.since(outages.advanced_at));
@@ -92,6 +95,20 @@ impl Coordinator {
         // Prefer a failed check, which identifies the cause. Stalled commits are only a symptom.
         let Trouble { why, lasts } = alive.trouble(primary).or(stalled)?;
         successors().next().map(|_| Trouble { why, lasts: lasts.min(longest) })
+    }
+
+    /// Whether the primary is cut off from the other servers, or was until a moment ago.
+    ///
+    /// When a partition heals, the primary's logins may succeed a few seconds before the standbys
+    /// have retried theirs. In between, it looks as if only the primary's port had been blocked.
+    fn was_recently_cut_off(&self, now: Moment) -> bool {
+        let grace = if self.rules.wait_for_checks_after_partition() {
+            // Allow as much time again for the logins and their reports.
+            2 * CheckPace::of(&self.control.settings.timing).recovery()
+        } else {
+            Duration::ZERO
+        };
+        self.current.cut_off_at.is_some_and(|at| now.since(at) <= grace)
     }
 
     /// Whether this standby is healthy and could be elected without a report from the primary.

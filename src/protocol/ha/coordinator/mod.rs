@@ -119,6 +119,8 @@ struct CurrentEpoch {
     /// When the coordinator first saw that the primary could not serve clients and that a standby
     /// could take over.
     replaceable_since: Option<Moment>,
+    /// The last time that the primary was unable to log in to any other server.
+    cut_off_at: Option<Moment>,
     /// When the coordinator first saw that the primary's disk was full and that a standby could
     /// take over.
     full_disk_since: Option<Moment>,
