@@ -180,6 +180,13 @@ impl BackupPlan {
     pub fn keep_since(&self, now: UnixTime) -> UnixTime {
         UnixTime(now.0.saturating_sub(self.keep_days * DAY_MS))
     }
+
+    /// How many full backups it takes to cover the retention period if they are taken on schedule.
+    /// At least this many are kept, so that a clock that jumps ahead cannot expire all of them.
+    #[must_use]
+    pub fn full_backups_to_keep(&self) -> usize {
+        usize::try_from(self.keep_days / self.full_every_days + 1).unwrap_or(usize::MAX)
+    }
 }
 
 impl ControlState {

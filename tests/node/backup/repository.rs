@@ -94,6 +94,7 @@ fn corrupt_pages_are_reported_and_the_last_clean_backup_does_not_expire() {
     assert_contains(&cluster.admin("status --json"), "invalid page checksum");
     assert_contains(&cluster.page(primary, "/metrics").unwrap(), "BACKUP_FAILING");
 
+    cluster.admin("config set backup.keep_days=1");
     set_all_clocks(&cluster, 20 * DAY);
     assert_contains(&cluster.try_admin("backup now --full").unwrap_err(), "corrupt pages");
     assert!(labels(&storage).contains(&clean));
@@ -295,6 +296,26 @@ fn a_new_backup_follows_when_archiving_was_overridden() {
     within(LIMIT, "a segment is not archived", is_lost);
 
     within(2 * LIMIT, "another backup", || labels(&storage).len() > 1);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_clock_that_jumps_past_the_retention_period_expires_only_surplus_backups() {
+    let Some((cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks())) else {
+        return;
+    };
+    cluster.admin("backup now --full");
+    cluster.admin("backup now --full");
+    let before = labels(&storage);
+    assert_eq!(before.len(), 3);
+
+    // The jump makes a fourth full backup due, and the default settings need three.
+    set_all_clocks(&cluster, 60 * DAY);
+    cluster.admin("backup now");
+
+    within(LIMIT, "the oldest backup expires", || !labels(&storage).contains(&before[0]));
+    let after = labels(&storage);
+    assert!(after.starts_with(&before[1..]), "{before:?} became {after:?}");
 }
 
 #[test]

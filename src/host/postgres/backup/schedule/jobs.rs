@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
+use itertools::Itertools;
 use pg_replica_protocol::ids::UnixTime;
 
 use crate::postgres::backup::catalog::{Integrity, ListedBackup, Verification, VerifyRequest, now};
@@ -93,7 +94,11 @@ pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) ->
         let is_good = listed.integrity == Integrity::Verified && !backup.has_corrupt_pages;
         is_good && backup.is_full && backup.ended_at < keep_since
     };
-    let Some(oldest_kept @ 1..) = backups.iter().rposition(covers_retention) else {
+    let mut full_backups = backups.iter().positions(|listed| listed.backup.is_full);
+    let Some(needed) = full_backups.nth_back(repository.plan.full_backups_to_keep() - 1) else {
+        return Ok(false);
+    };
+    let Some(oldest_kept @ 1..) = backups[..=needed].iter().rposition(covers_retention) else {
         return Ok(false);
     };
     let (expired, kept) = backups.split_at(oldest_kept);
