@@ -258,6 +258,8 @@ rules! {
     replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
     /// When a partition heals, the standbys get time to retry their logins to the primary.
     wait_for_checks_after_partition: FailOverWhenPartitionHeals,
+    /// A restarted async primary takes part in the election even if no standby can log in to it.
+    reelect_restarted_async_primary: PassOverRestartedPrimary,
     /// A primary that is out of disk space switches over to a standby that has free space.
     switch_over_from_full_disk: StayOnFullDisk,
     /// R10: a lease and an open port are not sufficient evidence that clients can write.

@@ -130,10 +130,10 @@ impl Election<'_> {
         let ranks_all =
             self.control.is_forcing_quorum() && self.rules.rank_all_after_forced_quorum();
         let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
-        // During a switchover, logins to the old primary are expected to fail, because it was shut
-        // down deliberately.
-        let is_unresponsive =
-            self.alive.is_unresponsive(node) && self.primary_of_async_switchover() != Some(node);
+        // Failed logins do not count against an async primary that was shut down or is restarting.
+        // It was not deposed because of them, and it may have commits that no standby has received.
+        let exempt = [self.primary_of_async_switchover(), self.restarting_async_primary()];
+        let is_unresponsive = self.alive.is_unresponsive(node) && !exempt.contains(&Some(node));
         let would_fail = has_failed || is_unresponsive;
         would_fail && !ranks_all && self.requested() != Some(node)
     }
@@ -256,6 +256,12 @@ impl Election<'_> {
         let elected = &self.control.elected;
         let has_crashed = elected.end_reason == Some(EndReason::PostgresStopped);
         if has_crashed || elected.shut_down_at.is_some() { elected.last_primary } else { None }
+    }
+
+    /// Returns the restarting primary if its commits did not have to wait for a standby.
+    fn restarting_async_primary(&self) -> Option<NodeId> {
+        let is_async = !self.control.sync.relies_on_standbys();
+        self.restarting().filter(|_| is_async && self.rules.reelect_restarted_async_primary())
     }
 }
 
