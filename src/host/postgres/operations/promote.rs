@@ -14,12 +14,13 @@ use pg_replica_protocol::postgres::{
 };
 use rustix::process::{Signal, kill_process};
 use tokio::time::{sleep, timeout};
+use tokio_postgres::error::SqlState;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::data_directory::adopted_unlogged::{self, UnloggedStep};
 use crate::postgres::files::{blocking, replace_file_unsynced, transient};
 use crate::postgres::process::postmaster::{PostmasterStatus, postmaster};
-use crate::postgres::process::session::SessionError;
+use crate::postgres::process::session::{SessionError, connect};
 use crate::postgres::process::{POLL_INTERVAL, client_processes, pending_promotion, stuck_startup};
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{timelines_with_history, write_missing_before};
@@ -111,7 +112,9 @@ impl OsPostgres {
             ))
         })?;
         stuck_startup::remove(self.instance()).map_err(transient)?;
-        if !self.server().settings().accepts_clients {
+        if self.server().settings().accepts_clients {
+            drop(tokio::spawn(free_lock_table(self.server().clone())));
+        } else {
             // Terminate any clients that were in the middle of logging in when we started rejecting
             // connections.
             client_processes::end_backends(&self.instance().data).await?;
@@ -205,6 +208,19 @@ async fn wait_for_promotion(server: &ManagedServer) -> Result<(), SessionError> 
         sleep(POLL_INTERVAL).await;
     }
     server.observer().wait_until(|state| !state.in_recovery()).await
+}
+
+/// Terminates the client sessions if they have filled the lock table. Sessions survive a promotion
+/// in async mode, and their locks would otherwise prevent anyone from using the new primary.
+async fn free_lock_table(server: Arc<ManagedServer>) {
+    let Err(SessionError::Refused(code, why)) = connect(server.instance()).await else { return };
+    if code != SqlState::OUT_OF_MEMORY {
+        return;
+    }
+    let ended = client_processes::end_all(&server.instance().data).await;
+    tracing::warn!(
+        "terminated {ended} client sessions because logins failed after the promotion: {why}"
+    );
 }
 
 /// Restores the roles that other members use to log in, and then requests a checkpoint. The
