@@ -96,9 +96,14 @@ impl Agent {
         };
         if let RoleState::Primary(primary) = &mut self.state {
             let is_first = reply.heard && primary.downtime_from_leader.is_none();
-            if reply.down_ms > 0 || is_first {
+            let duration = Duration::from_millis(reply.down_ms);
+            // A new Raft leader knows only the part of the outage that it has seen itself.
+            let knows_more = primary.downtime_from_leader.is_some_and(|known| {
+                known.last_event == cx.control.last_event() && known.duration > duration
+            });
+            if (reply.down_ms > 0 && !knows_more) || is_first {
                 primary.downtime_from_leader = Some(LeaderDowntime {
-                    duration: Duration::from_millis(reply.down_ms),
+                    duration,
                     received_at: cx.now,
                     last_event: cx.control.last_event(),
                 });

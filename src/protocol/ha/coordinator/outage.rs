@@ -25,6 +25,9 @@ const RECORD_AFTER: Duration = Duration::from_secs(2);
 /// Outages that resolve on their own in less than this time are not recorded. Reports are too
 /// infrequent to measure them.
 const OUTAGE_MIN: Duration = Duration::from_millis(250);
+/// If successive Raft leaders see outages that are at most this far apart, we assume that they have
+/// seen the same outage.
+const LEADER_CHANGE_MAX: Duration = Duration::from_secs(2);
 /// If the WAL advances this many times within `unresponsive_ms`, we assume that clients are
 /// committing. An idle server writes WAL only every 15 s and at checkpoints.
 const ADVANCES_OF_CLIENTS: usize = 3;
@@ -320,11 +323,18 @@ impl OutageMeter {
     /// but could not record it because of a disk problem.
     fn inherit_outage(&mut self, report: &Report, now: Moment) {
         let Some((down_ms, ago_ms)) = report.unrecorded_outage else { return };
-        if self.outage.is_none() && down_ms >= millis(STALL_MIN) {
-            let end = now.before(Duration::from_millis(ago_ms));
-            let since = end.before(Duration::from_millis(down_ms));
-            self.outage = Some(Outage { since, why: OutageCause::Inherited });
-            self.inherited_end = Some(end);
+        if down_ms < millis(STALL_MIN) {
+            return;
+        }
+        let end = now.before(Duration::from_millis(ago_ms));
+        let since = end.before(Duration::from_millis(down_ms));
+        match &mut self.outage {
+            None => {
+                self.outage = Some(Outage { since, why: OutageCause::Inherited });
+                self.inherited_end = Some(end);
+            }
+            Some(own) if own.since <= end + LEADER_CHANGE_MAX => own.since = own.since.min(since),
+            Some(_) => {}
         }
     }
 

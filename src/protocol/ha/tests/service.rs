@@ -141,6 +141,19 @@ fn an_outage_that_only_the_previous_raft_leader_saw_is_recorded() {
 }
 
 #[test]
+fn an_ongoing_outage_is_backdated_only_if_the_previous_raft_leader_saw_it_just_before() {
+    let outage = |ago_ms| {
+        outage_times(run(with_primary(3, Mode::QuorumSync), |ms, reports| {
+            reports[0].version = u64::MAX;
+            reports[0].accepts_clients = !(20_000..25_000).contains(&ms);
+            reports[0].unrecorded_outage = (ms == 20_000).then_some((9_000, ago_ms));
+        }))
+    };
+    assert_eq!(outage(700), [10_300, 25_000]);
+    assert_eq!(outage(8_000), [20_000, 25_000]);
+}
+
+#[test]
 fn a_refusal_is_a_sign_of_life() {
     let change = |_, reports: &mut [Report]| {
         reports[0].failed_checks = vec![refused(Check::OwnLogin), refused(Check::Disk)];
