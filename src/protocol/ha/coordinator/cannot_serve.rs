@@ -103,7 +103,7 @@ impl Coordinator {
     /// have retried theirs. In between, it looks as if only the primary's port had been blocked.
     fn was_recently_cut_off(&self, now: Moment) -> bool {
         let grace = if self.rules.wait_for_checks_after_partition() {
-            // Allow as much time again for the logins and their reports.
+            // Doubled to leave time for the logins to complete and be reported.
             2 * CheckPace::of(&self.control.settings.timing).recovery()
         } else {
             Duration::ZERO

@@ -261,7 +261,10 @@ impl Election<'_> {
     /// Returns the restarting primary if its commits did not have to wait for a standby.
     fn restarting_async_primary(&self) -> Option<NodeId> {
         let is_async = !self.control.sync.relies_on_standbys();
-        self.restarting().filter(|_| is_async && self.rules.reelect_restarted_async_primary())
+        if !is_async || !self.rules.reelect_restarted_async_primary() {
+            return None;
+        }
+        self.restarting()
     }
 }
 
