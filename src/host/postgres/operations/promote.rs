@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -112,14 +111,19 @@ impl OsPostgres {
             ))
         })?;
         stuck_startup::remove(self.instance()).map_err(transient)?;
-        if self.server().settings().accepts_clients {
-            drop(tokio::spawn(free_lock_table(self.server().clone())));
-        } else {
+        let server = self.server().clone();
+        let keeps_sessions = server.settings().accepts_clients;
+        if !keeps_sessions {
             // Terminate any clients that were in the middle of logging in when we started rejecting
             // connections.
             client_processes::end_backends(&self.instance().data).await?;
         }
-        drop(tokio::spawn(prepare_for_rejoins(self.server().clone())));
+        drop(tokio::spawn(async move {
+            if keeps_sessions {
+                free_lock_table(&server).await;
+            }
+            prepare_for_rejoins(&server).await;
+        }));
         let seen = self.observation().await?;
         newest_timeline_of(&seen, epoch).ok_or_else(|| {
             let why =
@@ -212,22 +216,28 @@ async fn wait_for_promotion(server: &ManagedServer) -> Result<(), SessionError> 
 
 /// Terminates the client sessions if they have filled the lock table. Sessions survive a promotion
 /// in async mode, and their locks would otherwise prevent anyone from using the new primary.
-async fn free_lock_table(server: Arc<ManagedServer>) {
-    let Err(SessionError::Refused(code, why)) = connect(server.instance()).await else { return };
-    if code != SqlState::OUT_OF_MEMORY {
-        return;
+async fn free_lock_table(server: &ManagedServer) {
+    const ATTEMPTS: usize = 3;
+    // A terminated session holds its locks until its process has exited.
+    const EXIT_TIME: Duration = Duration::from_millis(500);
+    for _ in 0..ATTEMPTS {
+        let why = match connect(server.instance()).await {
+            Err(SessionError::Refused(code, why)) if code == SqlState::OUT_OF_MEMORY => why,
+            Ok(_) | Err(_) => return,
+        };
+        let ended = client_processes::end_all(&server.instance().data).await;
+        tracing::warn!(
+            "terminated {ended} client sessions because logins failed after the promotion: {why}"
+        );
+        sleep(EXIT_TIME).await;
     }
-    let ended = client_processes::end_all(&server.instance().data).await;
-    tracing::warn!(
-        "terminated {ended} client sessions because logins failed after the promotion: {why}"
-    );
 }
 
 /// Restores the roles that other members use to log in, and then requests a checkpoint. The
 /// checkpoint records the new timeline in the control file, where `pg_rewind` looks for it.
-async fn prepare_for_rejoins(server: Arc<ManagedServer>) {
+async fn prepare_for_rejoins(server: &ManagedServer) {
     let Ok(session) = server.session().await else { return };
-    restore_access_now(&server, &session).await;
+    restore_access_now(server, &session).await;
     // Delay the checkpoint only if the `pg_checkpoint` role exists. That role lets a member request
     // the checkpoint itself if it needs to rewind in the meantime.
     if server.instance().installation.has_checkpoint_role() {
