@@ -49,7 +49,11 @@ server_tests() { cargo nextest run "${workspace[@]}" --tests --profile servers "
 
 # Prints the path of the binary with these tests, for a script that runs it where cargo is not available.
 # It selects all tests, as the other scripts do, because `--test NAME` makes cargo compile our crates a second time.
-test_binary() { cargo test "${workspace[@]}" --no-run --tests 2>&1 | grep -o "[^(]*/deps/$1-[^)]*"; }
+test_binary() {
+    local printed
+    printed=$(cargo test "${workspace[@]}" --no-run --tests 2>&1) || { echo "$printed" >&2 && return 1; }
+    grep -o "[^(]*/deps/$1-[^)]*" <<<"$printed"
+}
 
 # Runs a command with its temporary files in memory if there is room. The tests' time limits allow for waiting for a
 # core, but not for a disk that other clusters keep busy.
