@@ -273,13 +273,13 @@ pub(crate) async fn for_new_cluster(
     instance: &mut PostgresInstance,
 ) -> Result<()> {
     let file = file(config);
-    // Write this file first. If the node is started too early, it will then wait for the restore
-    // instead of creating an empty database.
+    // Write this file first, and keep it if the restore fails. If the members are started anyway,
+    // they then report the missing database instead of creating an empty one.
     fs::create_dir_all(&config.state_dir)
         .and_then(|()| replace_file(&file, &serde_json::to_vec(&plan.cluster)?))
         .with_context(|| format!("could not write {}", file.display()))?;
     instance.parameters.clone_from(&plan.cluster.settings.parameters);
-    plan.run(instance, print_line).await.inspect_err(|_| drop(fs::remove_file(file)))
+    plan.run(instance, print_line).await
 }
 
 /// Whether an earlier attempt has already restored the data directory.

@@ -397,6 +397,34 @@ fn an_interrupted_restore_with_a_tablespace_can_be_repeated() {
 
 #[test]
 #[ignore = "release check"]
+fn members_create_no_empty_database_after_a_failed_restore() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.sql(INSERT);
+    await_window(&cluster);
+    let content = cluster.sql(CONTENT);
+    clear_hosts(&mut cluster);
+    // The restore notices this damage only after it has started copying files.
+    let control_file = storage.find("/global/pg_control").pop().unwrap();
+    let path = cluster.directory.path(&format!("shared{control_file}"));
+    let intact = fs::read(&path).unwrap();
+    storage.damage(&control_file);
+    assert_contains(&restore_on(&cluster, 1, &storage, &[]).unwrap_err(), "copying backup");
+
+    cluster.start(&[1, 2, 3]);
+    await_status(&cluster, "run `pg_replica restore` again");
+    assert!(cluster.try_psql(1, "select").is_err());
+
+    // Follow the advice.
+    clear_hosts(&mut cluster);
+    fs::write(&path, intact).unwrap();
+    restore_on(&cluster, 1, &storage, &[]).unwrap();
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_for(Condition::Healthy);
+    assert_eq!(cluster.dba_sql(cluster.primary(), CONTENT), content);
+}
+
+#[test]
+#[ignore = "release check"]
 fn a_standby_is_created_from_a_backup() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.admin("switchover --yes");

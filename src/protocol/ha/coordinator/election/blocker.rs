@@ -104,12 +104,13 @@ pub enum ElectionBlocker {
          (`pg_replica adopt`), or empty the data directory"
     )]
     BootstrapOverData(NodeId),
-    /// Bootstrap: no live member has the database that the cluster is adopting.
+    /// Bootstrap: no live member has the database that the cluster is adopting or restoring.
     #[display(
         "the cluster is adopting the database with system identifier {}, but no running member has \
          a complete copy prepared by `pg_replica adopt`. Start the member that has the prepared \
          copy. Alternatively, stop pg_replica on the member with the best copy and run `pg_replica \
-         adopt` there",
+         adopt` there. If a restore did not finish, stop all members, move their state \
+         directories out of the way, and run `pg_replica restore` again",
         _0.0
     )]
     NothingToAdopt(SystemId),
