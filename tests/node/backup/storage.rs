@@ -180,9 +180,6 @@ fn start_s3(cluster: &Cluster, seaweedfs: &Path) -> (S3Server, Vec<(&'static str
         ("s3_key", "KEY".into()),
         ("s3_key_secret", "SECRET".into()),
         ("storage_ca_file", certificate),
-        // pgBackRest sends at least one request for each file, and mostly waits for the responses.
-        // A single process needs about 100 s to establish that a truncated backup is damaged.
-        ("process_max", "4".into()),
     ];
     (server, settings)
 }
