@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use harness::{Cluster, Condition, LIMIT, Ledger, assert_contains, exits_with, tools, within};
 
 use super::{
-    CONTENT, RestorePoint, Storage, await_window, builder, enable_backups,
-    lose_all_hosts_and_restore, replace_member, stanza_in,
+    CONTENT, INSERT, RestorePoint, Storage, archive_current_segment, await_status, await_window,
+    builder, enable_backups, lose_all_hosts_and_restore, replace_member, stanza_in,
 };
 
 const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
@@ -108,4 +108,25 @@ fn a_backup_with_a_truncated_bundle_is_replaced_promptly() {
     let point = RestorePoint::mark(&cluster);
     await_window(&cluster);
     point.assert_restorable(&mut cluster, &storage);
+}
+
+/// A known issue (see `CHANGELOG.md`), reduced from seed 1798966238000 of the randomised tests.
+/// pgBackRest requests each file in the bundle separately, which takes minutes on a busy machine.
+#[test]
+#[ignore = "release check"]
+#[should_panic(expected = "failed requests")]
+fn confirming_that_a_bundle_is_truncated_takes_few_requests() {
+    let seaweedfs = tools::conda("seaweedfs").expect("SeaweedFS is available");
+    let cluster = builder().and_then(|builder| builder.start()).expect("a cluster");
+    let mut storage = Storage::on_s3(&cluster, &seaweedfs);
+    storage.set(&cluster, "bundle", "y");
+    enable_backups(&cluster, &storage);
+
+    storage.damage(&storage.find("/bundle/1")[0]);
+    cluster.sql(INSERT);
+    archive_current_segment(&cluster);
+    await_status(&cluster, "is damaged");
+
+    let failures = storage.s3_log().matches("invalid range start").count();
+    assert!(failures < 100, "confirming the damage took {failures} failed requests");
 }

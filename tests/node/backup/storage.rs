@@ -123,6 +123,11 @@ impl Storage {
         }
     }
 
+    /// The errors that the S3 server has logged so far.
+    pub(super) fn s3_log(&self) -> String {
+        self.s3.as_ref().expect("the storage is on S3").process.output()
+    }
+
     /// Makes writes wait, and on S3 also reads.
     pub(super) fn set_stalled(&mut self, cluster: &mut Cluster, is_stalled: bool) {
         match &mut self.s3 {
