@@ -53,7 +53,7 @@ fn a_logging_collector_neither_delays_a_switchover_nor_loses_its_files_in_a_rewi
     cluster.wait_for(Condition::Healthy);
     assert!(!cluster.log(first).contains("kill"), "{}", cluster.log(first));
     let titles = cluster.processes(first).into_iter().map(pg_replica_host::guard::command_line);
-    let loggers = titles.filter(|title| String::from_utf8_lossy(title).contains(": logger"));
+    let loggers = titles.filter(|title| String::from_utf8_lossy(title).contains("logger "));
     assert_eq!(loggers.count(), 1);
 
     let second = cluster.primary();

@@ -68,9 +68,9 @@ impl Title {
         states.iter().any(|state| self.name().ends_with(state))
     }
 
-    /// Whether this is the logging collector.
+    /// Whether this is the logging collector, which PostgreSQL 19 calls `syslogger`.
     pub(super) fn is_logger(&self) -> bool {
-        self.name() == "logger"
+        matches!(self.name(), "logger" | "syslogger")
     }
 
     pub(super) fn is_checkpointer(&self) -> bool {
@@ -141,8 +141,10 @@ mod tests {
 
     #[test]
     fn a_role_named_logger_is_not_the_logging_collector() {
-        assert!(title("logger \0\0").is_logger());
-        assert!(!title("logger shop [local] idle").is_logger());
+        for name in ["logger", "syslogger"] {
+            assert!(title(&format!("{name} \0\0")).is_logger());
+            assert!(!title(&format!("{name} shop [local] idle")).is_logger());
+        }
     }
 
     #[test]
