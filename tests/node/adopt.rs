@@ -84,7 +84,7 @@ fn an_adopted_database_keeps_its_rows() {
     assert_refused(&cluster, "already belongs to a pg_replica cluster");
 }
 
-const STAGING: &str = "create unlogged table staging (id serial primary key, place point); \
+const STAGING: &str = "create unlogged table staging (id serial, place point); \
     insert into staging (place) select point(n, n) from generate_series(1, 1000) n";
 const STAGED: &str = "select count(*) from staging";
 
@@ -122,7 +122,8 @@ fn an_adopted_primary_that_follows_another_copy_discards_its_unlogged_tables() {
 #[test]
 fn unlogged_tables_survive_an_adoption_and_remain_unlogged() {
     let Some(mut cluster) = Cluster::builder().build() else { return };
-    create_by_hand(&cluster, STAGING);
+    let statements = format!("{STAGING}; alter table staging add primary key (id)");
+    create_by_hand(&cluster, &statements);
     let question = try_adopt(&cluster, &[]).expect_err("adopt needs a confirmation");
     let system_id = adopt(&cluster);
     start_three_nodes(&mut cluster, &system_id);
@@ -143,10 +144,13 @@ fn unlogged_tables_survive_an_adoption_and_remain_unlogged() {
 }
 
 #[test]
-fn adopt_warns_if_a_gist_index_prevents_keeping_unlogged_tables() {
+fn adopt_warns_if_an_index_prevents_keeping_unlogged_tables() {
     let Some(mut cluster) = single() else { return };
-    let index = "create index on staging using gist (place); update staging set place = '(0,0)'";
-    create_by_hand(&cluster, &format!("{STAGING}; {index}"));
+    let index = if cluster.postgres.major() >= 19 { "btree (id)" } else { "gist (place)" };
+    let statements = format!(
+        "{STAGING}; create index on staging using {index}; update staging set place = '(0,0)'"
+    );
+    create_by_hand(&cluster, &statements);
     let question = try_adopt(&cluster, &[]).expect_err("adopt needs a confirmation");
     assert_contains(&question, "the adoption will empty all unlogged tables");
     let system_id = adopt(&cluster);

@@ -79,8 +79,9 @@ fn warn_of_unlogged_tables(instance: &PostgresInstance) -> Result<(), CliError> 
         )),
         UnloggedOutlook::Lost(bytes) => print_error(&format!(
             "WARNING: the adoption will empty all unlogged tables ({}).\n\
-             DETAIL: Their contents cannot be kept after a crash, or if an index such as GiST has \
-             used PostgreSQL's fake LSN counter.\n\
+             DETAIL: Their contents cannot be kept after a crash, or if an index has used \
+             PostgreSQL's fake LSN counter. GiST indexes use it, as do B-tree indexes in \
+             PostgreSQL 19.\n\
              HINT: To keep a table, run ALTER TABLE … SET LOGGED first.",
             bytes_text(bytes)
         )),

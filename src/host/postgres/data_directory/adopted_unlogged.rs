@@ -66,7 +66,7 @@ impl UnloggedOutlook {
 
 /// Unlogged `GiST` indexes take their page LSNs from a counter that recovery resets. If we kept
 /// such an index, a scan would mistake old page splits for concurrent ones and return duplicate
-/// rows.
+/// rows. Starting with PostgreSQL 19, B-tree indexes use the same counter.
 fn can_keep(control: &ControlFile) -> bool {
     control.clean && !control.in_recovery && !control.has_used_fake_lsns
 }
