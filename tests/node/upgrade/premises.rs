@@ -5,9 +5,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use harness::{Cluster, Condition, LIMIT, Ledger, assert_contains, within};
+use harness::{Cluster, Condition, LIMIT, Ledger, Postgres, assert_contains, within};
 
-use super::{MEMBERS, UpgradeCluster};
+use super::{MEMBERS, UpgradeCluster, old_version};
 
 const LOGIN_TRIGGER: &str = "
     create table logins (id serial primary key);
@@ -99,8 +99,12 @@ fn a_standby_whose_page_format_changes_after_the_check_takes_a_base_backup() {
 }
 
 fn start_with_login_trigger() -> Option<UpgradeCluster> {
-    let cluster =
-        UpgradeCluster::start_from(harness::Postgres::version("17")?, Cluster::builder())?;
+    let mut old = old_version()?;
+    // Earlier versions have no login triggers.
+    if old.major() < 17 {
+        old = Postgres::version("17")?;
+    }
+    let cluster = UpgradeCluster::start_from(old, Cluster::builder())?;
     cluster.dba_sql(cluster.primary(), LOGIN_TRIGGER);
     Some(cluster)
 }
