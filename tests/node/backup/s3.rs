@@ -92,16 +92,21 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
     assert_ne!(stanza_in(&cluster.admin("backup now")), stanza);
 }
 
-#[test]
-#[ignore = "release check"]
-fn a_backup_with_a_truncated_bundle_is_replaced_promptly() {
-    let Some(seaweedfs) = tools::conda("seaweedfs") else { return };
-    let Some(mut cluster) = builder().and_then(|builder| builder.start()) else { return };
+/// Starts a cluster whose only backup is damaged.
+fn start_with_truncated_bundle() -> Option<(Cluster, Storage)> {
+    let seaweedfs = tools::conda("seaweedfs")?;
+    let cluster = builder()?.start()?;
     let mut storage = Storage::on_s3(&cluster, &seaweedfs);
     storage.set(&cluster, "bundle", "y");
     enable_backups(&cluster, &storage);
-
     storage.damage(&storage.find("/bundle/1")[0]);
+    Some((cluster, storage))
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_backup_with_a_truncated_bundle_is_replaced_promptly() {
+    let Some((mut cluster, storage)) = start_with_truncated_bundle() else { return };
 
     await_window(&cluster);
     assert_contains(&cluster.admin("backup list"), "damaged");
@@ -116,13 +121,8 @@ fn a_backup_with_a_truncated_bundle_is_replaced_promptly() {
 #[ignore = "release check"]
 #[should_panic(expected = "failed requests")]
 fn confirming_that_a_bundle_is_truncated_takes_few_requests() {
-    let seaweedfs = tools::conda("seaweedfs").expect("SeaweedFS is available");
-    let cluster = builder().and_then(|builder| builder.start()).expect("a cluster");
-    let mut storage = Storage::on_s3(&cluster, &seaweedfs);
-    storage.set(&cluster, "bundle", "y");
-    enable_backups(&cluster, &storage);
-
-    storage.damage(&storage.find("/bundle/1")[0]);
+    // A test that expects a panic cannot skip itself by returning.
+    let (cluster, storage) = start_with_truncated_bundle().expect("SeaweedFS is available");
     cluster.sql(INSERT);
     archive_current_segment(&cluster);
     await_status(&cluster, "is damaged");
