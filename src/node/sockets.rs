@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
-use rustix::net::sockopt::set_tcp_thin_linear_timeouts;
+use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
@@ -66,9 +66,10 @@ impl Sockets for Tcp {
 
     async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, IpAddr)> {
         let (stream, from) = listener.accept().await?;
-        // This fails only if the connection is already closed. The connection handler will detect
+        // These fail only if the connection is already closed. The connection handler will detect
         // that.
         let _ = set_tcp_options(&stream);
+        let _ = enable_keepalive(&stream);
         Ok((stream, from.ip()))
     }
 }
@@ -77,8 +78,23 @@ impl Sockets for Tcp {
 /// packet is retransmitted about every 200 ms instead of with exponential backoff.
 fn set_tcp_options(stream: &TcpStream) -> io::Result<()> {
     // If the kernel does not support this option, fall back to its default behaviour.
-    let _ = set_tcp_thin_linear_timeouts(stream, true);
+    let _ = sockopt::set_tcp_thin_linear_timeouts(stream, true);
     stream.set_nodelay(true)
+}
+
+/// Closes the half-open connections that a host leaves behind when it loses power. Once the host
+/// is back, it answers the next probe with a reset.
+///
+/// Unanswered probes close a connection only after two minutes, so that keepalives play no part in
+/// failure detection.
+fn enable_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
+    const INTERVAL: Duration = Duration::from_secs(5);
+    const PROBES: u32 = 24;
+
+    sockopt::set_tcp_keepidle(stream, INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    sockopt::set_socket_keepalive(stream, true)
 }
 
 impl Socket for TcpStream {
@@ -140,8 +156,6 @@ pub(super) async fn with_timeout<Rt: AsyncRuntime, T: Send>(
 
 #[cfg(test)]
 mod tests {
-    use rustix::net::sockopt::tcp_thin_linear_timeouts;
-
     use super::*;
 
     #[tokio::test]
@@ -151,7 +165,7 @@ mod tests {
         let (called, taken) = tokio::join!(Tcp.connect(&address), Tcp::accept(&listener));
         for end in [called.unwrap(), taken.unwrap().0] {
             assert!(end.nodelay().unwrap());
-            assert!(tcp_thin_linear_timeouts(&end).unwrap());
+            assert!(sockopt::tcp_thin_linear_timeouts(&end).unwrap());
         }
     }
 }
