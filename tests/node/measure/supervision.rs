@@ -38,20 +38,19 @@ fn transactions_per_second(cluster: &mut Cluster) -> f64 {
     sleep(SETTLING_TIME);
     let url = format!("{}&sslmode=require", cluster.direct_app_url());
     cluster.run_tool("pgbench", &["--initialize", "--scale=5", "--quiet", &url]);
-    let run = |seconds: u32| {
-        let time = format!("--time={seconds}");
-        let printed = cluster.run_tool("pgbench", &["-n", "-c16", "-Mprepared", &time, &url]);
-        number_after(&printed, "tps =")
-    };
-    run(1);
+    let run = |limit: &str| cluster.run_tool("pgbench", &["-n", "-c16", "-Mprepared", limit, &url]);
+    // A time limit includes the logins, so a short one can expire before the first transaction.
+    let warm_up = run("--transactions=50");
+    let login_ms = number_after(&warm_up, "initial connection time =");
     // A managed cluster requests a checkpoint after its start. Both sides need one at the same
     // point, because the full-page writes that follow are most of the WAL of a short run.
     for member in MEMBERS {
         cluster.psql(member, "checkpoint");
     }
     rustix::fs::sync();
-    let speed = run(option("PGBENCH_SECONDS", 10));
-    println!("{speed:.0} transactions per second");
+    let seconds: u32 = option("PGBENCH_SECONDS", 10);
+    let speed = number_after(&run(&format!("--time={seconds}")), "tps =");
+    println!("{speed:.0} transactions per second; the first 16 logins took {login_ms:.0} ms");
     cluster.stop(&MEMBERS);
     speed
 }
