@@ -40,8 +40,7 @@ fn transactions_per_second(cluster: &mut Cluster) -> f64 {
     cluster.run_tool("pgbench", &["--initialize", "--scale=5", "--quiet", &url]);
     let run = |limit: &str| cluster.run_tool("pgbench", &["-n", "-c16", "-Mprepared", limit, &url]);
     // A time limit includes the logins, so a short one can expire before the first transaction.
-    let warm_up = run("--transactions=50");
-    let login_ms = number_after(&warm_up, "initial connection time =");
+    run("--transactions=50");
     // A managed cluster requests a checkpoint after its start. Both sides need one at the same
     // point, because the full-page writes that follow are most of the WAL of a short run.
     for member in MEMBERS {
@@ -50,7 +49,7 @@ fn transactions_per_second(cluster: &mut Cluster) -> f64 {
     rustix::fs::sync();
     let seconds: u32 = option("PGBENCH_SECONDS", 10);
     let speed = number_after(&run(&format!("--time={seconds}")), "tps =");
-    println!("{speed:.0} transactions per second; the first 16 logins took {login_ms:.0} ms");
+    println!("{speed:.0} transactions per second");
     cluster.stop(&MEMBERS);
     speed
 }
