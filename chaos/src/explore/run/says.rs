@@ -1,9 +1,12 @@
 //! Implements a plan's `says` key, which requires both `status` and the member's log to report what
-//! happened. `status` is polled continuously, because a member may recover within seconds.
+//! happened. `status` is polled continuously, because a member may recover within a second.
 
 use std::fs;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::select_all;
+use pg_replica_protocol::ids::NodeId;
 use serde_json::Value;
 use sim::nemesis::FaultInjector;
 use tokio::task::JoinHandle;
@@ -13,7 +16,10 @@ use super::Explorer;
 use super::copies::copy_of;
 use crate::cluster_under_test::node::page;
 use crate::explore::record::FailedCheck;
-use crate::world::{POLL_INTERVAL, World};
+use crate::world::World;
+
+/// A member that was rolled back can catch up about 100 ms after it notices.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl Explorer<'_> {
     /// Starts a task that ends when `status` has said one of the plan's texts.
@@ -40,12 +46,21 @@ impl Explorer<'_> {
     }
 }
 
+/// Polls each host separately. Otherwise, a request to a host that is off would stop all polling
+/// until it times out.
 async fn wait_until_said(world: Arc<World>, texts: Vec<String>) {
-    for node in world.all_hosts().into_iter().cycle() {
+    let polls = world.all_hosts().into_iter().map(|node| Box::pin(poll_until_said(node, &texts)));
+    let (note, _, _) = select_all(polls).await;
+    world.note(note);
+}
+
+/// Returns a note that quotes the sentence.
+async fn poll_until_said(node: NodeId, texts: &[String]) -> String {
+    loop {
         sleep(POLL_INTERVAL).await;
         let status = page(node, "/status").await.unwrap_or_default();
-        if let Some(sentence) = sentence_with(&status, &texts) {
-            return world.note(format!("status on {node} says: {sentence}"));
+        if let Some(sentence) = sentence_with(&status, texts) {
+            return format!("status on {node} says: {sentence}");
         }
     }
 }
