@@ -12,6 +12,7 @@ mod entropy;
 mod env;
 pub mod guard;
 pub mod hooks;
+pub mod log_queue;
 pub mod mounts;
 pub mod ports;
 pub mod postgres;

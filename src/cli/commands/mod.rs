@@ -24,6 +24,8 @@ mod tests;
 use std::path::Path;
 use std::process::ExitCode;
 
+use pg_replica_host::log_queue;
+
 use clap::{FromArgMatches, Parser, Subcommand};
 use pg_replica_protocol::control::Release;
 use tokio::runtime::Builder;
@@ -160,15 +162,17 @@ pub fn main() -> ExitCode {
             return ExitCode::SUCCESS;
         }
     };
-    match subcommand.run() {
+    let exit_code = match subcommand.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if !error.message.is_empty() {
-                eprintln!("{}", error.message);
+                log_queue::write(format!("{}\n", error.message));
             }
             ExitCode::from(error.exit_code)
         }
-    }
+    };
+    log_queue::flush();
+    exit_code
 }
 
 /// Whether the binary was invoked as `node`, for example by `cargo run --bin node`. The name is

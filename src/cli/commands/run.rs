@@ -35,7 +35,7 @@ impl RunArgs {
         let loaded = loaded.or_else(or_last_good).map_err(CliError::from);
         match loaded.and_then(|loaded| service::run_until_stopped(loaded, self.with_parent)) {
             Err(error) if std::env::var_os("NOTIFY_SOCKET").is_some() => {
-                eprintln!("{}", error.message);
+                pg_replica_host::log_queue::write(format!("{}\n", error.message));
                 #[allow(clippy::disallowed_methods, reason = "the node has already stopped")]
                 std::thread::sleep(PAUSE_AFTER_FAILURE);
                 Err(CliError::failed(""))

@@ -261,7 +261,9 @@ fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError
 }
 
 fn log(what: &str) {
-    eprintln!("pg_replica: {what}");
+    pg_replica_host::log_queue::write(format!("pg_replica: {what}\n"));
+    // The entrypoint often goes on to execute another program.
+    pg_replica_host::log_queue::flush();
 }
 
 fn failed(what: &str) -> impl Fn(io::Error) -> CliError + use<> {

@@ -4,10 +4,11 @@
 //! formatting would not work for JSON logs. The substitution skips quoted text, and in JSON the
 //! entire message is quoted.
 
+use std::fmt;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use parking_lot::RwLock;
+use pg_replica_host::log_queue;
 use pg_replica_node::api::StatusBoard;
 use pg_replica_protocol::control::MemberNames;
 use serde::{Serialize, Serializer};
@@ -134,13 +135,13 @@ pub fn install(log: LogConfig) {
         LogLevel::Trace => (LevelFilter::TRACE, LevelFilter::TRACE),
     };
     let filter = Targets::new().with_default(level).with_target("openraft", raft_level);
-    let layer = layer(log.format, io::stderr).with_filter(filter);
+    let layer = layer(log.format, || log_queue::Writer).with_filter(filter);
     let _ = set_global_default(Registry::default().with(layer));
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::BufRead;
+    use std::io::{self, BufRead};
 
     use pg_replica_protocol::ids::{Moment, NodeId};
 

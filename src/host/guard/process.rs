@@ -125,9 +125,9 @@ pub fn serve(plan: GuardPlan) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes to standard error. Errors are ignored, because the guard has to work without a log.
+/// Writes to standard error without waiting, because the guard has to work without a log.
 fn log(what: &str) {
-    let _ = writeln!(io::stderr(), "guard: {what}");
+    crate::log_queue::write(format!("guard: {what}\n"));
 }
 
 /// Locks the guard into RAM and exempts it from the OOM killer. Both are best effort, because a
