@@ -13,6 +13,9 @@ use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, NodeId};
 
 /// How long a request waits for a primary.
 pub const WAIT_LIMIT: Duration = Duration::from_secs(30);
+/// A connection to a server is given up if data has been unacknowledged for this long, which is
+/// enough for four retransmissions.
+pub const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 /// A standby receives no new connections while its replay lag exceeds this limit.
 const STANDBY_LAG_MAX: Duration = Duration::from_secs(3);
 /// If no member responds for this long, the router resumes polling the seed addresses from
@@ -170,6 +173,11 @@ impl KnownMembers {
             asked.iter().filter_map(|at| self.standbys.get(at)).collect();
         let standbys = nodes.into_iter().filter(|node| Some(**node) != self.page.primary);
         standbys.filter_map(|node| self.page.postgres.get(node).cloned()).collect()
+    }
+
+    /// Returns the PostgreSQL addresses of all data members.
+    pub(crate) fn servers(&self) -> impl Iterator<Item = &String> {
+        self.page.postgres.values()
     }
 
     /// Returns the HTTP API addresses to poll.

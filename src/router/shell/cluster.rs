@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use parking_lot::Mutex;
 use pg_replica_node::api::RoutePage;
+use pg_replica_node::net::host_names;
 use pg_replica_protocol::ids::Lsn;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -214,6 +215,8 @@ pub(super) async fn follow_members(shared: Arc<Shared>) {
         if let Some(address) = addresses.get(turn % addresses.len().max(1)) {
             cluster.poll(address, "/route?apis").await;
         }
+        // Any member may become the primary during a DNS outage.
+        cluster.known.lock().servers().for_each(|address| host_names::prefetch(address));
         sleep(MEMBERS_INTERVAL).await;
         match cluster.files.load(Some(&cluster.connectors())) {
             Ok(connectors) => *cluster.connectors.lock() = connectors,
