@@ -16,6 +16,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::message::{self, Next, OPENING_BYTES_MAX, Opening, Problem};
 
+use super::server_stream::ServerStream;
+
 /// Maximum number of bytes per read.
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
 /// Empty buffers are freed if their capacity exceeds this limit, which keeps idle sessions small.
@@ -32,14 +34,12 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-pub(super) async fn connect(address: &str) -> io::Result<TcpStream> {
-    let stream = timeout(CONNECT_LIMIT, host_names::connect(address)).await??;
-    tune(&stream);
-    Ok(stream)
+pub(super) async fn connect(address: &str) -> io::Result<ServerStream> {
+    Ok(ServerStream::new(timeout(CONNECT_LIMIT, host_names::connect(address)).await??))
 }
 
-/// Enables `TCP_NODELAY` and keepalives. Errors are ignored because they mean that the connection
-/// is already closed, which the next read will detect.
+/// Enables `TCP_NODELAY` and keepalives on a client's connection. Errors are ignored because they
+/// mean that the connection is already closed, which the next read will detect.
 pub(super) fn tune(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(stream, true);

@@ -4,9 +4,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::io::copy_bidirectional;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::message::Problem;
@@ -14,9 +12,7 @@ use crate::message::Problem;
 use super::Shared;
 use super::connection::{CLIENT_LIMIT, Connection, connect};
 use super::login::{Failure, with_primary};
-
-/// A standby connection is dropped if sent data remains unacknowledged for this long.
-const STANDBY_SILENCE_MS: u32 = 10_000;
+use super::server_stream::ServerStream;
 
 pub(super) async fn serve(mut client: Connection, prefers_standby: bool, shared: &Shared) {
     let Ok(_admitted) = shared.sessions.try_acquire() else {
@@ -50,12 +46,11 @@ async fn refuse(mut client: Connection, problem: &Problem, shared: &Shared) {
 }
 
 /// Connects to the next reachable standby in round-robin order.
-async fn next_standby(shared: &Shared) -> Option<TcpStream> {
+async fn next_standby(shared: &Shared) -> Option<ServerStream> {
     let standbys = shared.cluster.standbys();
     let turn = shared.counts.standby_turn.fetch_add(1, Relaxed) % standbys.len().max(1);
     for address in standbys.iter().cycle().skip(turn).take(standbys.len()) {
         if let Ok(stream) = connect(address).await {
-            let _ = set_tcp_user_timeout(&stream, STANDBY_SILENCE_MS);
             return Some(stream);
         }
     }

@@ -10,6 +10,7 @@ mod member_client;
 mod metrics;
 mod ports;
 mod relay;
+mod server_stream;
 mod shutdown;
 mod tls;
 
