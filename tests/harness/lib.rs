@@ -17,6 +17,7 @@ mod directory;
 pub mod lab;
 mod launcher;
 mod ledger;
+mod log_pipe;
 mod postgres;
 pub mod tools;
 mod wait;
@@ -30,6 +31,7 @@ pub use command::{
 pub use directory::{Directory, give_to_nodes};
 pub use launcher::Launcher;
 pub use ledger::{Ledger, Written};
+pub use log_pipe::LogPipe;
 pub use postgres::{Postgres, account, free_ports};
 pub use wait::{LIMIT, eventually, holds_within, within};
 pub use wrappers::{Programs, WrappedProgram};

@@ -157,6 +157,17 @@ impl Cluster {
         switch.apply_faults().expect("nftables accepts the rules");
     }
 
+    /// Makes a firewall forget the established PostgreSQL connections between the clients and a
+    /// host. Needs namespaces.
+    pub fn forget_client_connections(&mut self, host: usize) {
+        let server = lab::host_address(NodeId(host as u64));
+        let switch = &self.namespaces_mut().lab.switch;
+        for direction in [(lab::OPERATOR_ADDRESS, server), (server, lab::OPERATOR_ADDRESS)] {
+            switch.forget_connections(direction, Some(Port::Postgres)).expect("both hosts exist");
+        }
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
     /// Undoes `disconnect`.
     pub fn reconnect(&mut self, host: usize) {
         let switch = &self.namespaces_mut().lab.switch;

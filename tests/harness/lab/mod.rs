@@ -27,7 +27,7 @@ pub use cleanup::{kill_all, remove_abandoned};
 pub use disk::{Disk, DiskSpeed, Disks, probe_disks};
 pub use link::{LinkFault, LinkKind, probe_links};
 pub use namespace::{Namespace, Visit};
-pub use switch::{NetworkFaults, Port, Switch};
+pub use switch::{FirewallRule, NetworkFaults, Port, Switch};
 
 /// The prefix of all labs' names.
 const PREFIX: &str = "pgc";

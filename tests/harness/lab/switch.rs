@@ -6,20 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
+use std::{fs, io};
 
+use itertools::Itertools;
 use parking_lot::Mutex;
 use pg_replica_protocol::ids::NodeId;
 
 use super::link::{Direction, LinkFault, LinkKind, RelayedLink};
-use super::namespace::Namespace;
+use super::namespace::{Namespace, run_inside};
 use super::{host_address, run, run_with_input};
-
-/// The ports of the nodes, for other nodes and for operators.
-const NODE_PORTS: &str = "{ 7400, 8008 }";
-const POSTGRES_PORTS: &str = "{ 5432 }";
 
 /// The rules that never change. Each direction is cut separately. The packets of a connection flow
 /// both ways, so the port may be at either end.
@@ -29,6 +26,7 @@ table bridge lab {
     set cut_all { type ipv4_addr . ipv4_addr; }
     set cut_node { type ipv4_addr . ipv4_addr; }
     set cut_postgres { type ipv4_addr . ipv4_addr; }
+    set forgotten { type ipv4_addr . inet_service . ipv4_addr . inet_service; }
     chain lossy { }
     chain between {
         type filter hook forward priority 0; policy accept;
@@ -39,6 +37,7 @@ table bridge lab {
         ip saddr . ip daddr @cut_node tcp sport NODE drop
         ip saddr . ip daddr @cut_postgres tcp dport POSTGRES drop
         ip saddr . ip daddr @cut_postgres tcp sport POSTGRES drop
+        ip saddr . tcp sport . ip daddr . tcp dport @forgotten drop
         jump lossy
     }
 }
@@ -47,10 +46,18 @@ table bridge lab {
 /// Ends all faults.
 const FLUSH: &str = "
 flush chain bridge lab lossy
+flush set bridge lab forgotten
 flush set bridge lab silent
 flush set bridge lab cut_all
 flush set bridge lab cut_node
 flush set bridge lab cut_postgres
+";
+
+/// An empty firewall for one host. Many kernels cannot reject packets on a bridge, so these rules
+/// are not part of the switch.
+const FIREWALL: &str = "
+table ip lab { chain firewall { type filter hook input priority 0; policy accept; }; }
+flush chain ip lab firewall
 ";
 
 /// The two kinds of traffic. A fault can block one of them and leave the other alone.
@@ -62,18 +69,60 @@ pub enum Port {
     Postgres,
 }
 
+impl Port {
+    /// The port numbers. `None` stands for both kinds.
+    fn numbers(port: Option<Self>) -> &'static [u16] {
+        match port {
+            Some(Self::Node) => &[7400, 8008],
+            Some(Self::Postgres) => &[5432],
+            None => &[7400, 8008, 5432],
+        }
+    }
+
+    /// The same as a set for nftables.
+    fn set(port: Option<Self>) -> String {
+        format!("{{ {} }}", Self::numbers(port).iter().join(", "))
+    }
+}
+
+/// Blocks the connections that one host opens to another, like a rule on the destination port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FirewallRule {
+    /// The host that opens the connections, and the one that listens.
+    pub direction: Direction,
+    /// `None` means both kinds.
+    pub port: Option<Port>,
+    /// Whether to respond with a reset. Otherwise the packets are dropped.
+    pub refuses: bool,
+}
+
 #[derive(Debug, Default)]
 pub struct NetworkFaults {
     /// Hosts that can neither send nor receive.
     pub silent: BTreeSet<NodeId>,
     /// How many faults cut each direction, for one kind of port or for all.
     pub blocks: BTreeMap<(Direction, Option<Port>), u32>,
+    pub firewall: Vec<FirewallRule>,
+    /// The source and destination of packets that belong to forgotten connections.
+    pub forgotten: BTreeSet<(SocketAddrV4, SocketAddrV4)>,
     /// How each direction is disturbed. The switch only loses packets; `link` does the rest.
     pub links: BTreeMap<Direction, LinkFault>,
 }
 
 impl NetworkFaults {
-    /// The commands for nftables that replace all earlier faults by these.
+    /// The commands for nftables that replace the firewall of the host with this address.
+    fn firewall_of(&self, host: Ipv4Addr) -> String {
+        let mut rules = FIREWALL.to_owned();
+        for rule in self.firewall.iter().filter(|rule| rule.direction.1 == host) {
+            let verdict = if rule.refuses { "reject with tcp reset" } else { "drop" };
+            let packets =
+                format!("ip saddr {} tcp dport {}", rule.direction.0, Port::set(rule.port));
+            let _ = writeln!(rules, "add rule ip lab firewall {packets} {verdict}");
+        }
+        rules
+    }
+
+    /// The commands for nftables that replace all earlier faults in the switch by these.
     fn rules(&self) -> String {
         let mut rules = FLUSH.to_owned();
         for node in &self.silent {
@@ -86,6 +135,10 @@ impl NetworkFaults {
                 Some(Port::Postgres) => "cut_postgres",
             };
             let _ = writeln!(rules, "add element bridge lab {set} {{ {from} . {to} }}");
+        }
+        for (from, to) in &self.forgotten {
+            let key = format!("{} . {} . {} . {}", from.ip(), from.port(), to.ip(), to.port());
+            let _ = writeln!(rules, "add element bridge lab forgotten {{ {key} }}");
         }
         for ((from, to), fault) in &self.links {
             let _ = writeln!(
@@ -103,11 +156,13 @@ impl NetworkFaults {
 pub struct Switch {
     /// The faults. Cuts and packet loss take effect with `apply_faults`, delays at once.
     pub faults: Arc<Mutex<NetworkFaults>>,
-    /// The rules that are in force.
-    applied: Mutex<String>,
+    /// The rules that are in force in each namespace, unless they are the initial ones.
+    applied: Mutex<BTreeMap<String, String>>,
     namespace: String,
     link_kind: LinkKind,
     relayed_links: Mutex<Vec<RelayedLink>>,
+    /// The namespace that has each address.
+    owners: Mutex<BTreeMap<Ipv4Addr, String>>,
 }
 
 impl Switch {
@@ -116,10 +171,16 @@ impl Switch {
         run("ip", &["netns", "add", &namespace])?;
         run("ip", &["-n", &namespace, "link", "add", "name", "hub", "type", "bridge"])?;
         run("ip", &["-n", &namespace, "link", "set", "hub", "up"])?;
-        let (faults, relayed_links) = Default::default();
-        let applied = Mutex::new(FLUSH.to_owned());
-        let switch = Self { faults, applied, namespace, link_kind, relayed_links };
-        switch.nft(&TABLE.replace("NODE", NODE_PORTS).replace("POSTGRES", POSTGRES_PORTS))?;
+        let switch = Self {
+            faults: Arc::default(),
+            applied: Mutex::default(),
+            namespace,
+            link_kind,
+            relayed_links: Mutex::default(),
+            owners: Mutex::default(),
+        };
+        let table = TABLE.replace("NODE", &Port::set(Some(Port::Node)));
+        nft(&switch.namespace, &table.replace("POSTGRES", &Port::set(Some(Port::Postgres))))?;
         Ok(switch)
     }
 
@@ -145,6 +206,7 @@ impl Switch {
         run("ip", &["-n", switch, "link", "set", port, "master", "hub", "up"])?;
         run("ip", &["-n", namespace, "link", "set", "lo", "up"])?;
         for address in addresses {
+            self.owners.lock().insert(address, namespace.to_owned());
             let address = format!("{address}/16");
             run("ip", &["-n", namespace, "address", "add", &address, "dev", "eth0"])?;
         }
@@ -152,24 +214,59 @@ impl Switch {
         Namespace::enter(namespace)
     }
 
+    /// Drops all further packets of the connections that exist now, in one direction. This takes
+    /// effect with `apply_faults`.
+    pub fn forget_connections(&self, direction: Direction, port: Option<Port>) -> io::Result<()> {
+        let owner = self.owners.lock().get(&direction.0).cloned();
+        let owner = owner.ok_or(io::Error::other("no host has this address"))?;
+        let sockets = run_inside(&owner, || fs::read_to_string("/proc/thread-self/net/tcp"))?;
+        let is_affected = |(from, to): &(SocketAddrV4, SocketAddrV4)| {
+            (*from.ip(), *to.ip()) == direction
+                && Port::numbers(port).iter().any(|it| [from.port(), to.port()].contains(it))
+        };
+        self.faults
+            .lock()
+            .forgotten
+            .extend(sockets.lines().filter_map(ends_of).filter(is_affected));
+        Ok(())
+    }
+
     /// Removes the links that this process relays.
     pub(super) fn close_relayed_links(&self) {
         self.relayed_links.lock().clear();
     }
 
-    /// Lets all changes of `faults` take effect, at one instant.
+    /// Lets all changes of `faults` take effect. Those in the switch do so at one instant.
     pub fn apply_faults(&self) -> io::Result<()> {
         let mut applied = self.applied.lock();
+        let mut replace = |namespace: &String, initial: &str, rules: String| {
+            if rules != applied.get(namespace).map_or(initial, String::as_str) {
+                nft(namespace, &rules)?;
+                applied.insert(namespace.clone(), rules);
+            }
+            io::Result::Ok(())
+        };
         let rules = self.faults.lock().rules();
-        if rules != *applied {
-            self.nft(&rules)?;
-            *applied = rules;
+        replace(&self.namespace, FLUSH, rules)?;
+        for (host, namespace) in &*self.owners.lock() {
+            let rules = self.faults.lock().firewall_of(*host);
+            replace(namespace, FIREWALL, rules)?;
         }
         Ok(())
     }
+}
 
-    /// Applies all rules at once, or none.
-    fn nft(&self, rules: &str) -> io::Result<()> {
-        run_with_input("ip", &["netns", "exec", &self.namespace, "nft", "-f", "-"], rules)
-    }
+/// Applies all rules at once, or none.
+fn nft(namespace: &str, rules: &str) -> io::Result<()> {
+    run_with_input("ip", &["netns", "exec", namespace, "nft", "-f", "-"], rules)
+}
+
+/// The local and the remote end of the socket in this line of `/proc/net/tcp`.
+fn ends_of(line: &str) -> Option<(SocketAddrV4, SocketAddrV4)> {
+    let parse = |end: &str| {
+        let (address, port) = end.split_once(':')?;
+        let address = u32::from_str_radix(address, 16).ok()?.to_ne_bytes();
+        Some(SocketAddrV4::new(address.into(), u16::from_str_radix(port, 16).ok()?))
+    };
+    line.split_whitespace().skip(1).map_while(parse).next_tuple()
 }
