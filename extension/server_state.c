@@ -148,6 +148,7 @@ add_receiver(StringInfo json)
 	add_number(json, "timeline", receiver.receivedTLI);
 	add_if_valid(json, "upstream_lsn", receiver.latestWalEnd);
 	add_number(json, "silent_ms", TimestampDifferenceMilliseconds(receiver.lastMsgReceiptTime, GetCurrentTimestamp()));
+	add_if_valid(json, "timeout_ms", wal_receiver_timeout);
 	appendStringInfoChar(json, '}');
 }
 

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use harness::lab::{self, LinkKind};
 use sim::env::endpoint::Endpoint;
-use sim::env::fabric::{LinkFault, Port};
-use sim::scenario::{Fault, LinkFlaw, Plan, PostgresFlaw};
+use sim::env::fabric::{FirewallRule, LinkFault, Port};
+use sim::scenario::{Fault, LinkFlaw, Plan, PostgresFlaw, SocketFlaw};
 
 /// The IP address of a member, a client or the operator.
 pub(crate) fn address(endpoint: Endpoint) -> Ipv4Addr {
@@ -21,6 +21,11 @@ pub(crate) fn port(port: Port) -> lab::Port {
         Port::Node => lab::Port::Node,
         Port::Postgres => lab::Port::Postgres,
     }
+}
+
+pub(crate) fn firewall_rule(rule: FirewallRule) -> lab::FirewallRule {
+    let direction = (address(rule.from), address(rule.to));
+    lab::FirewallRule { direction, port: rule.port.map(port), refuses: rule.refuses }
 }
 
 pub(crate) fn link_fault(fault: LinkFault) -> lab::LinkFault {
@@ -45,4 +50,15 @@ pub(crate) fn needs_disks(plan: &Plan) -> bool {
         matches!(&event.fault, Fault::Disk { .. })
             || matches!(&event.fault, Fault::Postgres { flaw, .. } if of_data.contains(flaw))
     })
+}
+
+/// Whether the members of a plan have to know each other by name.
+pub(crate) fn needs_names(plan: &Plan) -> bool {
+    let mut faults = plan.events.iter().map(|event| &event.fault);
+    faults.any(|fault| matches!(fault, Fault::Sockets { flaw: SocketFlaw::DnsOutage, .. }))
+}
+
+/// Whether the nodes of a plan have to log through pipes.
+pub(crate) fn needs_log_pipes(plan: &Plan) -> bool {
+    plan.events.iter().any(|event| matches!(event.fault, Fault::LogStall { .. }))
 }

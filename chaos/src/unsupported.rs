@@ -1,7 +1,7 @@
 //! Identifies scenarios that cannot run on real processes, so that they can be skipped with an
 //! explanation.
 
-use sim::scenario::{ClusterRequest, DiskFlaw, Fault, Plan, PostgresFlaw};
+use sim::scenario::{ClusterRequest, DiskFlaw, Fault, Plan, PostgresFlaw, SocketFlaw};
 
 use crate::cluster_under_test::WrappedProgram;
 
@@ -13,6 +13,9 @@ pub fn unsupported(plan: &Plan) -> Option<&'static str> {
     }
     if plan.mutant.is_some() {
         return Some("a real node has no mutants");
+    }
+    if plan.expect.sometimes.iter().any(|state| state.needs_core()) {
+        return Some("only the simulator follows the advice of `status` under a lasting fault");
     }
     if plan.cluster.before_bootstrap {
         return Some("clients need their table before the first fault");
@@ -37,6 +40,7 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
         Fault::Older { .. } => Some("`chaos explore` has the disks that go back"),
         Fault::ClockRate { .. } | Fault::ClockJump { .. } => Some("all hosts share one clock"),
         Fault::Freeze { with_clock: true, .. } => Some("all hosts share one clock"),
+        Fault::Sockets { flaw: SocketFlaw::DnsOutage, .. } => None,
         Fault::Sockets { .. } => Some("the kernel's TCP connections cannot be given faults"),
         Fault::Disk { flaw: DiskFlaw::Errors { .. } | DiskFlaw::BitFlips, .. } => {
             Some("a disk cannot be made to return errors or wrong data")
@@ -52,6 +56,9 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
             Some("`chaos explore` and `tests/node/backup` have the backups")
         }
         Fault::Partition { .. }
+        | Fault::Firewall { .. }
+        | Fault::HalfOpen { .. }
+        | Fault::LogStall { .. }
         | Fault::Crash { .. }
         | Fault::CrashLoop { .. }
         | Fault::Freeze { with_clock: false, .. }
@@ -66,6 +73,8 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
 pub(crate) enum FaultMethod {
     /// Freezes its processes.
     Hang,
+    /// Freezes its WAL receiver.
+    StopReceiver,
     /// Makes this program fail on its host.
     Fail(WrappedProgram),
     /// Fills the disk with its data directory.
@@ -78,6 +87,7 @@ pub(crate) enum FaultMethod {
 pub(crate) fn fault_method(flaw: PostgresFlaw) -> Result<FaultMethod, &'static str> {
     match flaw {
         PostgresFlaw::Hang => Ok(FaultMethod::Hang),
+        PostgresFlaw::WalreceiverStopped => Ok(FaultMethod::StopReceiver),
         PostgresFlaw::RewindFails => Ok(FaultMethod::Fail(WrappedProgram::Rewind)),
         PostgresFlaw::BaseBackupFails => Ok(FaultMethod::Fail(WrappedProgram::BaseBackup)),
         PostgresFlaw::InitdbFails => Ok(FaultMethod::Fail(WrappedProgram::Initdb)),

@@ -275,6 +275,22 @@ rules! {
     /// If the node cannot determine a standby's state, it stops the standby so that the problem can
     /// be diagnosed from the files on disk.
     stop_unobservable_standby: WaitForObservation,
+    /// I13: the primary counts as silent only if a majority of the voters has not heard from it.
+    judge_silence_by_majority: JudgeSilenceAlone,
+    /// I13: a refused connection ends the epoch only if no standby is still streaming.
+    confirm_refusal_with_all_standbys: TrustOneRefusal,
+    /// I13: the Raft leader steps aside if another voter has better links.
+    lead_only_with_best_links: KeepCutOffLeader,
+    /// I13: Raft waits for a response for as long as it waits for a heartbeat.
+    allow_for_distant_members: ExpectQuickResponses,
+    /// I13: a WAL receiver that has stopped running is not streaming, and is replaced.
+    replace_stopped_receiver: TrustStoppedReceiver,
+    /// I13: the router gives up a connection whose packets are not being acknowledged.
+    abandon_silent_connection: WaitOnSilentConnection,
+    /// I13: the result of a DNS lookup serves all ports of the host.
+    cache_addresses_by_host: CacheAddressesByPort,
+    /// I13: the event loop never waits for the reader of its log.
+    log_in_background: BlockOnLog,
     /// L6: a primary cannot resume its epoch after a crash. It must win a new election first.
     elect_after_crash: ResumeAfterCrash,
     /// L6: an elected member is promoted only if it still has the WAL that it reported.

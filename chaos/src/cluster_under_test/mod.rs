@@ -156,6 +156,22 @@ pub fn create_server_directory(directory: &Path) -> io::Result<()> {
     give_to_server(directory)
 }
 
+/// The name of a member's host, in plans that use names.
+fn host_name(node: NodeId) -> String {
+    format!("{node}.test")
+}
+
+/// Writes the `/etc/hosts` of the host with this directory. The lab has no DNS server, so a name
+/// that is missing there cannot be resolved.
+pub(crate) fn write_host_names(directory: &Path, plan: &Plan, has_members: bool) -> io::Result<()> {
+    let mut lines = vec!["127.0.0.1 localhost\n".to_owned()];
+    if has_members {
+        let members = plan.cluster.members().chain(plan.joining().map(|(node, _)| node));
+        lines.extend(members.map(|node| format!("{} {}\n", host_address(node), host_name(node))));
+    }
+    fs::write(directory.join("hosts"), lines.concat())
+}
+
 fn give_to_server(path: &Path) -> io::Result<()> {
     let account = server_account()?;
     chown(path, Some(account.user), Some(account.group))

@@ -9,7 +9,7 @@ use std::{fs, io};
 use harness::lab::{DiskSpeed, Disks};
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
-use sim::env::fabric::{LinkFault, Port};
+use sim::env::fabric::{FirewallRule, LinkFault, Port};
 use sim::nemesis::operator::{replace_member, submit_request};
 use sim::nemesis::{DiskFlaws, FaultInjector};
 use sim::scenario::{Answer, ClusterRequest, PostgresFlaw, Process, Roles, SocketFlaw};
@@ -19,6 +19,7 @@ use super::World;
 use super::evidence::FrozenHost;
 use super::host::Host;
 use crate::cluster_under_test::WrappedProgram;
+use crate::cluster_under_test::write_host_names;
 use crate::topology::{self, address};
 use crate::unsupported::{FaultMethod, fault_method};
 
@@ -134,6 +135,7 @@ impl FaultInjector for World {
         let newest = evidence.acks.last().map(|ack| ack.sync.standbys.clone()).unwrap_or_default();
         Roles {
             zones: self.plan.cluster.zones.clone(),
+            outsiders: Vec::new(),
             members: self.members().into_keys().filter(exists).collect(),
             data: self.data_members(),
             primary,
@@ -171,6 +173,26 @@ impl FaultInjector for World {
         let mut faults = self.lab.switch.faults.lock();
         let cut = ((address(from), address(to)), port.map(topology::port));
         faults.blocks.entry(cut).and_modify(|count| *count = count.saturating_sub(1));
+    }
+
+    fn set_firewall(&self, rule: FirewallRule, on: bool) {
+        let rule = topology::firewall_rule(rule);
+        let rules = &mut self.lab.switch.faults.lock().firewall;
+        if on {
+            rules.push(rule);
+        } else if let Some(index) = rules.iter().position(|it| *it == rule) {
+            rules.remove(index);
+        }
+    }
+
+    fn forget_connections(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
+        let direction = (address(from), address(to));
+        let forgotten = self.lab.switch.forget_connections(direction, port.map(topology::port));
+        self.check("list the connections", forgotten);
+    }
+
+    fn set_log_stall(&self, node: NodeId, on: bool) {
+        self.try_host("stall the log of", node, |host| host.set_log_stall(on));
     }
 
     fn set_link(&self, from: Endpoint, to: Endpoint, fault: LinkFault) {
@@ -262,6 +284,9 @@ impl FaultInjector for World {
                 let hangs = self.with_host(node, |host| std::mem::take(&mut host.hangs));
                 (0..hangs).for_each(|_| self.resume(node, Process::Postgres));
             }
+            Ok(FaultMethod::StopReceiver) => {
+                return self.with_host(node, |host| host.set_receiver_stopped(on));
+            }
             Ok(FaultMethod::Fill) => {
                 self.with_disks(node, |disks| disks.data.set_full(on));
                 if on {
@@ -280,9 +305,14 @@ impl FaultInjector for World {
         true
     }
 
-    fn set_sockets(&self, _node: NodeId, _flaw: SocketFlaw, _on: bool) -> bool {
-        self.laboratory_error("this world cannot apply faults to TCP connections");
-        false
+    fn set_sockets(&self, node: NodeId, flaw: SocketFlaw, on: bool) -> bool {
+        if flaw != SocketFlaw::DnsOutage {
+            self.laboratory_error("this world cannot apply faults to TCP connections");
+            return false;
+        }
+        let names = write_host_names(&self.cluster.directory(node), &self.plan, !on);
+        self.check(&format!("change the host names of {node}"), names);
+        true
     }
 
     fn request(&self, request: ClusterRequest, answer: Answer, times: u32, name: Option<u32>) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use harness::LogPipe;
 use harness::lab::{Disks, Namespace, kill_all, processes_in};
 use pg_replica_host::guard::command_line;
 use pg_replica_protocol::ids::NodeId;
@@ -14,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use sim::scenario::Process;
 
 use crate::cluster_under_test::ClusterUnderTest;
+use crate::topology::needs_log_pipes;
 
 /// How soon the host's service manager restarts a node that has ended by itself.
 const SERVICE_RESTART: Duration = Duration::from_millis(500);
@@ -51,6 +53,8 @@ pub(crate) struct Host {
     pub(crate) disks: Option<Disks>,
     /// The node first, then the services that it needs.
     services: Vec<Service>,
+    /// The pipe for the node's log, if the scenario stalls it.
+    log_pipe: Option<LogPipe>,
     /// The processes that a fault keeps down.
     kept_down: BTreeSet<Process>,
     /// How many faults freeze each process, and since when the whole host is frozen.
@@ -76,6 +80,7 @@ impl Host {
             cluster,
             disks,
             services: Vec::new(),
+            log_pipe: None,
             kept_down: BTreeSet::new(),
             freezes: BTreeMap::new(),
             frozen_since: None,
@@ -89,7 +94,14 @@ impl Host {
         let programs = self.cluster.services(self.node)?;
         self.services.resize_with(programs.len(), Service::default);
         let node_may_run = !self.is_kept_down(Process::Node);
-        for (index, program) in programs.into_iter().enumerate() {
+        if self.log_pipe.is_none() && needs_log_pipes(&self.cluster.setup().plan) {
+            let log = fs::File::options().append(true).open(self.cluster.node_log(self.node))?;
+            self.log_pipe = Some(LogPipe::new(log)?);
+        }
+        for (index, mut program) in programs.into_iter().enumerate() {
+            if let (0, Some(pipe)) = (index, &self.log_pipe) {
+                program.stderr(pipe.stdio()?);
+            }
             let service = &mut self.services[index];
             if !service.runs() && (index > 0 || node_may_run) {
                 let process = Some(self.namespace.start(program)?);
@@ -234,6 +246,19 @@ impl Host {
         self.freezes.clear();
         self.hangs = 0;
         self.resume(Process::Host)
+    }
+
+    pub(crate) fn set_log_stall(&self, is_stalled: bool) -> io::Result<()> {
+        self.log_pipe.as_ref().map_or(Ok(()), |pipe| pipe.set_stalled(is_stalled))
+    }
+
+    /// Stops or continues the WAL receiver. Returns whether there was one.
+    pub(crate) fn set_receiver_stopped(&self, is_stopped: bool) -> bool {
+        let is_receiver =
+            |pid: &Pid| String::from_utf8_lossy(&command_line(*pid)).contains("walreceiver");
+        let receiver = processes_in(self.namespace.inode).into_iter().find(is_receiver);
+        let signal = if is_stopped { Signal::STOP } else { Signal::CONT };
+        receiver.is_some_and(|pid| kill_process(pid, signal).is_ok())
     }
 
     /// Sends a signal to every process of this kind. Returns how many got it.

@@ -99,7 +99,12 @@ pub fn parse_seeds(text: &str) -> Result<Seeds, String> {
 pub fn unsupported_reason(plan: &Plan, world: WorldKind) -> Option<String> {
     match world {
         WorldKind::Messages => {
-            let knows = |event: &&PlanEvent| !matches!(event.fault, Fault::Sockets { .. });
+            if plan.core.is_some() {
+                return Some("a plan with a `[core]` needs --world sockets".into());
+            }
+            let knows = |event: &&PlanEvent| {
+                !matches!(event.fault, Fault::Sockets { .. } | Fault::HalfOpen { .. })
+            };
             let unknown = plan.events.iter().find(|event| !knows(event));
             let why = |event: &PlanEvent| format!("`{}` needs --world sockets", event.fault);
             plan.sockets_only.clone().or_else(|| unknown.map(why))
@@ -108,6 +113,9 @@ pub fn unsupported_reason(plan: &Plan, world: WorldKind) -> Option<String> {
             let over_http =
                 plan.events.iter().find_map(|event| unsupported_over_http(&event.fault));
             plan.messages_only.clone().or(over_http)
+        }
+        WorldKind::Turmoil if plan.core.is_some() => {
+            Some("turmoil does not have the faults that a `[core]` is tested with".into())
         }
         WorldKind::Turmoil => unsupported_reason(plan, WorldKind::Sockets).or_else(|| {
             plan.events
@@ -151,7 +159,10 @@ fn unsupported_by_turmoil(fault: &Fault) -> Option<&'static str> {
             Some("turmoil delays both directions of a link")
         }
         Fault::HostCopy { .. } => Some("turmoil has to know all hosts before the run"),
-        Fault::Sockets { .. } => Some("turmoil's connections do not have this fault"),
+        Fault::Sockets { .. }
+        | Fault::Firewall { .. }
+        | Fault::HalfOpen { .. }
+        | Fault::LogStall { .. } => Some("turmoil's connections do not have this fault"),
         Fault::Partition { .. }
         | Fault::Link { .. }
         | Fault::Crash { .. }

@@ -7,7 +7,7 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::env::endpoint::Endpoint;
 use crate::record::recording::{FaultEffect, Recording};
-use crate::scenario::{Fault, Plan, Process, SocketFlaw};
+use crate::scenario::{Fault, Plan, Process};
 
 /// Up to this number, cut network directions are listed one by one.
 const DIRECTIONS_LISTED_MAX: usize = 6;
@@ -65,13 +65,18 @@ pub(super) fn fault_spans(plan: &Plan, recording: &Recording) -> Vec<FaultSpan> 
 /// Whether a fault has no duration.
 pub(super) fn is_instant(fault: &Fault) -> bool {
     match fault {
-        Fault::Request { .. } | Fault::ClockJump { .. } | Fault::Install { .. } => true,
+        Fault::Request { .. }
+        | Fault::ClockJump { .. }
+        | Fault::Install { .. }
+        | Fault::HalfOpen { .. } => true,
         Fault::Postgres { flaw, .. } => flaw.happens_once(),
-        Fault::Sockets { flaw, .. } => *flaw == SocketFlaw::HalfOpen,
         Fault::Older { whole_host, .. } => !whole_host,
         // The node restarts PostgreSQL.
         Fault::Crash { process, .. } => *process == Process::Postgres,
         Fault::Partition { .. }
+        | Fault::Firewall { .. }
+        | Fault::LogStall { .. }
+        | Fault::Sockets { .. }
         | Fault::Link { .. }
         | Fault::CrashLoop { .. }
         | Fault::Freeze { .. }
@@ -191,7 +196,7 @@ fn names(places: impl Iterator<Item = Endpoint>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::{Document, Ports, Shape, Target, read};
+    use crate::scenario::{Document, Ports, Shape, SocketFlaw, Target, read};
 
     const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
@@ -244,7 +249,7 @@ mod tests {
     #[test]
     fn forgotten_connections_have_no_duration_but_a_flood_has() {
         let fault = |flaw| Fault::Sockets { target: Target::Primary, flaw };
-        assert!(is_instant(&fault(SocketFlaw::HalfOpen)));
+        assert!(is_instant(&Fault::HalfOpen { target: Target::Primary, ports: Ports::All }));
         assert!(!is_instant(&fault(SocketFlaw::Flood)) && !is_instant(&cut()));
     }
 

@@ -40,6 +40,9 @@ pub(super) struct RunArgs {
     /// How the members communicate.
     #[arg(long, value_enum, default_value_t)]
     world: WorldKind,
+    /// Run each scenario in the other replication mode, unless its claim depends on the mode.
+    #[arg(long)]
+    other_mode: bool,
 }
 
 #[derive(Args)]
@@ -79,8 +82,14 @@ pub(super) fn run(runner: Runner, args: &RunArgs) -> Result<Outcome, BadInput> {
     };
     let (mut failed, mut skipped) = (0, 0);
     let mut failures = Failures::default();
-    for document in &documents {
-        let plan = document.plan(args.seed.unwrap_or(document.base().seed));
+    let plans = documents.iter().map(|it| it.plan(args.seed.unwrap_or(it.base().seed)));
+    let plans: Vec<Plan> = if args.other_mode {
+        plans.filter_map(|plan| plan.in_other_mode()).collect()
+    } else {
+        plans.collect()
+    };
+    let count = plans.len();
+    for plan in plans {
         if let Some(why) = unsupported_reason(&plan, args.world) {
             skipped += 1;
             print_skipped(&plan, &why, args.json);
@@ -89,7 +98,7 @@ pub(super) fn run(runner: Runner, args: &RunArgs) -> Result<Outcome, BadInput> {
         let report = run_in_thread(runner, &plan, &options);
         if args.json {
             println!("{}", object(&plan, &report));
-        } else if documents.len() == 1 {
+        } else if count == 1 {
             println!("{}: {}", plan.name, plan.claim);
             println!("{report}");
         } else {
@@ -101,12 +110,12 @@ pub(super) fn run(runner: Runner, args: &RunArgs) -> Result<Outcome, BadInput> {
             failures.note(&plan, &report, &options);
         }
     }
-    if documents.len() > 1 && !args.json {
+    if count > 1 && !args.json {
         let skipped = if skipped > 0 { format!(", {skipped} skipped") } else { String::new() };
-        println!("{} scenarios, {failed} failed{skipped}", documents.len());
+        println!("{} scenarios, {failed} failed{skipped}", count);
     }
     failures.shrink_and_draw(runner, 1, args.no_shrink);
-    if skipped == documents.len() {
+    if skipped == count {
         return Err(tool_error(format!(
             "no scenario was run: none of them can run with --world {}",
             args.world.name()

@@ -215,7 +215,8 @@ impl SweepSummary {
     }
 
     fn never(&self) -> Vec<&'static str> {
-        let all = RareState::ALL.iter().map(|state| state.name());
+        let all =
+            RareState::ALL.iter().filter(|state| !state.needs_core()).map(|state| state.name());
         all.filter(|name| !self.reached.contains_key(name)).collect()
     }
 

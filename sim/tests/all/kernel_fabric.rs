@@ -114,7 +114,7 @@ fn a_link_opens_when_the_last_of_overlapping_blocks_ends() {
 fn a_channel_keeps_its_request_across_a_block_and_continues_with_a_retransmission() {
     simulate(1, async |fabric| {
         let arrivals = Arrivals::default();
-        let channel = fabric.channel(ONE, TWO, Port::Postgres);
+        let [channel, _] = fabric.connect(ONE, TWO, Port::Postgres);
         fabric.set_link(ONE, TWO, LinkFault { loss: 0.3, jitter: ms(50), ..Default::default() });
         let mut next = 0;
         let mut send = |channel: &Channel| {
@@ -146,7 +146,7 @@ fn a_channel_keeps_its_request_across_a_block_and_continues_with_a_retransmissio
 fn a_closed_channel_delivers_nothing_more() {
     simulate(1, async |fabric| {
         let arrivals = Arrivals::default();
-        let channel = fabric.channel(ONE, TWO, Port::Postgres);
+        let [channel, _] = fabric.connect(ONE, TWO, Port::Postgres);
         channel.send(record(&arrivals, 1));
         channel.close();
         channel.send(record(&arrivals, 2));

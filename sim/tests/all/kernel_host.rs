@@ -299,7 +299,7 @@ fn a_dead_node_refuses_requests_and_a_paused_or_disconnected_one_does_not_answer
         pair.two.kill(ProcessKind::Node);
         pair.exchange.close(TWO);
         let (answer, took) = pair.call(STORE).await;
-        assert_eq!(answer, Err(NetworkError::Unreachable(TWO)));
+        assert_eq!(answer, Err(NetworkError::Refused(TWO)));
         assert!(took < Duration::from_millis(60));
         pair.fabric.block(Endpoint::Host(TWO), Endpoint::Host(ONE), None);
         assert_eq!(outcome(pair.call(STORE).await), silent);

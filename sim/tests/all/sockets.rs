@@ -2,27 +2,8 @@
 //! messages world.
 
 use sim::report::{RunOptions, TraceDetail, WorldKind};
-use sim::scenario::{files_of, read_file};
-use sim::tools::world_of;
 
-use super::house::{assert_repeatable, report, root, said_by_sim};
-
-/// `tests/quickstart/simulation.rs` runs all other scenarios.
-#[test]
-fn the_scenarios_that_need_sockets_are_clean() {
-    let directories = ["scenarios", "chaos/corpus"].map(|it| root().join(it).display().to_string());
-    let options = RunOptions { world: WorldKind::Sockets, ..RunOptions::default() };
-    let mut count = 0;
-    for file in files_of(&directories).unwrap() {
-        let document = read_file(&file).unwrap();
-        let seed = document.base().seed;
-        if world_of(&document.plan(seed)) == WorldKind::Sockets {
-            assert_eq!(report(&file, seed, &options).violations, [], "{file}");
-            count += 1;
-        }
-    }
-    assert!(count >= 7, "only {count} scenarios need sockets");
-}
+use super::house::{assert_repeatable, report, said_by_sim};
 
 #[test]
 #[ignore = "release check"]
@@ -47,12 +28,12 @@ fn a_fault_of_connections_is_skipped_in_the_messages_world() {
     let output = said_by_sim(&["run", scenarios[0], scenarios[1]]);
     assert!(output.status.success());
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("skipped") && said.contains("half-open"), "{said}");
+    assert!(said.contains("skipped") && said.contains("firewall forgets"), "{said}");
     // A command that runs nothing fails, because it proves nothing.
     let output = said_by_sim(&["run", file, "--json"]);
     assert_eq!(output.status.code(), Some(2));
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(said.contains("\"skipped\":\"`half-open: primary`"), "{said}");
+    assert!(said.contains("\"skipped\":\"`firewall forgets node connections: primary`"), "{said}");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(said.contains("no scenario was run"), "{said}");
 }

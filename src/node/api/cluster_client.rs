@@ -17,7 +17,7 @@ use pg_replica_protocol::control::{
 };
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::ha::MemberRequest;
+use pg_replica_protocol::ha::{LinkState, MemberRequest};
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use pg_replica_protocol::rules::Rules;
 use serde_json::Value;
@@ -37,6 +37,8 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(2);
 /// Timeout for fetching reports from the leader. It is short because a user is waiting for the
 /// page.
 const REPORTS_DEADLINE: Duration = Duration::from_millis(400);
+/// A distant leader is given this many round trips more, enough to open a connection first.
+const REPORTS_ROUND_TRIPS: u32 = 5;
 /// How often this member's control state is checked for the outcome of a request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Once a request is accepted, the local control state is polled for its outcome. If no outcome
@@ -405,7 +407,11 @@ where
     fn reports(&self) -> BoxFuture<'_, anyhow::Result<LeaderReports>> {
         Box::pin(async move {
             let leader = self.leader()?;
-            match self.network.call(&leader, Request::Reports, REPORTS_DEADLINE).await {
+            let own_report = self.board.snapshot().own_report.clone();
+            let link = own_report.and_then(|(own, _)| own.links.get(&leader.node).copied());
+            let round_trip = link.map(LinkState::round_trip).unwrap_or_default();
+            let deadline = REPORTS_DEADLINE + round_trip * REPORTS_ROUND_TRIPS;
+            match self.network.call(&leader, Request::Reports, deadline).await {
                 Ok(Response::Reports { heard, blocker: write_blocker }) => {
                     Ok(LeaderReports { heard, write_blocker })
                 }
@@ -497,7 +503,7 @@ where
                 }
                 Ok(Response::Refused(why)) => Err(anyhow!("{node} at {}: {why}", peer.address)),
                 Ok(_) => Err(anyhow!("{} (address {})", unexpected_response(node), peer.address)),
-                Err(NetworkError::Unreachable(_)) => Err(anyhow!(
+                Err(NetworkError::Refused(_) | NetworkError::Unreachable(_)) => Err(anyhow!(
                     "{node} is not responding at {}; start it first, using this cluster's name and \
                      member number {}",
                     peer.address,

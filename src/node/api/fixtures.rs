@@ -142,6 +142,7 @@ pub fn primary(flush_lsn: u64) -> Observation {
 
 pub fn standby(flush_lsn: u64) -> Observation {
     let receiver = WalReceiver {
+        is_stuck: false,
         upstream: NodeId(1),
         epoch: Epoch(1),
         silent_for: Duration::from_millis(5),
@@ -206,7 +207,8 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         wall_clock: None,
         awaited_voters: [].into(),
         untrusted: [].into(),
-        unreachable: [].into(),
+        links: [].into(),
+        primary_heard_ms: None,
         written_history: Default::default(),
     }
 }

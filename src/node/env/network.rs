@@ -20,7 +20,12 @@ pub struct Peer {
 /// Why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
-    /// Nothing was sent, or the peer refused the connection. The request had no effect.
+    /// The peer's host refused or closed the connection, usually because the node is not running.
+    /// The request had no effect.
+    #[error("{0} refused the connection")]
+    Refused(NodeId),
+    /// No connection could be established, for example because the attempt timed out. This says
+    /// nothing about the peer's node. The request had no effect.
     #[error("could not connect to {0}")]
     Unreachable(NodeId),
     /// A node is running at that address, but one side does not trust the other's certificate. The

@@ -135,9 +135,12 @@ impl<S: Sockets> ConnectionTask<S> {
     async fn connect(&self, tls: &Loaded) -> Result<FramedTls<S::Stream>, NetworkError> {
         let unreachable = |why: io::Error| {
             tracing::debug!("could not connect to {}: {why}", self.peer_name());
-            match is_distrust(&why) {
-                true => NetworkError::Untrusted(self.peer.node),
-                false => NetworkError::Unreachable(self.peer.node),
+            if is_distrust(&why) {
+                NetworkError::Untrusted(self.peer.node)
+            } else if is_refusal(&why) {
+                NetworkError::Refused(self.peer.node)
+            } else {
+                NetworkError::Unreachable(self.peer.node)
             }
         };
         let stream = self.sockets.connect(&self.peer.address).await.map_err(unreachable)?;
@@ -152,7 +155,8 @@ impl<S: Sockets> ConnectionTask<S> {
         framed.send(frame).await.map_err(unreachable)?;
         let reply = match with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, framed.next()).await {
             Ok(Some(frame)) => decode(&frame.map_err(unreachable)?).map_err(unreachable)?,
-            Ok(None) | Err(_) => return Err(NetworkError::Unreachable(self.peer.node)),
+            Ok(None) => return Err(NetworkError::Refused(self.peer.node)),
+            Err(_) => return Err(NetworkError::Unreachable(self.peer.node)),
         };
         match reply {
             HandshakeReply::Accepted(other) => {
@@ -168,7 +172,7 @@ impl<S: Sockets> ConnectionTask<S> {
                 let own = self.identity.node;
                 let problem = format!("refused the connection from {own}: {why}; retrying");
                 self.warnings.warn(&self.peer_name(), &problem);
-                Err(NetworkError::Unreachable(self.peer.node))
+                Err(NetworkError::Refused(self.peer.node))
             }
         }
     }
@@ -226,6 +230,12 @@ impl<S: Sockets> ConnectionTask<S> {
             }
         }
     }
+}
+
+/// Whether the peer's host refused the connection, or closed it during the handshake.
+fn is_refusal(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), ConnectionRefused | ConnectionReset | BrokenPipe | UnexpectedEof)
 }
 
 /// Whether either side rejected the other's certificate as untrusted. A name mismatch is excluded,

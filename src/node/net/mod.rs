@@ -132,12 +132,10 @@ struct Envelope<T> {
 /// messages of the same kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ConnectionKind {
-    /// Raft votes and log entries.
-    Raft,
+    /// The small messages that a lease or a failover waits for. Pings keep this connection open.
+    Urgent,
     /// Raft snapshots, which may be large.
     Snapshot,
-    /// Reports and lease renewals.
-    Heartbeat,
     /// Everything else.
     Other,
 }
@@ -147,11 +145,13 @@ impl ConnectionKind {
         match request {
             Request::Stamped(_, request) => Self::of(request),
             Request::Raft(RaftRequest { call: RaftCall::Snapshot { .. }, .. }) => Self::Snapshot,
-            Request::Raft(_) => Self::Raft,
-            Request::Heartbeat { .. } => Self::Heartbeat,
-            Request::Propose(_)
+            Request::Raft(_)
+            | Request::Heartbeat { .. }
+            | Request::Ping
+            | Request::ReportNow
             | Request::HasSent(_)
-            | Request::Recall
+            | Request::Recall => Self::Urgent,
+            Request::Propose(_)
             | Request::Hello
             | Request::Addresses
             | Request::Reports

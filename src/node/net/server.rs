@@ -24,7 +24,7 @@ use super::{
     Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, IncomingRequest, NetworkState,
 };
 
-/// The limit on open connections. A cluster of 15 members needs 60.
+/// The limit on open connections. A cluster of 15 members needs about 45.
 pub(super) const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of in-flight requests per connection. At this limit, the server stops reading
 /// until a request completes.

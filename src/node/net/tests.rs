@@ -90,7 +90,7 @@ async fn a_closed_port_fails_at_once_and_a_silent_server_after_the_deadline() {
     let (one, _) = member(1).await;
     let gone =
         Peer { node: NodeId(2), address: "127.0.0.1:1".into(), store_id: StoreId::default() };
-    assert_eq!(hello(&one, &gone).await.unwrap_err(), NetworkError::Unreachable(NodeId(2)));
+    assert_eq!(hello(&one, &gone).await.unwrap_err(), NetworkError::Refused(NodeId(2)));
     // A server that accepts and never answers, like a frozen host.
     let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = frozen.local_addr().unwrap().to_string();

@@ -96,4 +96,22 @@ impl NodeConfig {
     pub(super) fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.raft_election_ms.1)
     }
+
+    /// The shortest Raft election timeout.
+    pub(super) fn shortest_election_timeout(&self) -> Duration {
+        Duration::from_millis(self.raft_election_ms.0).max(self.election_timeout() * 3 / 4)
+    }
+
+    /// The longest round trip at which Raft works reliably, which is 300 ms by default. The leader
+    /// sends a heartbeat only after the response to the previous one, so the round trip must be
+    /// comfortably shorter than the election timeout.
+    pub(super) fn round_trip_limit(&self) -> Duration {
+        self.shortest_election_timeout() * 6 / 7
+    }
+
+    /// How long to wait for the response to a member's heartbeat. A lease renewal takes up to
+    /// three round trips: one to the leader, and up to two for the leader to ask a quorum.
+    pub(super) fn heartbeat_timeout(&self) -> Duration {
+        self.round_trip_limit() * 3
+    }
 }

@@ -18,6 +18,7 @@ use crate::refusal_log::RefusalLog;
 use super::force_quorum::DatabaseCopy;
 use super::postgres::WrittenHistory;
 use super::questions::forced_quorums::ForcedQuorums;
+use super::questions::links::Links;
 use super::questions::standing::AwaitedVoters;
 use super::raft::RaftHandle;
 use super::serve::senders::Senders;
@@ -56,6 +57,7 @@ pub(crate) struct NodeContext<E: NodeEnv> {
     /// The peers that this node trusts until it has joined the cluster.
     pub(super) introduced: Mutex<BTreeSet<NodeId>>,
     pub(super) forced_quorums: ForcedQuorums,
+    pub(super) links: Links,
     /// A cancellation signal for all tasks. The semaphore never has any permits, and is closed when
     /// the node exits.
     pub(super) ended: Arc<Semaphore>,

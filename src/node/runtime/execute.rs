@@ -45,6 +45,7 @@ impl<E: NodeEnv> NodeLoop<E> {
             Action::SendHeartbeat { to, promise, sent, report, ask } => {
                 self.send_heartbeat(to, promise, sent, report, ask);
             }
+            Action::RequestReport { from } => self.context.spawn(request_report(context, from)),
             Action::ConfirmLeadership { request } => self.context.spawn(confirm(context, request)),
             Action::AnswerHeartbeat { request, answer } => {
                 self.answer(request, Response::Heartbeat(answer))
@@ -92,7 +93,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         report.findings.extend(runtime_findings(&self.context, sent));
         report.wall_clock = Some(UnixTime(self.context.env.clock().wall_ms()));
         report.untrusted = self.context.forced_quorums.untrusted(sent);
-        report.unreachable = self.context.forced_quorums.unreachable();
+        report.links = self.context.links.states(self.context.config.round_trip_limit());
         report.release.clone_from(&self.context.config.release);
         report.zone.clone_from(&self.context.config.zone);
         self.context.observer.complete(&mut report, sent);
@@ -175,9 +176,7 @@ async fn exchange_heartbeat<E: NodeEnv>(
     request: Request,
 ) {
     let asks_for_promise = matches!(request, Request::Heartbeat { promise: true, .. });
-    // Keep the timeout short, because the primary will soon send another heartbeat anyway. The
-    // limit scales with the election timeout, which is set higher on slow networks.
-    let limit = Duration::from_millis(context.config.raft_election_ms.1 * 3 / 4);
+    let limit = context.config.heartbeat_timeout();
     let answer = match context.peer(to) {
         None => None,
         Some(peer) => match context.call(&peer, request, limit).await {
@@ -189,6 +188,15 @@ async fn exchange_heartbeat<E: NodeEnv>(
     // about the Raft leader's health.
     if !asks_for_promise || answer.as_ref().is_some_and(|answer| answer.promise.is_some()) {
         context.send_event(Event::HeartbeatAnswered { to, sent, answer }).await;
+    }
+}
+
+async fn request_report<E: NodeEnv>(context: Arc<NodeContext<E>>, from: NodeId) {
+    if from == context.config.node {
+        context.send_event(Event::ReportRequested).await;
+    } else if let Some(peer) = context.peer(from) {
+        // If the request is lost, the member's next regular heartbeat serves the same purpose.
+        let _ = context.call(&peer, Request::ReportNow, context.config.election_timeout()).await;
     }
 }
 

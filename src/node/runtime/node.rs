@@ -25,6 +25,7 @@ use super::postgres::{
 };
 use super::questions::bootstrap::{self, BootstrapError};
 use super::questions::forced_quorums::{self, ForcedQuorums};
+use super::questions::links::{self, Links};
 use super::questions::{introductions, moved_members, standing};
 use super::raft::{OpenError, RaftHandle};
 use super::wire::{MemberReport, Response};
@@ -110,6 +111,7 @@ pub async fn run<E: NodeEnv>(
         awaited: Mutex::default(),
         introduced: Mutex::default(),
         forced_quorums: ForcedQuorums::default(),
+        links: Links::default(),
         ended,
     });
     let Err(error) = run_loop(&context, inputs).await;
@@ -126,6 +128,7 @@ fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> NodeLoop<E> {
     context.spawn(standing::keep_standing(context.clone()));
     context.spawn(watch_raft(context.clone()));
     context.spawn(forced_quorums::keep_asking(context.clone()));
+    context.spawn(links::keep_pinging(context.clone()));
     moved_members::look_for_all(context);
 
     let (guard_commands, commands) = mpsc::channel(GUARD_COMMANDS_MAX);

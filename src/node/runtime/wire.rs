@@ -23,6 +23,8 @@ pub enum Request {
     /// Fetches the receiver's Raft progress. A node sends this at startup, in case its own store
     /// was rolled back.
     Recall,
+    /// Tests the link to the receiver.
+    Ping,
     /// An RPC for the receiver's Raft instance.
     Raft(RaftRequest),
     /// A member's periodic status report. A follower relays it to the Raft leader, unless it has
@@ -46,6 +48,9 @@ pub enum Request {
     Addresses,
     /// Fetches the latest reports from all members. Only the Raft leader has these reports.
     Reports,
+    /// Asks the receiver to send a heartbeat as soon as it has observed PostgreSQL again. The
+    /// Raft leader sends this when the primary may have died.
+    ReportNow,
     /// An operator request that targets the receiver's PostgreSQL server.
     MemberRequest(MemberRequest),
     /// An operator request to continue after a majority has been lost.
@@ -101,6 +106,8 @@ pub enum Response {
         /// The highest control state version that the responder has seen from the requester.
         version_seen: u64,
     },
+    /// The response to `Ping` and `ReportNow`.
+    Pong,
     /// The result of a Raft RPC.
     Raft(RaftResponse),
     /// The response to `Heartbeat`, which may renew or promise a lease.

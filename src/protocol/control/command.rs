@@ -32,7 +32,7 @@ pub enum EndReason {
     #[display("the primary stopped responding")]
     Silent,
     /// The primary's heartbeats reached the Raft leader, but the responses were lost, so the lease
-    /// was not renewed.
+    /// was not renewed. Also used if the primary has lost its lease twice within a minute.
     #[display("the primary could not renew its lease")]
     CannotRenew,
     /// The elected member was not promoted in time.

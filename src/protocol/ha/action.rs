@@ -108,6 +108,11 @@ pub enum Action {
         /// What the heartbeat asks for.
         ask: Ask,
     },
+    /// Ask a member to observe PostgreSQL and report without waiting for its next heartbeat.
+    RequestReport {
+        /// The member to ask, which may be this one.
+        from: NodeId,
+    },
     /// Confirm with a Raft quorum that this member is still the leader (ReadIndex). Completes with
     /// `ReadConfirmed`.
     ConfirmLeadership {
@@ -297,6 +302,7 @@ impl fmt::Display for Action {
                 }
                 Ask::IsCurrent => write!(f, "ask {to} for the current version"),
             },
+            Self::RequestReport { from } => write!(f, "ask {from} for a report"),
             Self::ConfirmLeadership { .. } => f.write_str("raft: ask a quorum for confirmation"),
             Self::AnswerHeartbeat { answer, .. } => write!(f, "answer: {answer}"),
             Self::AnswerOperator { answer: Ok(what), .. } => f.write_str(what),

@@ -154,6 +154,8 @@ pub enum Event {
         /// What the member is requesting.
         ask: Ask,
     },
+    /// The Raft leader has asked for a fresh report.
+    ReportRequested,
     /// One of this member's own heartbeats has been answered or has failed.
     HeartbeatAnswered {
         /// The recipient of the heartbeat.
@@ -284,6 +286,7 @@ impl fmt::Display for Event {
             Self::Checked { check, failure: None } => write!(f, "can {check}"),
             Self::Checked { check, failure: Some(why) } => write!(f, "cannot {check}: {why}"),
             Self::PostgresEnded => f.write_str("PostgreSQL has stopped"),
+            Self::ReportRequested => f.write_str("the Raft leader asks for a report"),
             Self::OperationDone { id, outcome: Outcome::Done(_) } => write!(f, "{id} done"),
             Self::OperationDone { id, outcome: Outcome::Failed(why) } => {
                 write!(f, "{id} failed: {why}")

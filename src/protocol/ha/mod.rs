@@ -18,7 +18,7 @@
 //! only on the Raft leader, and chooses the primary and the synchronous standbys. They communicate
 //! through the control state and through heartbeats, which carry [`Report`]s and leases. You can
 //! therefore read the code for either one independently. The only direct link is in `step`, which
-//! passes two timing hints between them.
+//! passes one timing hint between them.
 //!
 //! # The protocol
 //!
@@ -31,9 +31,10 @@
 //!    `pg_replica` process on that host (`agent::decide::fencing`). If the node is dead or frozen,
 //!    a separate **guard** process stops the server. The primary does not use a lease until the
 //!    guard has accepted its deadline.
-//! 3. If the primary stops reporting and no standby can reach it either, the coordinator ends the
-//!    epoch, and the lease is no longer renewed (`coordinator::failure_detection`). The same
-//!    happens if the primary is running but cannot serve clients (`coordinator::cannot_serve`).
+//! 3. If a majority of the voters stops hearing from the primary, and no standby can reach it
+//!    either, the coordinator ends the epoch, and the lease is no longer renewed
+//!    (`coordinator::failure_detection`). The same happens if the primary is running but cannot
+//!    serve clients (`coordinator::cannot_serve`).
 //! 4. Each standby stops receiving WAL before it reports its WAL position (L3), so the reported
 //!    positions cannot change during the election (`agent::knowledge::observe`).
 //! 5. The next primary is elected once the former primary provably cannot acknowledge commits. That
@@ -61,7 +62,8 @@
 //! **I1** single writer · **I2** one primary per epoch · **I3** durability in quorum-sync · **I4**
 //! bounded loss in async · **I5** self-fencing · **I6** a removed member never returns · **I7**
 //! nothing destroyed · **I8** Raft's own guarantees · **I9** liveness · **I10** every operator
-//! request is executed once, refused, or reported as unknown.
+//! request is executed once, refused, or reported as unknown · **I13** a healthy majority makes
+//! progress, whatever faults the other members have.
 //!
 //! `docs/internals/proof.md` contains the proof and lemmas L1 to L6. For each invariant, it lists
 //! the simulator's check, the scenarios that exercise the check, and the mutants that the check
@@ -99,5 +101,5 @@ pub use event::{
     RequestId, Standing,
 };
 pub use lease::{DecisiveEntry, GuardDeadline, Lease, LeasePromise, PromisedLeases};
-pub use report::{Activity, FailedCheck, ReceiverReport, Report, report_limit};
+pub use report::{Activity, FailedCheck, LinkState, ReceiverReport, Report, report_limit};
 pub use role::Role;

@@ -40,6 +40,39 @@ pub struct ReceiverReport {
     pub silent_ms: u64,
 }
 
+/// The state of the connections that one member opens to another member's node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LinkState {
+    /// The other member responds in time.
+    Up {
+        /// The mean response time, including retransmissions.
+        round_trip_ms: u64,
+    },
+    /// The other member responds, but too slowly for this member's Raft timeouts.
+    TooSlow {
+        /// The shortest recent response time.
+        round_trip_ms: u64,
+    },
+    /// Many responses are late or missing, usually because of packet loss.
+    Lossy,
+    /// The other member does not respond.
+    Down,
+}
+
+impl LinkState {
+    /// The measured round trip, or zero if the link is too unreliable to have one.
+    #[must_use]
+    pub fn round_trip(self) -> Duration {
+        match self {
+            Self::Up { round_trip_ms } | Self::TooSlow { round_trip_ms } => {
+                Duration::from_millis(round_trip_ms)
+            }
+            Self::Lossy | Self::Down => Duration::ZERO,
+        }
+    }
+}
+
 /// The operation that a node is currently performing on its PostgreSQL server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
@@ -129,6 +162,9 @@ pub struct Report {
     /// The latest WAL position that the primary sent to this member while no Raft leader was
     /// responding. The next leader needs it to bound data loss (I4).
     pub primary_position: Option<WalPosition>,
+    /// Time since the primary last told this member that it holds a lease. The primary contacts
+    /// all voters whenever the Raft leader does not respond.
+    pub primary_heard_ms: Option<u64>,
     /// The WAL receiver, if one is running.
     pub receiver: Option<ReceiverReport>,
     /// The epoch that the member has detached from. This is the promise that elections rely on
@@ -168,9 +204,8 @@ pub struct Report {
     pub awaited_voters: BTreeSet<NodeId>,
     /// Members whose nodes are running, but whose TLS connections fail with a certificate error.
     pub untrusted: BTreeSet<NodeId>,
-    /// Members that this node cannot reach. Used only by the forecast.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub unreachable: BTreeSet<NodeId>,
+    /// This member's links to the members that it has pinged so far.
+    pub links: BTreeMap<NodeId, LinkState>,
     /// Whether both the node and PostgreSQL are about to shut down.
     pub leaving: bool,
     /// The zone in the member's configuration.
@@ -224,6 +259,12 @@ impl Report {
     #[must_use]
     pub fn blocker(&self) -> Option<&Finding> {
         self.findings.iter().find(|finding| finding.code.blocks_member())
+    }
+
+    /// Whether this member has no known problem with its link to `node`.
+    #[must_use]
+    pub fn reaches(&self, node: NodeId) -> bool {
+        matches!(self.links.get(&node), None | Some(LinkState::Up { .. }))
     }
 
     /// Whether the data directory holds a database.

@@ -18,9 +18,6 @@ use super::timers::Timer;
 
 /// How long a follower is given to apply an entry after the Raft leader has applied it.
 const APPLY_DELAY: Duration = Duration::from_millis(10);
-/// When the primary's node has just died, the Raft leader polls its own replication stream at this
-/// interval.
-const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Core {
     /// Processes one event and appends the resulting actions, in the order in which they must
@@ -68,17 +65,15 @@ impl Core {
             Event::Raft(view) => self.on_raft(view),
             Event::Standing(standing) => agent.on_standing(standing, cx),
             Event::LeadershipReady { term } => self.on_leadership(term),
-            Event::Observed { id, outcome } => {
-                let is_awaited = self.coordinator.as_ref().is_some_and(Coordinator::is_refused);
-                agent.on_observed(id, outcome, is_awaited, cx);
-            }
+            Event::Observed { id, outcome } => agent.on_observed(id, outcome, cx),
             Event::Checked { check, failure } => agent.on_checked(&check, failure, cx),
             Event::PostgresEnded => agent.observe_again(cx),
             Event::OperationDone { id, outcome } => agent.on_operation_done(id, outcome, cx),
             Event::GuardArmed { id, lease, ok } => agent.on_guard_armed(id, lease, ok, cx),
             Event::Heartbeat { request, report, ask } => self.on_heartbeat(request, *report, ask),
-            Event::HeartbeatAnswered { sent, answer, .. } => {
-                agent.on_heartbeat_reply(sent, answer, cx);
+            Event::ReportRequested => agent.on_report_requested(cx),
+            Event::HeartbeatAnswered { to, sent, answer } => {
+                agent.on_heartbeat_reply(to, sent, answer, cx);
             }
             Event::ReadConfirmed { request, term } => self.on_confirmed(request, term),
             Event::MemberRequest { request, member_request } => {
@@ -173,14 +168,7 @@ impl Core {
     fn review_coordinator(&mut self) {
         let Some(coordinator) = &mut self.coordinator else { return };
         let cx = &mut self.cx;
-        if coordinator.note_refusal(cx.now, &cx.raft) {
-            // The local replication stream will show whether the primary's PostgreSQL server has
-            // died too.
-            self.agent.observe_again(cx);
-        }
-        if coordinator.is_newly_refused(cx.now) {
-            cx.review_agent_at(cx.now + STREAM_POLL_INTERVAL);
-        }
+        cx.actions.extend(coordinator.poll_standbys_after_refusal(cx.now, &cx.raft));
         cx.timers.set_no_later(Timer::CoordinatorReview, coordinator.next_review(cx.now));
         let next_id = || ActionId::next_after(&mut cx.last_id);
         coordinator.review(cx.me, cx.now, &cx.raft, next_id, &mut cx.actions);

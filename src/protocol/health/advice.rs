@@ -119,7 +119,8 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         }
         Code::CommitsBlocked | Code::PrimaryUnresponsive => {
             "Check the primary's disks, its firewall and the standbys. The primary will be \
-             replaced automatically if a healthier standby is available."
+             replaced automatically if a standby can safely take over. Otherwise, the last resort \
+             is `pg_replica failover --to MEMBER --accept-data-loss`, which can lose commits."
         }
         Code::PrimaryReadOnly => {
             "If this is not intended, find where the parameter is set and reset it."

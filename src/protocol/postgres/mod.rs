@@ -208,6 +208,9 @@ pub struct WalReceiver {
     pub upstream_end: Option<Lsn>,
     /// Whether the upstream has reported that it is a standby itself. `false` if that is unknown.
     pub is_cascading: bool,
+    /// Whether the process should have timed out by now, but has not. This means that it is not
+    /// running, for example because it was stopped with SIGSTOP.
+    pub is_stuck: bool,
 }
 
 /// The progress of a long-running operation, such as a copy, checkpoint, shutdown or recovery.
@@ -667,6 +670,12 @@ impl Observation {
             timeline: last.timeline,
             flush_lsn: self.replay_lsn?,
         })
+    }
+
+    /// The WAL receiver, unless it is stuck.
+    #[must_use]
+    pub fn running_receiver(&self) -> Option<WalReceiver> {
+        self.receiver.filter(|receiver| !receiver.is_stuck)
     }
 
     /// Whether the server can acknowledge commits, or will be able to once a pending promotion

@@ -26,6 +26,8 @@ use super::{
 pub use api_client::page;
 
 /// The port for other nodes.
+use crate::topology::needs_names;
+
 const PEERS: u16 = 7400;
 /// If a host's directory has a file with such a name, the host sees it in this place of the
 /// machine.
@@ -126,7 +128,12 @@ impl NodeCluster {
     }
 
     fn member(&self, member: NodeId, joining: bool) -> Result<MemberConfig, String> {
-        let (plan, host) = (&self.setup.plan, host_address(member).to_string());
+        let plan = &self.setup.plan;
+        let host = if needs_names(plan) {
+            super::host_name(member)
+        } else {
+            host_address(member).to_string()
+        };
         let config =
             MemberConfig::on_host(&host, PEERS, POSTGRES).map_err(|why| why.to_string())?;
         let is_witness = if joining {
@@ -152,6 +159,9 @@ impl ClusterUnderTest for NodeCluster {
         write_private(&self.setup.directory.join("token"), &api_client::TOKEN)?;
         create_server_directory(&self.state_dir(node))?;
         create_server_directory(&self.server(node))?;
+        if needs_names(&self.setup.plan) {
+            super::write_host_names(&self.directory(node), &self.setup.plan, true)?;
+        }
         let text = self.configuration(node, joining).map_err(io::Error::other)?;
         fs::write(self.directory(node).join("pg_replica.toml"), text)
     }

@@ -169,8 +169,9 @@ impl Exchange {
             let inbox = lock(&listener.inbox).clone();
             own.zip(inbox)
         });
-        let Some((own, inbox)) = listening else {
-            self.reply(to, from, reply_slot, Err(NetworkError::Unreachable(to)));
+        let is_refused = self.0.fabric.refuses(from, Endpoint::Host(to), Port::Node);
+        let Some((own, inbox)) = listening.filter(|_| !is_refused) else {
+            self.reply(to, from, reply_slot, Err(NetworkError::Refused(to)));
             return;
         };
         let expected = store_id == StoreId::default() || store_id == own;
@@ -195,7 +196,7 @@ impl Exchange {
                 drop(caller.send(result));
             }
         };
-        self.0.fabric.send(Endpoint::Host(from), to, Port::Node, deliver);
+        self.0.fabric.reply(Endpoint::Host(from), to, Port::Node, deliver);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The invariants I1 to I12, one file each, and the oracle that passes facts to them.
+//! The invariants I1 to I13, one file each, and the oracle that passes facts to them.
 //!
 //! The simulator reports each fact to the [`Oracle`] as it happens, in true time. It also passes in
 //! the state of all servers about ten times a second, and whenever a server changes. Each check is
@@ -22,6 +22,7 @@ mod i09_liveness;
 mod i10_answers;
 mod i11_event_log;
 mod i12_routed_commits;
+mod i13_core_progress;
 mod oracle;
 mod rare;
 #[cfg(test)]
@@ -32,6 +33,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub(crate) use i12_routed_commits::{Told, untrue_answer};
+pub(crate) use i13_core_progress::{CoreProgress, Progress, forecast_limit, why_core_must_wait};
 pub use oracle::{GUARD_WAKES_WITHIN, Oracle, Summary};
 pub use view::{Exemption, Healed, Promise, RequestAnswer, ServerView, WorldView};
 

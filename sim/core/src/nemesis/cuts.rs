@@ -1,5 +1,6 @@
 //! Determines which links are affected by a partition or link fault, and in which direction.
 
+use itertools::iproduct;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::endpoint::Endpoint;
@@ -9,7 +10,7 @@ use crate::scenario::{Links, Ports, Shape, Side, Target};
 use super::FaultInjector;
 
 /// Network directions, each from one endpoint to another.
-type Directions = Vec<(Endpoint, Endpoint)>;
+pub(super) type Directions = Vec<(Endpoint, Endpoint)>;
 
 /// The random choices of one event.
 pub(super) struct Choices<'a> {
@@ -81,6 +82,21 @@ pub(super) fn links(
         }
         Links::OneWay { from, to } => pairs(&resolve(from), &resolve(to)),
     }
+}
+
+/// The directions in which a firewall blocks the opening of connections.
+pub(super) fn firewall(
+    from: Option<Target>,
+    to: Target,
+    choices: &Choices<'_>,
+    machines: &impl FaultInjector,
+) -> Directions {
+    let listeners = places(&(choices.resolve)(to), &[]);
+    let openers = match from {
+        Some(from) => places(&(choices.resolve)(from), &[]),
+        None => with_operator(places(&machines.hosts(), &machines.clients())),
+    };
+    iproduct!(openers, listeners).filter(|(opener, listener)| opener != listener).collect()
 }
 
 /// Separates these hosts and some clients from all others. `clients: None` takes as many clients as

@@ -6,6 +6,7 @@
 //! cleared.
 
 mod cuts;
+mod lasting;
 pub mod operator;
 
 use std::cell::Cell;
@@ -16,13 +17,14 @@ use std::time::Duration;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::endpoint::Endpoint;
-use crate::env::fabric::{LinkFault, Port};
+use crate::env::fabric::{FirewallRule, LinkFault, Port};
 use crate::scenario::{
-    Answer, ClusterRequest, DiskFlaw, Fault, LinkFlaw, Plan, PlanEvent, PostgresFlaw, Process,
-    Roles, SocketFlaw, Target, write_duration,
+    Answer, ClusterRequest, DiskFlaw, Fault, LinkFlaw, Links, Plan, PlanEvent, PostgresFlaw,
+    Process, Roles, SocketFlaw, Target, write_duration,
 };
 
-use cuts::Choices;
+use cuts::{Choices, Directions};
+use lasting::Outsiders;
 
 /// The faults that a world can inject. Every method takes effect at once and does not wait, except
 /// for `sleep_until`.
@@ -34,10 +36,6 @@ pub trait FaultInjector {
     /// A random number below `n`. Each event has a random stream of its own, so events do not
     /// influence each other.
     fn draw(&self, event: usize, n: usize) -> usize;
-    /// The members that an event's target means now.
-    fn resolve(&self, event: usize, target: Target) -> Vec<NodeId> {
-        target.resolve(&self.roles(), &mut |n| self.draw(event, n))
-    }
     /// Whether this host has a PostgreSQL server.
     fn keeps_data(&self, node: NodeId) -> bool;
     /// All existing hosts, in order.
@@ -48,6 +46,12 @@ pub trait FaultInjector {
     fn block(&self, from: Endpoint, to: Endpoint, port: Option<Port>);
     /// Ends one block.
     fn unblock(&self, from: Endpoint, to: Endpoint, port: Option<Port>);
+    /// Adds or removes a firewall rule. Equal rules are counted.
+    fn set_firewall(&self, rule: FirewallRule, on: bool);
+    /// Makes the existing connections deliver nothing in one direction, for ever.
+    fn forget_connections(&self, from: Endpoint, to: Endpoint, port: Option<Port>);
+    /// Stops or resumes reading the node's standard error.
+    fn set_log_stall(&self, node: NodeId, on: bool);
     /// Disturbs one direction, and replaces its previous disturbance.
     fn set_link(&self, from: Endpoint, to: Endpoint, fault: LinkFault);
     /// Ends the disturbance of one direction.
@@ -97,8 +101,7 @@ pub trait FaultInjector {
     /// Switches a fault of PostgreSQL on or off. One that happens once is only switched
     /// on. Returns `false` if it had no effect.
     fn set_postgres(&self, node: NodeId, flaw: PostgresFlaw, on: bool) -> bool;
-    /// Switches a fault of a node's connections on or off. `HalfOpen` happens once and is only
-    /// switched on. Returns `false` if it had no effect.
+    /// Switches a fault of a node's connections on or off. Returns `false` if it had no effect.
     fn set_sockets(&self, node: NodeId, flaw: SocketFlaw, on: bool) -> bool;
     /// Sends a request in a task of its own. All its targets are of the kind `Target::Node`.
     fn request(&self, request: ClusterRequest, answer: Answer, times: u32, name: Option<u32>);
@@ -106,6 +109,8 @@ pub trait FaultInjector {
     fn note(&self, line: String);
     /// Called when an event takes effect, with the members and the network directions that it hits.
     fn struck(&self, _event: usize, _nodes: &[NodeId], _ways: &[(Endpoint, Endpoint)]) {}
+    /// Called when the core has been chosen, and the faults inside it have healed.
+    fn core_chosen(&self, _core: BTreeSet<NodeId>) {}
     /// Called when an event has ended.
     fn over(&self, _event: usize) {}
     /// Called for an event that had no effect on any member.
@@ -147,7 +152,9 @@ pub async fn run_until(
         match step {
             Step::Snapshot(index) => machines.take_snapshots(index),
             Step::Apply(index) => nemesis.apply(index, &plan.events[index].fault),
+            Step::Heal(index) if nemesis.is_lasting(index) => {}
             Step::Heal(index) => nemesis.heal(index),
+            Step::ChooseCore(without) => nemesis.choose_core(without),
         }
         nemesis.report_cut_off_clients();
     }
@@ -164,11 +171,12 @@ pub async fn run_until(
     }
 }
 
-/// A step of the event with this index.
+/// A step of the plan. The numbers are the indexes of events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Snapshot(usize),
     Heal(usize),
+    ChooseCore(Target),
     Apply(usize),
 }
 
@@ -176,6 +184,8 @@ enum Step {
 #[derive(Clone, Debug)]
 enum Undo {
     Unblock(Endpoint, Endpoint, Option<Port>),
+    Firewall(FirewallRule),
+    LogStall(NodeId),
     Link(Endpoint, Endpoint),
     Restart(NodeId, Process),
     Resume(NodeId, Process),
@@ -200,6 +210,9 @@ struct Nemesis<'a, M> {
     disks: BTreeMap<NodeId, Vec<(usize, DiskFlaw)>>,
     flaws: BTreeMap<(NodeId, PostgresFlaw), u32>,
     socket_flaws: BTreeMap<(NodeId, SocketFlaw), u32>,
+    log_stalls: BTreeMap<NodeId, u32>,
+    /// `None` until the core has been chosen.
+    outsiders: Option<Outsiders>,
 }
 
 /// All steps in order of time. At equal times healing comes first, so that it does not end a fault
@@ -225,6 +238,7 @@ fn steps(plan: &Plan) -> Vec<(Duration, Step)> {
             steps.push((end, Step::Heal(index)));
         }
     }
+    steps.extend(plan.core.map(|core| (core.at, Step::ChooseCore(core.without))));
     steps.sort();
     steps
 }
@@ -243,11 +257,21 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             disks: BTreeMap::new(),
             flaws: BTreeMap::new(),
             socket_flaws: BTreeMap::new(),
+            log_stalls: BTreeMap::new(),
+            outsiders: None,
         }
     }
 
+    /// The members that an event's target means now.
+    fn members_of(&self, event: usize, target: Target) -> Vec<NodeId> {
+        let mut roles = self.machines.roles();
+        roles.outsiders = self.outsiders.iter().flat_map(Outsiders::members).collect();
+        target.resolve(&roles, &mut |n| self.machines.draw(event, n))
+    }
+
+    /// The same, without the members whose hosts do not exist.
     fn resolve(&self, event: usize, target: Target) -> Vec<NodeId> {
-        let mut nodes = self.machines.resolve(event, target);
+        let mut nodes = self.members_of(event, target);
         let hosts = self.machines.hosts();
         nodes.retain(|node| hosts.contains(node) && !self.destroyed.contains(node));
         nodes
@@ -265,6 +289,31 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 self.machines.struck(index, &[], &cuts);
                 let undo = cuts.into_iter().map(|(from, to)| Undo::Unblock(from, to, port));
                 (all_found, undo.collect())
+            }
+            Fault::Firewall { from, to, ports, refuses } => {
+                let (directions, all_found) = self.directions(index, |choices| {
+                    cuts::firewall(*from, *to, choices, self.machines)
+                });
+                let port = cuts::port(*ports);
+                let rules = directions.iter().map(|&(from, to)| FirewallRule {
+                    from,
+                    to,
+                    port,
+                    refuses: *refuses,
+                });
+                rules.clone().for_each(|rule| self.machines.set_firewall(rule, true));
+                self.machines.struck(index, &[], &directions);
+                (all_found, rules.map(Undo::Firewall).collect())
+            }
+            Fault::HalfOpen { target, ports } => {
+                let (directions, all_found) = self.directions(index, |choices| {
+                    cuts::links(Links::Of(*target), choices, self.machines)
+                });
+                for (from, to) in &directions {
+                    self.machines.forget_connections(*from, *to, cuts::port(*ports));
+                }
+                self.machines.struck(index, &[], &directions);
+                (all_found, Vec::new())
             }
             Fault::Link { links, flaw } => {
                 let (directions, all_found) =
@@ -284,6 +333,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             | Fault::Freeze { target, .. }
             | Fault::PowerLoss { target }
             | Fault::HostCopy { target }
+            | Fault::LogStall { target }
             | Fault::Older { target, .. }
             | Fault::ReplaceHost { target, .. }
             | Fault::ClockRate { target, .. }
@@ -296,7 +346,13 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
         if hit {
             self.effective.insert(index);
         }
-        if matches!(fault, Fault::Partition { .. } | Fault::Link { .. }) {
+        if matches!(
+            fault,
+            Fault::Partition { .. }
+                | Fault::Firewall { .. }
+                | Fault::HalfOpen { .. }
+                | Fault::Link { .. }
+        ) {
             self.machines.note(format!("{fault}"));
         }
         self.undo.entry(index).or_default().extend(undo);
@@ -307,8 +363,8 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
     fn directions(
         &self,
         index: usize,
-        find: impl FnOnce(&Choices<'_>) -> Vec<(Endpoint, Endpoint)>,
-    ) -> (Vec<(Endpoint, Endpoint)>, bool) {
+        find: impl FnOnce(&Choices<'_>) -> Directions,
+    ) -> (Directions, bool) {
         let nobody = Cell::new(false);
         let resolve = |target| {
             let nodes = self.resolve(index, target);
@@ -316,13 +372,17 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             nodes
         };
         let draw = |n| self.machines.draw(index, n);
-        let directions = find(&Choices { resolve: &resolve, draw: &draw });
+        let mut directions = find(&Choices { resolve: &resolve, draw: &draw });
+        if let Some(outsiders) = &self.outsiders {
+            directions = outsiders.lasting_directions(&self.plan.events[index].fault, &directions);
+        }
         let all_found = !directions.is_empty() && !nobody.get();
         (directions, all_found)
     }
 
     fn apply_to_all(&mut self, index: usize, fault: &Fault, target: Target) -> (bool, Vec<Undo>) {
-        let nodes = self.resolve(index, target);
+        let mut nodes = self.resolve(index, target);
+        nodes.retain(|node| self.outsiders.as_ref().is_none_or(|it| it.lasts_on(fault, *node)));
         let hit: Vec<String> = nodes.iter().map(ToString::to_string).collect();
         self.machines.note(format!("{}: {}", fault.title(), hit.join(" ")));
         self.machines.struck(index, &nodes, &[]);
@@ -395,13 +455,19 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             }
             Fault::Sockets { flaw, .. } => {
                 let hit = self.machines.set_sockets(node, *flaw, true);
-                if *flaw == SocketFlaw::HalfOpen {
-                    return (hit, None);
-                }
                 *self.socket_flaws.entry((node, *flaw)).or_default() += 1;
                 (hit, Some(Undo::Sockets(node, *flaw)))
             }
-            Fault::Partition { .. } | Fault::Link { .. } | Fault::Request { .. } => (false, None),
+            Fault::LogStall { .. } => {
+                self.machines.set_log_stall(node, true);
+                *self.log_stalls.entry(node).or_default() += 1;
+                (true, Some(Undo::LogStall(node)))
+            }
+            Fault::Partition { .. }
+            | Fault::Firewall { .. }
+            | Fault::HalfOpen { .. }
+            | Fault::Link { .. }
+            | Fault::Request { .. } => (false, None),
         }
     }
 
@@ -419,6 +485,12 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
     fn undo(&mut self, index: usize, undo: Undo) {
         match undo {
             Undo::Unblock(from, to, port) => self.machines.unblock(from, to, port),
+            Undo::Firewall(rule) => self.machines.set_firewall(rule, false),
+            Undo::LogStall(node) => {
+                let count = self.log_stalls.entry(node).or_default();
+                *count = count.saturating_sub(1);
+                self.machines.set_log_stall(node, *count > 0);
+            }
             Undo::Link(from, to) => {
                 if let Some(flaws) = self.links.get_mut(&(from, to)) {
                     flaws.retain(|(other, _)| *other != index);
@@ -531,7 +603,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
     ) -> bool {
         let mut named = request.clone();
         if let Some(target) = named.target_mut() {
-            let Some(node) = self.machines.resolve(index, *target).first().copied() else {
+            let Some(node) = self.members_of(index, *target).first().copied() else {
                 self.machines
                     .note(format!("request not sent, its target does not exist: {request}"));
                 return false;
@@ -586,7 +658,9 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
 
 /// The direction that is blocked for clients until this is undone.
 fn blocked_for_clients(undo: &Undo) -> Option<(Endpoint, Endpoint)> {
-    if let Undo::Unblock(from, to, None | Some(Port::Postgres)) = undo {
+    if let Undo::Unblock(from, to, None | Some(Port::Postgres))
+    | Undo::Firewall(FirewallRule { from, to, port: None | Some(Port::Postgres), .. }) = undo
+    {
         return Some((*from, *to));
     }
     None

@@ -73,10 +73,10 @@ impl RunningServer<'_> {
         match refused {
             Some(why) => link.send_to_client(0, ClientResponse::Closed(why.to_owned())),
             None => {
-                link.send_to_client(
-                    0,
-                    ClientResponse::Opened { primary: self.run.role == ServerRole::Primary },
-                );
+                // The extension makes a session read-only if there is no lease at login.
+                let primary = self.run.role == ServerRole::Primary
+                    && self.core.fence_allows_commits(self.run);
+                link.send_to_client(0, ClientResponse::Opened { primary });
                 self.run.sessions.insert(link.number, link);
             }
         }

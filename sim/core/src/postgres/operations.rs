@@ -31,6 +31,7 @@ use tokio::sync::oneshot;
 use super::control::{Control, Reply};
 use super::durable::Directory;
 use super::process::STALL_CHECK_INTERVAL;
+use super::receiver::UPSTREAM_SILENT_FOR_MAX;
 use super::server::Server;
 use super::session::WriteOutcome;
 use super::state::{Phase, Receiver, State, Walsender};
@@ -41,6 +42,8 @@ use crate::env::clock::{sleep, true_now};
 use crate::record::facts::Row;
 use crate::scenario::PostgresFlaw;
 use crate::streams::lock;
+use pg_replica_protocol::postgres::WAL_SENDER_TIMEOUT;
+use pg_replica_protocol::rules::Rules;
 
 /// How long the node waits for a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -199,7 +202,10 @@ impl Postgres for SimPostgres {
         }
         let old = state.directory.as_ref().and_then(|own| own.old_version.as_ref());
         let second_directory = lock(&self.checked).clone().or(old.map(|_| SecondDirectory::Old));
-        Ok(Observation { second_directory, ..observation_of(&mut state, process) })
+        Ok(Observation {
+            second_directory,
+            ..observation_of(&mut state, process, self.server.core().rules)
+        })
     }
 
     async fn ended(&self) {
@@ -524,7 +530,7 @@ fn progress_by(time: Duration) -> Progress {
 }
 
 /// What the node observes of the server, whose process is in the state `process`.
-fn observation_of(state: &mut State, process: Process) -> Observation {
+fn observation_of(state: &mut State, process: Process, rules: Rules) -> Observation {
     let mut observation = Observation { process, ..Observation::of_empty_directory() };
     observation.parameters = state.parameters.clone();
     observation.details.pending_restart = state.pending.clone();
@@ -585,7 +591,7 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     let is_held = run.role == ServerRole::Standby && state.flaws.has(PostgresFlaw::ReplayStuck);
     observation.replay_hold = is_held.then_some(ReplayHold::Paused);
     observation.waits_for_wal_disk = run.role == ServerRole::Primary && run.flushing.is_some();
-    observation.receiver = run.receiver.as_ref().and_then(wal_receiver);
+    observation.receiver = run.receiver.as_ref().and_then(|it| wal_receiver(it, rules));
     observation.attached_standbys =
         run.walsenders.values().filter(has_replied).map(attached_standby).collect();
     observation.attached_standbys.sort_by_key(|standby| standby.node);
@@ -601,11 +607,14 @@ fn has_replied(walsender: &&Walsender) -> bool {
     walsender.flush_lsn > Lsn::default()
 }
 
-fn wal_receiver(receiver: &Receiver) -> Option<WalReceiver> {
+fn wal_receiver(receiver: &Receiver, rules: Rules) -> Option<WalReceiver> {
+    let silent_for = true_now().saturating_sub(receiver.last_message_at);
+    let is_overdue = silent_for > UPSTREAM_SILENT_FOR_MAX + WAL_SENDER_TIMEOUT;
     receiver.is_open().then(|| WalReceiver {
         upstream: receiver.upstream.node,
         epoch: receiver.upstream.epoch,
-        silent_for: true_now().saturating_sub(receiver.last_message_at),
+        silent_for,
+        is_stuck: is_overdue && rules.replace_stopped_receiver(),
         upstream_end: receiver.upstream_end,
         is_cascading: receiver.is_cascading,
     })

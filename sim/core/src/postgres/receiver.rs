@@ -15,7 +15,7 @@ use crate::record::facts::Fact;
 use crate::scenario::PostgresFlaw;
 
 /// `wal_receiver_timeout`.
-const UPSTREAM_SILENT_FOR_MAX: Duration = Duration::from_secs(1);
+pub(super) const UPSTREAM_SILENT_FOR_MAX: Duration = Duration::from_secs(1);
 
 /// `wal_retrieve_retry_interval`.
 const RECONNECT_AFTER: Duration = Duration::from_millis(200);
@@ -26,6 +26,11 @@ const RECONNECT_AFTER_REFUSAL: Duration = Duration::from_millis(500);
 impl Receiver {
     pub(super) fn is_open(&self) -> bool {
         matches!(self.connection, ReceiverConnection::Open(..))
+    }
+
+    /// Whether it is connected, and its process is not stopped.
+    pub(super) fn is_streaming(&self) -> bool {
+        self.is_open() && self.unread.is_none()
     }
 
     /// Why it will never stream from this upstream; `None` unless the upstream has said so.
@@ -62,8 +67,11 @@ impl RunningServer<'_> {
             // From now on the server does not answer the node either, until it has received WAL.
             self.run.phase = Phase::Starting;
         }
-        let is_attached =
-            self.run.receiver.as_ref().is_some_and(|receiver| receiver.upstream == upstream);
+        let is_attached = self
+            .run
+            .receiver
+            .as_ref()
+            .is_some_and(|receiver| receiver.upstream == upstream && receiver.unread.is_none());
         if !is_attached && self.run.own_wal_replayed_at.is_none() {
             self.attach_to(upstream);
         }
@@ -86,8 +94,22 @@ impl RunningServer<'_> {
             is_cascading: false,
             refusal: None,
             permanent: false,
+            unread: None,
         });
         self.on_reconnect();
+    }
+
+    /// Stops or continues the WAL receiver's process. A later WAL receiver is not affected.
+    pub(super) fn set_receiver_stopped(&mut self, is_stopped: bool) {
+        let Some(receiver) = &mut self.run.receiver else { return };
+        if is_stopped && receiver.is_open() {
+            receiver.unread.get_or_insert_default();
+        } else if let Some(unread) = receiver.unread.take() {
+            self.run.timers.add(self.now, Timer::UpstreamSilence);
+            for (link, message) in unread {
+                self.on_replication_message(link, message);
+            }
+        }
     }
 
     pub(super) fn drop_receiver(&mut self) {
@@ -103,6 +125,14 @@ impl RunningServer<'_> {
     pub(super) fn on_detach(&mut self, reply: Reply<()>) {
         if let Err(why) = self.check_up() {
             let _ = reply.send(Err(why));
+            return;
+        }
+        let is_stopped =
+            self.run.receiver.as_ref().is_some_and(|receiver| receiver.unread.is_some());
+        if is_stopped && !self.core.rules.replace_stopped_receiver() {
+            // A stopped process does not act on SIGTERM.
+            let _ =
+                reply.send(Err(PostgresError::Transient("the WAL receiver did not exit".into())));
             return;
         }
         self.drop_receiver();
@@ -151,6 +181,10 @@ impl RunningServer<'_> {
     }
 
     pub(super) fn on_replication_message(&mut self, link: Link, message: ReplicationMessage) {
+        if let Some(unread) = self.run.receiver.as_mut().and_then(|it| it.unread.as_mut()) {
+            unread.push((link, message));
+            return;
+        }
         let Some(receiver) =
             self.run.receiver.as_mut().filter(|receiver| receiver.is_on(link.number))
         else {
@@ -209,7 +243,7 @@ impl RunningServer<'_> {
 
     pub(super) fn on_upstream_silence(&mut self) {
         let Some(receiver) = &mut self.run.receiver else { return };
-        if matches!(receiver.connection, ReceiverConnection::Idle) {
+        if matches!(receiver.connection, ReceiverConnection::Idle) || receiver.unread.is_some() {
             return;
         }
         let deadline = receiver.last_message_at + UPSTREAM_SILENT_FOR_MAX;

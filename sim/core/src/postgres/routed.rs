@@ -103,6 +103,12 @@ pub(crate) struct RoutedBackend {
 }
 
 impl RoutedBackend {
+    /// Returns a function that tells whether the connection's packets are getting through.
+    pub(crate) fn link_probe(&self) -> impl Fn() -> bool + use<> {
+        let link = self.session.link.clone();
+        move || link.is_open()
+    }
+
     pub(crate) async fn log_in(
         servers: &Registry,
         (from, to): (Endpoint, NodeId),

@@ -201,6 +201,9 @@ impl Server {
             PostgresFlaw::WalsenderStuck => {
                 self.0.with_running_server(&mut state, |server| server.send_wal())
             }
+            PostgresFlaw::WalreceiverStopped => {
+                self.0.with_running_server(&mut state, |server| server.set_receiver_stopped(on));
+            }
             PostgresFlaw::CheckpointerStuck if !on => {
                 self.0.with_running_server(&mut state, |server| server.apply_pending_sync());
             }
@@ -399,7 +402,7 @@ impl Server {
         let Some(receiver) = state.running.as_ref().and_then(|run| run.receiver.as_ref()) else {
             return false;
         };
-        receiver.is_open() && receiver.upstream.node == upstream
+        receiver.is_streaming() && receiver.upstream.node == upstream
     }
 
     /// Why the upstream refused the last connection; `None` while the standby streams.
@@ -414,7 +417,7 @@ impl Server {
         let open = run
             .receiver
             .as_ref()
-            .is_some_and(|receiver| receiver.is_open() && receiver.is_on(connection));
+            .is_some_and(|receiver| receiver.is_streaming() && receiver.is_on(connection));
         open && !self.0.is_frozen()
             && !matches!(run.phase, Phase::Stopping { .. })
             && !state.flaws.has_full_disk()

@@ -53,7 +53,7 @@ pub struct VisibleRows {
 
 /// An open session. Dropping it closes it.
 pub struct Session {
-    link: Link,
+    pub(super) link: Link,
     inbox: Arc<ClientInbox>,
     requests: AtomicU64,
 }

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::control::Reply;
 use super::durable::{Directory, Retained};
-use super::wire::{Input, Link};
+use super::wire::{Input, Link, ReplicationMessage};
 use crate::record::facts::{Row, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
 
@@ -223,6 +223,8 @@ pub(super) struct Receiver {
     pub(super) refusal: Option<String>,
     /// Whether the upstream will refuse every later attempt too.
     pub(super) permanent: bool,
+    /// The messages that have arrived while the process is stopped; `None` while it runs.
+    pub(super) unread: Option<Vec<(Link, ReplicationMessage)>>,
 }
 
 pub(super) enum ReceiverConnection {

@@ -193,16 +193,24 @@ impl Registry {
             state.connections += 1;
             state.connections
         };
-        let to = Endpoint::Host(node);
+        let [forward, back] = self.channels(from, node);
         Arc::new(Connection {
             number,
             server: node,
             from,
             peer,
             registry: self.clone(),
-            forward: self.fabric.channel(from, to, Port::Postgres),
-            back: self.fabric.channel(to, from, Port::Postgres),
+            forward,
+            back,
         })
+    }
+
+    fn channels(&self, from: Endpoint, node: NodeId) -> [Channel; 2] {
+        self.fabric.connect(from, Endpoint::Host(node), Port::Postgres)
+    }
+
+    fn is_refused(&self, from: Endpoint, node: NodeId) -> bool {
+        self.fabric.refuses(from, Endpoint::Host(node), Port::Postgres)
     }
 
     /// Requests a copy of everything that the server of `node` has on its disk.
@@ -213,9 +221,7 @@ impl Registry {
         primary_only: bool,
     ) -> oneshot::Receiver<Result<Directory, String>> {
         let (send, receive) = oneshot::channel();
-        let to = Endpoint::Host(node);
-        let forward = self.fabric.channel(from, to, Port::Postgres);
-        let back = self.fabric.channel(to, from, Port::Postgres);
+        let [forward, back] = self.channels(from, node);
         let registry = self.clone();
         let reply: CopyReply = Box::new(move |result| {
             back.send(move || {
@@ -224,7 +230,7 @@ impl Registry {
             });
         });
         forward.send(move || {
-            registry.deliver(node, Input::Copy(CopyRequest { primary_only, reply }));
+            registry.deliver_request(from, node, Input::Copy(CopyRequest { primary_only, reply }));
         });
         receive
     }
@@ -237,9 +243,7 @@ impl Registry {
         round_trips: u32,
         each: Duration,
     ) -> Result<(), String> {
-        let to = Endpoint::Host(node);
-        let forward = self.fabric.channel(from, to, Port::Postgres);
-        let back = self.fabric.channel(to, from, Port::Postgres);
+        let [forward, back] = self.channels(from, node);
         for _ in 0..round_trips {
             let (send, receive) = oneshot::channel();
             let (registry, back) = (self.clone(), back.clone());
@@ -249,7 +253,7 @@ impl Registry {
                     let _ = send.send(answer);
                 });
             });
-            forward.send(move || registry.deliver(node, Input::Handshake(reply)));
+            forward.send(move || registry.deliver_request(from, node, Input::Handshake(reply)));
             match within(each, receive).await {
                 Some(Ok(answer)) => answer?,
                 Some(Err(_)) => return Err("the connection broke".to_owned()),
@@ -257,6 +261,11 @@ impl Registry {
             }
         }
         Ok(())
+    }
+
+    /// Delivers what the opener of a connection has sent, unless a firewall refuses it.
+    fn deliver_request(&self, from: Endpoint, node: NodeId, input: Input) {
+        if self.is_refused(from, node) { input.refuse() } else { self.deliver(node, input) }
     }
 
     /// Delivers `input` to the process of `node`. If that process does not run, the sender's
@@ -276,7 +285,8 @@ impl Connection {
     pub(super) fn send_to_server(self: &Arc<Self>, input: Input) {
         let registry = self.registry.clone();
         let server = self.server;
-        self.forward.send(move || registry.deliver(server, input));
+        let from = self.from;
+        self.forward.send(move || registry.deliver_request(from, server, input));
     }
 
     pub(super) fn send_to_standby(self: &Arc<Self>, message: ReplicationMessage) {
@@ -295,10 +305,9 @@ impl Connection {
 
     /// Whether the link is open in both directions.
     pub(super) fn is_open(&self) -> bool {
-        let to = Endpoint::Host(self.server);
-        let fabric = &self.registry.fabric;
-        !fabric.is_blocked(self.from, to, Port::Postgres)
-            && !fabric.is_blocked(to, self.from, Port::Postgres)
+        self.forward.delivers()
+            && self.back.delivers()
+            && !self.registry.is_refused(self.from, self.server)
     }
 }
 

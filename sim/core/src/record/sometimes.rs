@@ -70,6 +70,10 @@ pub enum RareState {
     CommitAcknowledgedLate,
     /// A member received a Raft snapshot, because the log entries that it needed were deleted.
     RaftSnapshotInstalled,
+    /// I13: the core had to wait, so the operator followed the advice of `status`.
+    CoreWaitedForOperator,
+    /// I13: `status` promised a failover under a lasting fault, so the primary was crashed.
+    ForecastTestedUnderLastingFault,
 }
 
 impl RareState {
@@ -79,6 +83,12 @@ impl RareState {
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
+    }
+
+    /// Whether only a plan with a `[core]` can reach this state.
+    #[must_use]
+    pub fn needs_core(self) -> bool {
+        matches!(self, Self::CoreWaitedForOperator | Self::ForecastTestedUnderLastingFault)
     }
 }
 

@@ -63,13 +63,15 @@ pub(super) fn check_head(plan: &Plan) -> Result<(), Wrong> {
     must_be(workload.routers <= 100, "workload.routers", "at most 100")?;
     must_be(workload.stale <= workload.writers, "workload.stale", "at most `writers`")?;
     must_be(!workload.think.is_zero(), "workload.think", "at least 1ms")?;
+    must_be(!workload.timeout.is_zero(), "workload.timeout", "at least 1ms")?;
+    must_be(plan.core.is_none_or(|core| core.at < plan.duration), "core.at", "within the run")?;
     let are_within = expect.silent.iter().all(|(from, to)| from < to && *to <= plan.duration);
     must_be(are_within, "expect.silent", "spans within the run")?;
     let Some(violation) = &expect.violation else { return Ok(()) };
     let others = ["expect", "client", "health", "log", "panic", "R10"];
-    let is_known = (1..=12).any(|number| *violation == format!("I{number}"))
+    let is_known = (1..=13).any(|number| *violation == format!("I{number}"))
         || others.contains(&violation.as_str());
-    must_be(is_known, "expect.violation", &format!("one of I1 to I12, {}", others.join(", ")))?;
+    must_be(is_known, "expect.violation", &format!("one of I1 to I13, {}", others.join(", ")))?;
     let why = "`violation` is only allowed together with a [mutant]";
     require(plan.mutant.is_some(), "expect.violation", why)
 }
@@ -208,6 +210,9 @@ pub(super) fn check_target(event: &PlanEvent, plan: &Plan) -> Result<(), String>
         match target {
             Target::SyncStandby if !plan.is_ever_in(Mode::QuorumSync) => {
                 return Err("`sync-standby` does not exist in async mode".into());
+            }
+            Target::Outsider if plan.core.is_none_or(|core| event.at < core.at) => {
+                return Err("`outsider` exists only after a `[core]` has been chosen".into());
             }
             Target::Standby | Target::Standbys if single => {
                 return Err("a cluster with one node has no standby".into());

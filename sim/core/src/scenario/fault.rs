@@ -27,6 +27,27 @@ pub enum Fault {
         #[serde(default, skip_serializing_if = "values::is_default")]
         ports: Ports,
     },
+    /// A firewall blocks the connections that are opened to some members. The connections that
+    /// those members open themselves keep working.
+    Firewall {
+        /// Whose connections are blocked. `None`: those of all members and clients.
+        from: Option<Target>,
+        to: Target,
+        #[serde(default, skip_serializing_if = "values::is_default")]
+        ports: Ports,
+        /// Whether the firewall responds with a reset. Otherwise it drops the packets.
+        #[serde(default, skip_serializing_if = "values::is_default")]
+        refuses: bool,
+    },
+    /// A firewall forgets the established connections of some members, once. Whatever is sent on
+    /// them is lost without an error. New connections work.
+    HalfOpen {
+        target: Target,
+        #[serde(default, skip_serializing_if = "values::is_default")]
+        ports: Ports,
+    },
+    /// Nothing reads the node's standard error, so every write to it blocks.
+    LogStall { target: Target },
     /// Links are disturbed but not blocked.
     Link {
         #[serde(rename = "*")]
@@ -345,6 +366,8 @@ pub enum PostgresFlaw {
     InitdbFails,
     /// The walsenders send no WAL, but keep their connections.
     WalsenderStuck,
+    /// The WAL receiver is stopped, as by SIGSTOP. It neither receives WAL nor notices a timeout.
+    WalreceiverStopped,
     /// An asynchronous primary that is told to wait for standbys does not do so: its checkpointer,
     /// which must update the shared setting, is busy.
     CheckpointerStuck,
@@ -400,9 +423,8 @@ impl PostgresFlaw {
 )]
 #[strum(serialize_all = "kebab-case")]
 pub enum SocketFlaw {
-    /// A firewall forgets all open connections, once: what is sent on them is lost without an
-    /// error. New connections work.
-    HalfOpen,
+    /// DNS lookups fail on the host, and on the hosts of all routers.
+    DnsOutage,
     /// Connections sometimes break in the middle of a message.
     CutFrames,
     /// The host reads incoming data slowly, a few bytes at a time.
@@ -419,6 +441,7 @@ impl Fault {
     pub fn targets(&self) -> Vec<Target> {
         match self {
             Self::Partition { shape, .. } => shape.targets(),
+            Self::Firewall { from, to, .. } => from.iter().copied().chain([*to]).collect(),
             Self::Link { links: Links::All, .. } => Vec::new(),
             Self::Link { links: Links::Of(target), .. } => vec![*target],
             Self::Link { links: Links::OneWay { from, to }, .. } => vec![*from, *to],
@@ -427,6 +450,8 @@ impl Fault {
             | Self::Freeze { target, .. }
             | Self::PowerLoss { target }
             | Self::HostCopy { target }
+            | Self::HalfOpen { target, .. }
+            | Self::LogStall { target }
             | Self::Older { target, .. }
             | Self::ReplaceHost { target, .. }
             | Self::ClockRate { target, .. }
@@ -456,7 +481,7 @@ impl Fault {
                 Self::ClockJump { .. }
                     | Self::Install { .. }
                     | Self::Older { whole_host: false, .. }
-                    | Self::Sockets { flaw: SocketFlaw::HalfOpen, .. }
+                    | Self::HalfOpen { .. }
                     | Self::Request { .. }
             )
     }
@@ -471,6 +496,9 @@ impl Fault {
             Self::Older { whole_host, .. } => !whole_host,
             Self::Postgres { .. } => true,
             Self::Partition { .. }
+            | Self::Firewall { .. }
+            | Self::HalfOpen { .. }
+            | Self::LogStall { .. }
             | Self::Link { .. }
             | Self::PowerLoss { .. }
             | Self::HostCopy { .. }
@@ -529,6 +557,12 @@ impl Fault {
         match self {
             Self::Partition { ports: Ports::All, .. } => "partition".into(),
             Self::Partition { ports, .. } => format!("partition of {ports} traffic"),
+            Self::Firewall { ports, refuses: true, .. } => {
+                format!("firewall refuses {ports} connections")
+            }
+            Self::Firewall { ports, .. } => format!("firewall drops {ports} connections"),
+            Self::HalfOpen { ports, .. } => format!("firewall forgets {ports} connections"),
+            Self::LogStall { .. } => "stalled log reader".into(),
             Self::Link { flaw, .. } => flaw.to_string(),
             Self::Crash { process, .. } => format!("{process} crash"),
             Self::CrashLoop { process, period, .. } => {
@@ -564,6 +598,8 @@ impl fmt::Display for Fault {
         match (self, self.targets().as_slice()) {
             (Self::Partition { shape, .. }, _) => write!(f, " {shape}"),
             (Self::Link { links, .. }, _) => write!(f, " on {links}"),
+            (Self::Firewall { from: None, to, .. }, _) => write!(f, " to {to}"),
+            (Self::Firewall { from: Some(from), to, .. }, _) => write!(f, " from {from} to {to}"),
             (Self::Request { .. }, _) | (_, []) => Ok(()),
             (_, [target, ..]) => write!(f, ": {target}"),
         }

@@ -129,6 +129,9 @@ fn hits(event: &PlanEvent, which: Process) -> bool {
         // The node cannot fence the primary.
         Fault::Postgres { flaw: PostgresFlaw::StopFails, .. } => which == Process::Node,
         Fault::Partition { .. }
+        | Fault::Firewall { .. }
+        | Fault::HalfOpen { .. }
+        | Fault::LogStall { .. }
         | Fault::Link { .. }
         | Fault::PowerLoss { .. }
         | Fault::HostCopy { .. }

@@ -31,7 +31,7 @@ pub use fault::{
 pub use format::{BadInput, parse_duration, write_duration};
 pub use guarantee::outside_guarantee;
 pub use plan::{
-    Bounds, Cluster, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload, fnv1a,
+    Bounds, Cluster, Core, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload, fnv1a,
 };
 pub use read::{Document, files_of, read, read_file};
 pub use request::ClusterRequest;

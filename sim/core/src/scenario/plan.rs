@@ -41,6 +41,8 @@ pub struct Plan {
     pub messages_only: Option<String>,
     /// Why the plan proves nothing in the messages world, if so.
     pub sockets_only: Option<String>,
+    /// Why the claim holds only in the cluster's mode, if so. See [`Plan::in_other_mode`].
+    pub one_mode_only: Option<String>,
     /// The cluster at the start.
     #[serde(default)]
     pub cluster: Cluster,
@@ -49,13 +51,23 @@ pub struct Plan {
     /// The events, in order of time.
     #[serde(rename = "event", default)]
     pub events: Vec<PlanEvent>,
-    /// When all faults heal.
+    /// When all faults heal. With a `core`, the faults outside it last until I13 has been checked.
     pub duration: Duration,
+    pub core: Option<Core>,
     #[serde(default)]
     pub expect: Expect,
     /// The safety rule that the run breaks, to test a check.
     #[serde(default, with = "values::mutant")]
     pub mutant: Option<Mutant>,
+}
+
+/// I13: a majority of the members whose faults heal, while the faults of all others stay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Core {
+    /// When the core is chosen.
+    pub at: Duration,
+    /// The members outside the core.
+    pub without: Target,
 }
 
 /// The cluster at the start of a run. Data members are numbered from 1, witnesses after them.
@@ -140,11 +152,20 @@ pub struct Workload {
     pub routers: u32,
     /// Pause of a client between two transactions.
     pub think: Duration,
+    /// How long a writer that is not `stale` waits for a commit.
+    pub timeout: Duration,
 }
 
 impl Default for Workload {
     fn default() -> Self {
-        Self { writers: 4, readers: 1, stale: 0, routers: 0, think: Duration::from_millis(100) }
+        Self {
+            writers: 4,
+            readers: 1,
+            stale: 0,
+            routers: 0,
+            think: Duration::from_millis(100),
+            timeout: Duration::from_millis(250),
+        }
     }
 }
 
@@ -198,7 +219,7 @@ pub struct Expect {
     /// Rare states that must be reached.
     #[serde(rename = "rare_states", skip_serializing_if = "values::is_default")]
     pub sometimes: BTreeSet<RareState>,
-    /// The first violation of the run must be of this kind: `I1` to `I10`, `expect`, `client`,
+    /// The first violation of the run must be of this kind: `I1` to `I13`, `expect`, `client`,
     /// `health`, `log` or `panic`.
     pub violation: Option<String>,
 }
@@ -318,6 +339,37 @@ impl Cluster {
 }
 
 impl Plan {
+    /// The same scenario in the other replication mode; `None` if its claim depends on the mode.
+    /// That is assumed if its name begins with the mode, or if it changes the mode.
+    #[must_use]
+    pub fn in_other_mode(&self) -> Option<Self> {
+        let (prefix, mode) = match self.cluster.mode {
+            Mode::Async => ("async-", Mode::QuorumSync),
+            Mode::QuorumSync => ("quorum-", Mode::Async),
+        };
+        let mut faults = self.events.iter().map(|event| &event.fault);
+        let sets_mode = faults.any(|fault| {
+            matches!(fault, Fault::Request { request: ClusterRequest::SetMode { .. }, .. })
+        });
+        if self.one_mode_only.is_some()
+            || self.is_generated
+            || self.name.starts_with(prefix)
+            || sets_mode
+        {
+            return None;
+        }
+        let mut plan = self.clone();
+        plan.name = format!("{}-in-{mode}-mode", self.name);
+        plan.cluster.mode = mode;
+        if mode == Mode::Async {
+            // Only quorum-sync mode promises these.
+            plan.expect.lost_acknowledged = None;
+            plan.expect.router_errors = None;
+        }
+        // For example, `sync-standby` does not exist in async mode.
+        plan.reads_back().then_some(plan)
+    }
+
     /// Whether an operator tries to finish an update to the next release.
     #[must_use]
     pub fn finalizes_release(&self) -> bool {

@@ -24,6 +24,8 @@ pub enum Target {
     OldPrimary,
     /// A random member.
     One,
+    /// A random member outside the core. There is none until the core has been chosen.
+    Outsider,
     /// Fewer than half of the members, random.
     Minority,
     /// More than half of the members: the primary and random others.
@@ -62,13 +64,15 @@ pub struct Roles {
     pub old_primary: Option<NodeId>,
     pub leader: Option<NodeId>,
     pub sync_standbys: Vec<NodeId>,
+    /// The members outside the core.
+    pub outsiders: Vec<NodeId>,
     /// The members of each zone.
     pub zones: Vec<BTreeSet<NodeId>>,
 }
 
 impl Target {
     /// All targets that have a name, and not a number.
-    pub const NAMED: [Self; 11] = [
+    pub const NAMED: [Self; 12] = [
         Self::Primary,
         Self::Leader,
         Self::Standby,
@@ -76,6 +80,7 @@ impl Target {
         Self::SyncStandby,
         Self::OldPrimary,
         Self::One,
+        Self::Outsider,
         Self::Minority,
         Self::MajorityWithPrimary,
         Self::Others,
@@ -96,6 +101,7 @@ impl Target {
             Self::Standby => some_of(others(&roles.data), 1, draw),
             Self::SyncStandby => some_of(others(&roles.sync_standbys), 1, draw),
             Self::One => some_of(roles.members.clone(), 1, draw),
+            Self::Outsider => some_of(roles.outsiders.clone(), 1, draw),
             Self::Minority => {
                 let most = roles.members.len().saturating_sub(1) / 2;
                 let count = if most == 0 { 0 } else { 1 + draw(most) };

@@ -61,9 +61,6 @@ enum State {
     Reset,
     /// The process has closed its end. Data that arrives is answered with a reset.
     Closed,
-    /// Something between the hosts has dropped the connection: nothing arrives, and neither end is
-    /// told.
-    DroppedSilently,
 }
 
 struct UnreadSegment {
@@ -91,7 +88,7 @@ pub struct SimStream {
 impl Connection {
     /// Opens a connection. Returns the caller's end and the listener's end.
     pub(super) fn open(tcp: &SimTcp, from: Endpoint, to: Endpoint) -> (SimStream, SimStream) {
-        let channels = [tcp.channel(from, to), tcp.channel(to, from)];
+        let channels = tcp.channels(from, to);
         let ends = Mutex::new([End::at(from), End::at(to)]);
         let connection = Arc::new(Self { tcp: tcp.clone(), channels, ends });
         tcp.register(from, &connection);
@@ -104,7 +101,7 @@ impl Connection {
         &self.channels[side]
     }
 
-    fn place(&self, side: usize) -> Endpoint {
+    pub(super) fn place(&self, side: usize) -> Endpoint {
         lock(&self.ends)[side].place
     }
 
@@ -116,6 +113,10 @@ impl Connection {
     /// A segment has arrived at the host of this side.
     fn deliver(self: Arc<Self>, side: usize, segment: Segment) {
         let place = self.place(side);
+        if side == 1 && self.tcp.is_refused(self.place(0), place) {
+            // The firewall responds, and the listener's end notices nothing.
+            return self.send(side, Segment::Reset);
+        }
         let tcp = self.tcp.clone();
         tcp.when_running(place, move || self.receive(side, segment));
     }
@@ -124,8 +125,7 @@ impl Connection {
         let mut ends = lock(&self.ends);
         let end = &mut ends[side];
         match (end.state, segment) {
-            (State::DroppedSilently | State::Reset, _)
-            | (State::Closed, Segment::Finish | Segment::Reset) => return,
+            (State::Reset, _) | (State::Closed, Segment::Finish | Segment::Reset) => return,
             (State::Closed, Segment::Data(_)) => {
                 drop(ends);
                 self.send(side, Segment::Reset);
@@ -170,13 +170,6 @@ impl Connection {
         let end = &mut lock(&self.ends)[1];
         end.reset();
         end.wake();
-    }
-
-    /// Something between the hosts drops the connection without telling either end.
-    pub(super) fn drop_silently(&self) {
-        for end in &mut *lock(&self.ends) {
-            end.state = State::DroppedSilently;
-        }
     }
 
     /// A process closes its end. The other end receives the end of the stream, or a reset if this
@@ -231,7 +224,7 @@ impl End {
     /// The result of a read when no data is left; `None` if more may arrive.
     fn end_of_stream(&self) -> Option<io::Result<()>> {
         match self.state {
-            State::Open | State::DroppedSilently => None,
+            State::Open => None,
             State::Ended | State::Closed => Some(Ok(())),
             State::Reset => Some(Err(io::ErrorKind::ConnectionReset.into())),
         }
@@ -324,7 +317,7 @@ impl AsyncWrite for SimStream {
             match ends[side].state {
                 State::Reset => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
                 State::Closed => return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
-                State::Open | State::Ended | State::DroppedSilently => {}
+                State::Open | State::Ended => {}
             }
             if ends[side].finished {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));

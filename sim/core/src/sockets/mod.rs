@@ -7,6 +7,7 @@
 //! resumes.
 
 mod connection;
+mod dns;
 #[cfg(test)]
 mod tests;
 mod turmoil_tcp;
@@ -29,6 +30,7 @@ use crate::streams::{Stream, lock};
 
 use connection::Connection;
 pub use connection::SimStream;
+pub use dns::Resolver;
 pub use turmoil_tcp::{TurmoilStream, TurmoilTcp};
 
 /// How many connections wait to be accepted. Packets that would open more are lost.
@@ -47,6 +49,17 @@ pub enum Service {
     /// Requests between members.
     Peers,
     Http,
+}
+
+impl Service {
+    /// The default port number.
+    #[must_use]
+    pub fn port(self) -> u16 {
+        match self {
+            Self::Peers => 7400,
+            Self::Http => 8008,
+        }
+    }
 }
 
 /// The TCP connections of all hosts. Its clones are the same.
@@ -90,6 +103,7 @@ pub struct SimListener {
 pub struct SimSockets {
     tcp: SimTcp,
     place: Endpoint,
+    resolver: Resolver,
 }
 
 impl SimTcp {
@@ -101,7 +115,17 @@ impl SimTcp {
 
     #[must_use]
     pub fn at(&self, place: Endpoint) -> SimSockets {
-        SimSockets { tcp: self.clone(), place }
+        SimSockets { tcp: self.clone(), place, resolver: Resolver::default() }
+    }
+
+    /// Whether DNS lookups fail on this host. The clients' hosts share the members' DNS server, so
+    /// they are affected by every outage.
+    #[must_use]
+    pub fn has_dns_outage(&self, place: Endpoint) -> bool {
+        let is_client = matches!(place, Endpoint::Client(_));
+        let state = lock(&self.0.state);
+        let mut flaws = state.flaws.iter();
+        flaws.any(|(at, flaw)| *flaw == SocketFlaw::DnsOutage && (is_client || *at == place))
     }
 
     /// Listens on a port. A previous listener stops receiving connections.
@@ -140,22 +164,14 @@ impl SimTcp {
         waited.into_iter().flatten().for_each(|deliver| deliver());
     }
 
-    /// Switches a fault of a host's connections on or off. Returns whether it had anything to act
-    /// on.
-    pub fn set_flaw(&self, node: NodeId, flaw: SocketFlaw, on: bool) -> bool {
+    /// Switches a fault of a host's connections on or off.
+    pub fn set_flaw(&self, node: NodeId, flaw: SocketFlaw, on: bool) {
         let place = Endpoint::Host(node);
         if on {
             lock(&self.0.state).flaws.insert((place, flaw));
         } else {
             lock(&self.0.state).flaws.remove(&(place, flaw));
         }
-        if !on || flaw != SocketFlaw::HalfOpen {
-            return true;
-        }
-        let open = lock(&self.0.state).connections.get(&place).cloned().unwrap_or_default();
-        let open: Vec<_> = open.iter().filter_map(Weak::upgrade).collect();
-        open.iter().for_each(|connection| connection.drop_silently());
-        !open.is_empty()
     }
 
     #[must_use]
@@ -181,8 +197,12 @@ impl SimTcp {
         lock(&self.0.state).down
     }
 
-    fn channel(&self, from: Endpoint, to: Endpoint) -> Channel {
-        self.0.fabric.channel(from, to, Port::Node)
+    fn channels(&self, from: Endpoint, to: Endpoint) -> [Channel; 2] {
+        self.0.fabric.connect(from, to, Port::Node)
+    }
+
+    fn is_refused(&self, from: Endpoint, to: Endpoint) -> bool {
+        self.0.fabric.refuses(from, to, Port::Node)
     }
 
     fn register(&self, place: Endpoint, connection: &Arc<Connection>) {
@@ -229,7 +249,7 @@ impl SimTcp {
     ) {
         let backlog = lock(&self.0.state).listening.get(&at).cloned();
         let connection = stream.connection().clone();
-        let answer = match backlog {
+        let answer = match backlog.filter(|_| !self.is_refused(connection.place(0), at.0)) {
             None => Err(io::ErrorKind::ConnectionRefused.into()),
             Some(backlog) => {
                 let mut waiting = lock(&backlog.0);
@@ -259,7 +279,9 @@ impl Sockets for SimSockets {
     type Listener = SimListener;
 
     async fn connect(&self, address: &str) -> io::Result<SimStream> {
-        let to = resolve(address)?;
+        let (node, service) = parse_address(address)?;
+        self.resolver.resolve(node, service.port(), self.tcp.has_dns_outage(self.place))?;
+        let to = (Endpoint::Host(node), service);
         let (own, other) = Connection::open(&self.tcp, self.place, to.0);
         let (reply, connected) = oneshot::channel();
         let tcp = self.tcp.clone();
@@ -314,13 +336,13 @@ pub fn address(node: NodeId, service: Service) -> String {
     }
 }
 
-fn resolve(address: &str) -> io::Result<(Endpoint, Service)> {
+fn parse_address(address: &str) -> io::Result<(NodeId, Service)> {
     let (host, service) = match address.strip_suffix(":pages") {
         Some(host) => (host, Service::Http),
         None => (address, Service::Peers),
     };
     let unknown = |_| io::Error::new(io::ErrorKind::NotFound, "no member has this address");
-    host.parse().map(|node| (Endpoint::Host(node), service)).map_err(unknown)
+    host.parse().map(|node| (node, service)).map_err(unknown)
 }
 
 impl Drop for SimListener {

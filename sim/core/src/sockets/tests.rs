@@ -117,9 +117,9 @@ fn a_dropped_stream_is_closed_or_reset_if_data_was_unread() {
 
 #[test]
 fn a_half_open_connection_is_silent_at_both_ends_and_a_new_one_works() {
-    run(async |_, tcp| {
+    run(async |fabric, tcp| {
         let (mut own, mut other) = pair(&tcp).await;
-        assert!(tcp.set_flaw(TWO, SocketFlaw::HalfOpen, true));
+        fabric.forget_connections(ONE, Endpoint::Host(TWO), None);
         own.write_all(b"anybody?").await.expect("the stream accepts data");
         assert!(receives_nothing(&mut other).await && receives_nothing(&mut own).await);
         let (mut own, mut other) = pair(&tcp).await;

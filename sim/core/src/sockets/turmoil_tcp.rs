@@ -12,7 +12,7 @@ use pg_replica_node::sockets::{IpAddr, Socket, Sockets};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use turmoil::net::{TcpListener, TcpStream};
 
-use super::{Service, resolve};
+use super::{Service, parse_address};
 use crate::streams::lock;
 
 /// TCP of turmoil, as used from the turmoil host of the calling task.
@@ -45,7 +45,7 @@ impl Sockets for TurmoilTcp {
     type Listener = TcpListener;
 
     async fn connect(&self, address: &str) -> io::Result<TurmoilStream> {
-        let (host, service) = resolve(address)?;
+        let (host, service) = parse_address(address)?;
         let stream = TcpStream::connect((host.to_string(), port(service))).await?;
         Ok(TurmoilStream(Mutex::new(stream)))
     }

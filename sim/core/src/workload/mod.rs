@@ -132,7 +132,7 @@ impl ClientPlan {
             } else if number < plan.stale {
                 Self::patient_writer(number, plan.think)
             } else {
-                Self::quick_writer(number, plan.think)
+                Self { timeout: plan.timeout, ..Self::quick_writer(number, plan.think) }
             }
         };
         (0..plan.clients()).map(client).collect()
@@ -196,6 +196,16 @@ impl Workload {
         self.history(|history| {
             let last = history.operations().iter().rev().take(64);
             last.into_iter().any(|o| o.ended == Ended::Acknowledged && o.ended_at >= from)
+        })
+    }
+
+    /// When this client last received an acknowledgement.
+    pub fn last_acknowledgement(&self, client: u32) -> Option<Duration> {
+        self.history(|history| {
+            let mut operations = history.operations().iter().rev();
+            let last =
+                operations.find(|o| o.row.client == client && o.ended == Ended::Acknowledged);
+            last.map(|operation| operation.ended_at)
         })
     }
 

@@ -21,7 +21,7 @@ use crate::env::fabric::Fabric;
 use crate::env::guard::SimGuard;
 use crate::env::host::{Host, ProcessKind};
 use crate::env::transport::Exchange;
-use crate::invariants::{Oracle, Promise, ServerView, WorldView};
+use crate::invariants::{CoreProgress, Oracle, Promise, ServerView, WorldView};
 use crate::nemesis::operator::Requests;
 use crate::postgres::{FOREIGN_SYSTEM_ID, Registry, Server, ServerConfig};
 use crate::record::facts::Row;
@@ -37,6 +37,7 @@ use super::event_log::EventLog;
 use super::faults::HostSnapshot;
 use super::forecast::ForecastCheck;
 use super::http_clients::HealthChecks;
+use super::log_reader::LogReader;
 use super::node::{FullNodes, run_node};
 use super::observer::{Counters, MemberObserver};
 use super::operator::Turns;
@@ -54,6 +55,7 @@ pub struct MemberHost {
     pub server: Server,
     pub guard: SimGuard,
     pub config: Arc<NodeConfig>,
+    pub(super) log: LogReader,
     /// Whether its node begins scheduled switchovers. Only plans that schedule one pay for the task
     /// and for the status board that it reads.
     pub(super) runs_schedule: bool,
@@ -91,6 +93,8 @@ pub(super) struct World {
     /// The check of rule R1, if it applies to this run.
     pub(super) forecast: Arc<Mutex<Option<ForecastCheck>>>,
     pub(super) verdict: Arc<Mutex<Option<VerdictCheck>>>,
+    /// The check of I13, once the core has been chosen.
+    pub(super) core: Mutex<Option<CoreProgress>>,
     pub(super) clients: Workload,
     pub(super) routers: Arc<Mutex<Routers>>,
     pub(super) state_tracker: Arc<Mutex<StateTracker>>,
@@ -155,6 +159,7 @@ impl World {
             counters: Arc::default(),
             forecast: Arc::default(),
             verdict: Arc::default(),
+            core: Mutex::default(),
             routers: Arc::default(),
             clients: Workload::new(streams.clone()),
             state_tracker: Arc::new(Mutex::new(StateTracker::new(options.record))),
@@ -244,7 +249,15 @@ impl World {
             server.create_existing_database(self.plan.cluster.existing.last() == Some(&node));
         }
         let runs_schedule = self.plan.schedules_switchover();
-        let member = MemberHost { host, server, guard, config, runs_schedule, destroyed: false };
+        let member = MemberHost {
+            host,
+            server,
+            guard,
+            config,
+            log: LogReader::default(),
+            runs_schedule,
+            destroyed: false,
+        };
         lock(&self.members).insert(node, member);
     }
 

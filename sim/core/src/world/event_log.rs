@@ -73,7 +73,8 @@ impl EventLog {
             | Event::GuardArmed { ok: true, .. }
             | Event::Heartbeat { .. }
             | Event::HeartbeatAnswered { .. }
-            | Event::ReadConfirmed { .. } => {}
+            | Event::ReadConfirmed { .. }
+            | Event::ReportRequested => {}
         }
         for action in actions {
             self.acted(node, action);
@@ -116,6 +117,7 @@ impl EventLog {
             | Action::DisarmGuard { .. }
             | Action::SendHeartbeat { .. }
             | Action::ConfirmLeadership { .. }
+            | Action::RequestReport { .. }
             | Action::AnswerHeartbeat { .. } => {}
         }
     }

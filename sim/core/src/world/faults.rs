@@ -9,8 +9,9 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::env::clock::{sleep_until_true, true_now};
 use crate::env::endpoint::Endpoint;
-use crate::env::fabric::{LinkFault, Port};
+use crate::env::fabric::{FirewallRule, LinkFault, Port};
 use crate::env::host::ProcessKind;
+use crate::invariants::CoreProgress;
 use crate::nemesis::operator::{replace_member, submit_request};
 use crate::nemesis::{DiskFlaws, FaultInjector};
 use crate::postgres::Directory;
@@ -130,6 +131,7 @@ impl FaultInjector for World {
         let target = newest.sync.target();
         Roles {
             zones: self.plan.cluster.zones.clone(),
+            outsiders: Vec::new(),
             members: newest.members.keys().copied().filter(exists).collect(),
             data: newest.data_members().filter(exists).collect(),
             primary,
@@ -166,6 +168,18 @@ impl FaultInjector for World {
 
     fn unblock(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
         self.fabric.unblock(from, to, port);
+    }
+
+    fn set_firewall(&self, rule: FirewallRule, on: bool) {
+        self.fabric.set_firewall(rule, on);
+    }
+
+    fn forget_connections(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
+        self.fabric.forget_connections(from, to, port);
+    }
+
+    fn set_log_stall(&self, node: NodeId, on: bool) {
+        self.with_member(node, |member| member.log.set_stalled(on, &member.host));
     }
 
     fn set_link(&self, from: Endpoint, to: Endpoint, fault: LinkFault) {
@@ -375,11 +389,11 @@ impl FaultInjector for World {
     fn set_sockets(&self, node: NodeId, flaw: SocketFlaw, on: bool) -> bool {
         let Some(tcp) = &self.tcp else { return false };
         let began = on && !tcp.has_flaw(node, flaw);
-        let hit = tcp.set_flaw(node, flaw, on);
+        tcp.set_flaw(node, flaw, on);
         if began {
             self.start_hostile_clients(node, flaw);
         }
-        hit
+        true
     }
 
     fn request(&self, request: ClusterRequest, answer: Answer, times: u32, name: Option<u32>) {
@@ -398,6 +412,10 @@ impl FaultInjector for World {
 
     fn struck(&self, event: usize, nodes: &[NodeId], directions: &[(Endpoint, Endpoint)]) {
         self.record_fault(event, nodes, directions);
+    }
+
+    fn core_chosen(&self, core: BTreeSet<NodeId>) {
+        *lock(&self.core) = Some(CoreProgress::new(core));
     }
 
     fn over(&self, event: usize) {

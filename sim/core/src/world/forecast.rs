@@ -41,6 +41,10 @@ pub(super) struct ForecastCheck {
 impl ForecastCheck {
     /// The check of a plan that `began` then; `None` if the assumptions do not hold for it.
     pub(super) fn of(plan: &Plan, began: Duration) -> Option<Self> {
+        if plan.core.is_some() {
+            // I13 checks the forecast of such a plan.
+            return None;
+        }
         let failure = plan.events.iter().find(|event| {
             let target = Target::Primary;
             [Fault::Crash { process: Process::Host, target }, Fault::PowerLoss { target }]

@@ -40,7 +40,7 @@ impl World {
                 }
             }
             SocketFlaw::Garbage => drop(engine::spawn(world.send_garbage(node))),
-            SocketFlaw::HalfOpen | SocketFlaw::CutFrames | SocketFlaw::SlowReaders => {}
+            SocketFlaw::DnsOutage | SocketFlaw::CutFrames | SocketFlaw::SlowReaders => {}
         }
     }
 

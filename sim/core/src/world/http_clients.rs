@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_node::api::RequestEnd;
+use pg_replica_node::api::Status;
 use pg_replica_node::api::requests::{ApiRequest, request_end};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse};
 use pg_replica_protocol::ids::{CommandId, NodeId};
@@ -23,6 +24,8 @@ use super::cluster::World;
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// Timeout of a health check.
 const CHECK_DEADLINE: Duration = Duration::from_secs(1);
+/// Timeout of `GET /status`, for which a member may have to wait for the Raft leader.
+const STATUS_DEADLINE: Duration = Duration::from_secs(5);
 /// Timeout of a request: longer than a member waits for its outcome.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(55);
 
@@ -84,6 +87,13 @@ impl World {
         }
     }
 
+    /// What `pg_replica status` shows on this member; `None` if the member does not respond.
+    pub(super) async fn status_of(&self, node: NodeId) -> Option<Status> {
+        let request = HttpRequest::get("/status");
+        let response = self.http_request(node, request, true, STATUS_DEADLINE).await.ok()?;
+        serde_json::from_slice(&response.body).ok()
+    }
+
     /// Sends a request once, to the HTTP interface of a member.
     pub(super) async fn send_over_http(
         &self,
@@ -120,6 +130,9 @@ fn clocks_are_true(plan: &Plan) -> bool {
         Fault::ClockRate { .. } => false,
         Fault::Freeze { with_clock, .. } => !with_clock,
         Fault::Partition { .. }
+        | Fault::Firewall { .. }
+        | Fault::HalfOpen { .. }
+        | Fault::LogStall { .. }
         | Fault::Link { .. }
         | Fault::Crash { .. }
         | Fault::CrashLoop { .. }

@@ -4,7 +4,8 @@
 //! 1. The cluster bootstraps, and all members start. With `before_bootstrap`, the run continues
 //!    without waiting for this phase.
 //! 2. The clients start.
-//! 3. The plan's faults are injected.
+//! 3. The plan's faults are injected. If the plan has a core, the faults outside it stay until the
+//!    core has shown that it makes progress (`lasting`).
 //! 4. All faults are cleared. In quorum-sync mode, a minority of the members crashes at the same
 //!    instant. The crash is delayed slightly if a host has just booted. The crashed members stay
 //!    down until clients can write, which proves that a majority is enough.
@@ -20,6 +21,8 @@ mod faults;
 mod forecast;
 mod hostile_clients;
 mod http_clients;
+mod lasting;
+mod log_reader;
 mod logged_errors;
 mod node;
 mod observer;
@@ -192,7 +195,11 @@ async fn run_phases(world: &Arc<World>, canary: bool) -> Measured {
         if world.has_http() {
             drop(engine::spawn(world.clone().run_load_balancer()));
         }
-        nemesis::run(&world.plan, began, &**world).await;
+        let end = async {
+            sleep_until_true(began + world.plan.duration).await;
+            world.outlast_faults().await;
+        };
+        nemesis::run_until(&world.plan, began, &**world, end).await;
         recover(world, &clients, &mut measured).await;
     }
     clients.stop();
@@ -226,7 +233,8 @@ async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured
     if world.oracle.violations_total() > 0 {
         return;
     }
-    measured.healed = world.plan.duration;
+    let faults_over = true_now();
+    measured.healed = faults_over.saturating_sub(*lock(&world.began));
     world.oracle.faults_over();
     if world.plan.cluster.mode == Mode::QuorumSync && world.can_test_majority() {
         if lock(&world.last_boot).is_some() {
@@ -265,7 +273,6 @@ async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured
         }
     }
     // Give the clients time for a write, so that `writable_after` can be judged.
-    let faults_over = *lock(&world.began) + world.plan.duration;
     let patience = world.plan.expect.writable_after.unwrap_or_default();
     while true_now() < faults_over + patience
         && !clients.acknowledged_since(faults_over)
@@ -338,6 +345,7 @@ async fn watch(world: Arc<World>) {
         world.track_states(&view);
         world.note_rare_states(&view);
         world.oracle.tick(&view);
+        world.check_failovers(&view);
         if let Some(check) = &mut *lock(&world.forecast)
             && let Some(what) = check.check_servers(true_now(), &view)
         {

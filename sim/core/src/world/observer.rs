@@ -11,6 +11,7 @@ use pg_replica_protocol::ha::{
 };
 use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{Outcome, Process};
+use pg_replica_protocol::rules::Rules;
 
 use crate::env::clock::{HostClock, true_now};
 use crate::invariants::Oracle;
@@ -22,9 +23,11 @@ use crate::streams::lock;
 use super::cluster::{MemberHost, World};
 use super::event_log::EventLog;
 use super::forecast::ForecastCheck;
+use super::log_reader::LogReader;
 use super::routers::Routers;
 use super::state_tracker::StateTracker;
 use super::verdict::VerdictCheck;
+use crate::env::host::Host;
 
 /// Numbers that a plan's expectations compare.
 #[derive(Clone, Copy, Debug, Default)]
@@ -48,6 +51,9 @@ pub(super) struct MemberObserver {
     verdict: Arc<Mutex<Option<VerdictCheck>>>,
     routers: Arc<Mutex<Routers>>,
     server: Server,
+    host: Host,
+    log: LogReader,
+    rules: Rules,
     state_tracker: Arc<Mutex<StateTracker>>,
     memory: Mutex<Memory>,
 }
@@ -111,6 +117,9 @@ impl MemberObserver {
             verdict: world.verdict.clone(),
             routers: world.routers.clone(),
             server: member.server.clone(),
+            host: member.host.clone(),
+            log: member.log.clone(),
+            rules: world.rules,
             state_tracker: world.state_tracker.clone(),
             memory: Mutex::default(),
         }
@@ -178,6 +187,7 @@ impl MemberObserver {
             | Event::GuardArmed { .. }
             | Event::Heartbeat { .. }
             | Event::HeartbeatAnswered { .. }
+            | Event::ReportRequested
             | Event::ReadConfirmed { .. }
             | Event::MemberRequest { .. }
             | Event::Proposed { .. } => {}
@@ -277,6 +287,7 @@ impl MemberObserver {
             | Action::ArmGuard { .. }
             | Action::DisarmGuard { .. }
             | Action::SendHeartbeat { .. }
+            | Action::RequestReport { .. }
             | Action::ConfirmLeadership { .. }
             | Action::AnswerHeartbeat { .. }
             | Action::AnswerOperator { .. }
@@ -309,6 +320,7 @@ fn event_has_line(event: &Event) -> bool {
         | Event::GuardArmed { ok: true, .. }
         | Event::Heartbeat { .. }
         | Event::HeartbeatAnswered { .. }
+        | Event::ReportRequested
         | Event::ReadConfirmed { .. } => false,
     }
 }
@@ -329,6 +341,7 @@ fn action_has_line(action: &Action) -> bool {
         | Action::Check { .. }
         | Action::ArmGuard { .. }
         | Action::SendHeartbeat { .. }
+        | Action::RequestReport { .. }
         | Action::ConfirmLeadership { .. }
         | Action::AnswerHeartbeat { .. } => false,
     }
@@ -366,6 +379,9 @@ impl Observer for MemberObserver {
         lock(&self.event_log).stepped(self.node, event, actions);
         for action in actions {
             self.note_action(action);
+        }
+        if !self.rules.log_in_background() && actions.iter().any(action_has_line) {
+            self.log.write_line(&self.host);
         }
         if let Some(check) = &mut *lock(&self.forecast) {
             check.stepped(at, now, core);

@@ -11,7 +11,7 @@ use pg_replica_protocol::certificate_names::{member_name, parse_member_name};
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_router::message;
-use pg_replica_router::route::{KnownMembers, Route, WAIT_LIMIT};
+use pg_replica_router::route::{KnownMembers, Route, SILENCE_LIMIT, WAIT_LIMIT};
 use pg_replica_router::session::{
     ClientSession, Greeting, HAS_COMMITTED, MAY_HAVE_COMMITTED, Need,
 };
@@ -25,7 +25,7 @@ use crate::invariants::{Told, untrue_answer};
 use crate::postgres::{RoutedBackend, within};
 use crate::record::facts::Row;
 use crate::record::trace::LineKind;
-use crate::sockets::CLUSTER;
+use crate::sockets::{CLUSTER, Resolver, Service};
 use crate::streams::{Stream, lock};
 
 use super::cluster::World;
@@ -34,6 +34,9 @@ use super::cluster::World;
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 /// The chance that a connection breaks in such an interval, although its server still runs.
 const BREAK_CHANCE: f64 = 0.05;
+/// How long a router waits for one login.
+const LOGIN_LIMIT: Duration = Duration::from_secs(5);
+const POSTGRES_PORT: u16 = 5432;
 /// The random streams of the routers come after those of the other clients.
 const STREAMS: u64 = (5 << 56) + 1_000;
 
@@ -46,10 +49,14 @@ pub(super) struct Routers {
     /// The errors that clients got, other than for a connection that was broken on purpose.
     errors: u64,
     last_number: u32,
+    /// When each router's client last committed.
+    pub(super) committed_at: Vec<Duration>,
 }
 
 struct Router {
     world: Arc<World>,
+    number: usize,
+    resolver: Resolver,
     host: Endpoint,
     stream: Stream,
     known: Arc<Mutex<(KnownMembers, Route)>>,
@@ -70,8 +77,11 @@ impl World {
         let members = self.plan.servers_of_clients();
         for number in (0..self.plan.workload.routers).filter(|_| self.plan.cluster.commit_fence) {
             let known = KnownMembers::new(members.iter().map(ToString::to_string).collect());
+            lock(&self.routers).committed_at.push(Duration::ZERO);
             let router = Router {
                 world: self.clone(),
+                number: number as usize,
+                resolver: Resolver::new(self.rules),
                 host: Endpoint::Client(number % self.plan.workload.writers),
                 stream: Stream::of(self.plan.seed, STREAMS + u64::from(number)),
                 known: Arc::new(Mutex::new((known, Route::default()))),
@@ -141,6 +151,9 @@ impl Router {
         };
         let told = Told { row, session, epoch: open.used.epoch, has_committed };
         lock(&self.world.routers).told.push(told);
+        if error.is_none() {
+            lock(&self.world.routers).committed_at[self.number] = true_now();
+        }
         if let Some(code) = error {
             lock(&self.world.routers).errors += u64::from(!open.was_broken);
             lock(&self.world.trace).push(
@@ -164,7 +177,8 @@ impl Router {
             if let Some(mut server) = backend.take().filter(|_| session.need() == Need::Relay) {
                 let input = std::mem::take(&mut session.to_server);
                 assert!(!input.is_empty(), "the session waits for an answer to nothing");
-                match self.wait(used, was_broken, server.take(&input)).await {
+                let is_open = server.link_probe();
+                match self.wait(used, was_broken, is_open, server.take(&input)).await {
                     Some(()) => session.read_server(&mut backend.insert(server).output),
                     None => {
                         session.read_server(&mut server.last_words);
@@ -192,10 +206,13 @@ impl Router {
         while true_now() < end {
             let route = self.route();
             if let Some((to, _)) = route.primary.as_ref().and_then(|it| parse_member_name(&it.name))
+                && self.can_resolve(to, POSTGRES_PORT)
             {
                 let login =
                     RoutedBackend::log_in(&self.world.registry, (self.host, to), self.new_number());
-                if let Some((backend, greeting)) = self.wait(&route, &mut false, login).await
+                let login = async { within(LOGIN_LIMIT, login).await.flatten() };
+                if let Some((backend, greeting)) =
+                    self.wait(&route, &mut false, || true, login).await
                     && greeting.is_of_primary(route.epoch)
                 {
                     return Some((backend, greeting, route));
@@ -212,14 +229,21 @@ impl Router {
         &self,
         used: &Route,
         was_broken: &mut bool,
+        is_open: impl Fn() -> bool,
         answer: impl Future<Output = Option<T>>,
     ) -> Option<T> {
         let mut answer = pin!(answer);
+        let mut open_at = true_now();
         while self.route().continues(used) {
             if let Some(answer) = within(ASK_INTERVAL, &mut answer).await {
                 return answer;
             }
-            if self.stream.chance(BREAK_CHANCE) {
+            if is_open() || !self.world.rules.abandon_silent_connection() {
+                open_at = true_now();
+            }
+            // I13: a lucky break must not rescue a session that would otherwise wait for ever.
+            let breaks = self.world.plan.core.is_none() && self.stream.chance(BREAK_CHANCE);
+            if breaks || true_now() > open_at + SILENCE_LIMIT {
                 *was_broken = true;
                 break;
             }
@@ -232,15 +256,25 @@ impl Router {
         lock(&self.known).1.clone()
     }
 
+    fn can_resolve(&self, node: NodeId, port: u16) -> bool {
+        let is_outage = self.world.tcp.as_ref().is_some_and(|tcp| tcp.has_dns_outage(self.host));
+        self.resolver.resolve(node, port, is_outage).is_ok()
+    }
+
     /// Questions and answers may be lost, late or repeated.
     fn ask_members(&self) {
         let addresses = lock(&self.known).0.addresses(true_now());
         for node in addresses.iter().flat_map(|address| address.parse::<NodeId>()) {
+            if !self.can_resolve(node, Service::Http.port())
+                || self.world.fabric.refuses(self.host, Endpoint::Host(node), Port::Node)
+            {
+                continue;
+            }
             let (world, known, own) = (Arc::downgrade(&self.world), self.known.clone(), self.host);
             self.world.fabric.send(own, Endpoint::Host(node), Port::Node, move || {
                 let (Some(world), known) = (world.upgrade(), known.clone()) else { return };
                 let Some(page) = world.route_page(node) else { return };
-                world.fabric.send(Endpoint::Host(node), own, Port::Node, move || {
+                world.fabric.reply(Endpoint::Host(node), own, Port::Node, move || {
                     let ((members, route), at) = (&mut *lock(&known), node.to_string());
                     if members.believes(&at, &[member_name(node, CLUSTER)], &page, true_now()) {
                         members.hear(&at, &page, true_now(), route);

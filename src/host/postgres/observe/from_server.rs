@@ -164,6 +164,7 @@ fn wal_receiver(standby: &ObservedStandby, upstream: &FollowedUpstream) -> Optio
         epoch,
         silent_for,
         upstream_end: stream.and_then(|it| it.upstream_lsn),
+        is_stuck: stream.is_some_and(|it| it.is_stuck()),
         is_cascading: upstream.ping.as_ref().is_some_and(|ping| ping.is_standby()),
     })
 }

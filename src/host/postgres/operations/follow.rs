@@ -94,6 +94,8 @@ async fn end_receiver(server: &ObserverClient) -> Result<(), PostgresError> {
             absent_since = None;
             // An error means that the process has already exited.
             let _ = kill_process(receiver, Signal::TERM);
+            // A stopped process does not act on the signal until it is continued.
+            let _ = kill_process(receiver, Signal::CONT);
             return false;
         }
         let absent_since = absent_since.get_or_insert_with(Instant::now);

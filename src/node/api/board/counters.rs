@@ -78,6 +78,7 @@ impl Counters {
             | Event::Observed { .. }
             | Event::Heartbeat { .. }
             | Event::ReadConfirmed { .. }
+            | Event::ReportRequested
             | Event::Checked { .. }
             | Event::Standing(_)
             | Event::PostgresEnded

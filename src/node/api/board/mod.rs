@@ -280,6 +280,7 @@ impl StatusBoard {
                 | Action::DisarmGuard { .. }
                 | Action::SendHeartbeat { .. }
                 | Action::ConfirmLeadership { .. }
+                | Action::RequestReport { .. }
                 | Action::AnswerHeartbeat { .. }
                 | Action::AnswerOperator { .. }
                 | Action::Propose { .. }
@@ -413,6 +414,7 @@ impl Snapshot {
             | Event::PostgresEnded
             | Event::GuardArmed { .. }
             | Event::ReadConfirmed { .. }
+            | Event::ReportRequested
             | Event::MemberRequest { .. }
             | Event::Proposed { .. } => {}
         }

@@ -129,7 +129,7 @@ impl MetricsPage<'_> {
         out.gauge("patroni_quorum_standby", help, sync);
         let help = "Always 0; standby clusters are not supported.";
         out.gauge("patroni_standby_leader", help, false);
-        let streaming = observed.is_some_and(|observed| observed.receiver.is_some());
+        let streaming = observed.is_some_and(|observed| observed.running_receiver().is_some());
         out.gauge("patroni_postgres_streaming", "1 if the WAL receiver is connected.", streaming);
         out.optional_gauge("patroni_postgres_timeline", "PostgreSQL's current timeline.", timeline);
         let help = "1 if the cluster has no elected primary.";

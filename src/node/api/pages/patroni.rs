@@ -29,7 +29,7 @@ pub(super) fn member(
     let observed = snapshot.observed.as_ref().map(|(observed, _)| &**observed);
     let server = observed.and_then(|it| it.server);
     let on = |role| observed.filter(|it| it.role == role);
-    let receiver = on(ServerRole::Standby).and_then(|it| it.receiver);
+    let receiver = on(ServerRole::Standby).and_then(|it| it.running_receiver());
     without_nulls(json!({
         "state": state(snapshot).0,
         "role": role(snapshot, now),

@@ -244,7 +244,7 @@ fn replica(
     if observed.role != ServerRole::Standby {
         bail!("PostgreSQL is not running as a standby");
     }
-    if filter.streaming && observed.receiver.is_none() {
+    if filter.streaming && observed.running_receiver().is_none() {
         bail!("the standby is not streaming");
     }
     match filter.lag_max {

@@ -54,25 +54,9 @@ pub(crate) struct ForcedQuorums {
     /// The time of each member's last TLS failure, including members that were declared lost. An
     /// entry is removed when the member responds again.
     untrusted: Mutex<BTreeMap<NodeId, Moment>>,
-    /// The number of consecutive failed polls for each member.
-    unanswered: Mutex<BTreeMap<NodeId, u32>>,
 }
 
 impl ForcedQuorums {
-    /// Returns the members that are not responding. These polls are the only regular traffic
-    /// between Raft followers. Without them, a broken link would go unnoticed until it was needed
-    /// for a failover.
-    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
-        let unanswered = self.unanswered.lock();
-        unanswered.iter().filter(|(_, count)| **count > 1).map(|(node, _)| *node).collect()
-    }
-
-    fn note_answer(&self, node: NodeId, has_answered: bool) {
-        let mut unanswered = self.unanswered.lock();
-        let count = unanswered.entry(node).or_default();
-        *count = if has_answered { 0 } else { count.saturating_add(1) };
-    }
-
     /// Returns the nodes that are running but fail the TLS handshake. Such nodes cannot tell this
     /// node about a forced quorum, or learn of one from it.
     pub(crate) fn untrusted(&self, now: Moment) -> BTreeSet<NodeId> {
@@ -185,7 +169,6 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
     let request =
         Request::LastForcedQuorum { known: control.forced_quorum.as_ref().map(|it| it.id) };
     let answer = call(&context, (node, address), request, 1).await;
-    context.forced_quorums.note_answer(node, answer.is_ok());
     if let Err(NetworkError::Untrusted(_)) = answer {
         context.forced_quorums.untrusted.lock().insert(node, context.env.clock().now());
     } else if answer.is_ok() {

@@ -9,14 +9,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
 use openraft_rt::{AsyncRuntime, Select2, WatchReceiver};
 use parking_lot::Mutex;
 use pg_replica_protocol::control::{Applied, Command, ControlState, LogEntry, Release};
 use pg_replica_protocol::ha::{DecisiveEntry, PromisedLeases, RaftView};
-use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};
+use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition, millis};
 
 use crate::env::{Clock, Entropy, Env};
 use crate::net::PeerWarnings;
@@ -39,31 +40,27 @@ const SNAPSHOT_TIMEOUT_MS: u64 = 2_000;
 /// The timeout for Raft requests, as a multiple of the maximum election timeout.
 const TIMEOUT_ELECTIONS: u32 = 4;
 
+/// How often a proposal is repeated while the leader is waiting for a quorum's acknowledgement.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 type Library<E> = Raft<TypesOf<E>, StateMachine<<E as Env>::Disk>>;
 type Instant<E> = <<E as Env>::Rt as AsyncRuntime>::Instant;
 type Metrics<E> = RaftMetrics<TypesOf<E>>;
 
-/// After hearing from the Raft leader, a member temporarily refuses to start an election or vote
-/// for another candidate. Returns the length of that period.
-pub(super) fn no_election_ms(config: &NodeConfig) -> u64 {
-    // The library rejects a timeout of zero.
-    (config.raft_election_ms.1 / 2).max(4)
-}
-
 fn library_config(config: &NodeConfig) -> Result<openraft::Config, OpenError> {
-    // Before starting an election, openraft waits for `election_timeout_max` plus a random delay.
-    // That delay lies between `election_timeout_min` and `election_timeout_max`.
-    let no_election_ms = no_election_ms(config);
-    let shortest_ms = config.raft_election_ms.0.saturating_sub(no_election_ms);
-    let shortest_ms = shortest_ms.clamp(no_election_ms / 2, no_election_ms - 1);
+    // openraft uses `election_timeout_max` as its leader lease. For that long after a heartbeat, a
+    // follower refuses to vote and the leader may append entries, so the lease must exceed the
+    // round trip. It ends just before the first follower can call an election (`ticks`). The
+    // library rejects very short timeouts.
+    let leader_lease_ms = millis(config.shortest_election_timeout() * 31 / 32).max(4);
     openraft::Config {
         cluster_name: config.cluster.clone(),
-        // This serves only as the heartbeat response timeout, because `ticks` schedules the
-        // heartbeats.
-        heartbeat_interval: shortest_ms - 1,
+        // This only decides when openraft logs a heartbeat as late, because `ticks` schedules them.
+        heartbeat_interval: leader_lease_ms / 2 - 1,
         enable_tick: false,
-        election_timeout_min: shortest_ms,
-        election_timeout_max: no_election_ms,
+        // After a failed election, openraft tries again after a random delay in this range.
+        election_timeout_min: leader_lease_ms / 2,
+        election_timeout_max: leader_lease_ms,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.raft_snapshot_every),
         max_in_snapshot_log_to_keep: config.raft_snapshot_every / KEPT_FRACTION,
@@ -107,7 +104,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     /// The number of the last history entry known to be in the event log.
     written_history: AtomicU64,
     control: OrderedReceiver<Arc<ControlState>>,
-    /// The members to which Raft cannot connect.
+    /// The members that are refusing Raft's connections.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
     pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
     /// Set when a Raft leader sends entries whose format is too new for this binary. Holds that
@@ -185,7 +182,9 @@ impl<E: NodeEnv> RaftHandle<E> {
             warnings: PeerWarnings::default(),
             last_reported,
         });
-        drop(E::Rt::spawn(drive_ticks(Arc::downgrade(&instance), env.network().clone())));
+        let ticks =
+            drive_ticks(Arc::downgrade(&instance), env.network().clone(), env.entropy().clone());
+        drop(E::Rt::spawn(ticks));
         Ok(Self(instance))
     }
 
@@ -238,7 +237,22 @@ impl<E: NodeEnv> RaftHandle<E> {
             at: UnixTime(self.0.clock.wall_ms()),
             written_history: self.0.written_history.load(Ordering::Relaxed),
         };
-        let written = self.0.raft.client_write(entry);
+        let written = async {
+            // openraft refuses entries unless a quorum has acknowledged a recent heartbeat. With
+            // distant members, that is true only for a moment after each response.
+            let until = self.0.clock.now() + self.0.config.round_trip_limit();
+            loop {
+                match self.0.raft.client_write(entry.clone()).await {
+                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))
+                        if forward.reason == ForwardReason::LeaseExpired
+                            && self.0.clock.now() < until =>
+                    {
+                        E::Rt::sleep(LEASE_POLL_INTERVAL).await;
+                    }
+                    written => return written,
+                }
+            }
+        };
         match E::Rt::timeout(self.request_timeout(), written).await {
             Ok(Ok(response)) => Proposal::Applied(response.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
@@ -358,7 +372,10 @@ impl<E: NodeEnv> RaftHandle<E> {
         if self.view().leads {
             self.0.leader_contact.record_now();
         }
-        let linearizer = self.0.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+        // The quorum's response can take two round trips, because a heartbeat may be in flight.
+        let limit = self.0.config.round_trip_limit() * 2;
+        let read_index = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(limit);
+        let linearizer = self.0.raft.get_read_linearizer(read_index).await.ok()?;
         let term = linearizer.read_log_id().log_id().leader_id.term;
         linearizer.await_ready(&self.0.raft).await.ok()?;
         Some(Term(term))

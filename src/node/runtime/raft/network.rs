@@ -40,7 +40,7 @@ pub(super) struct PeerConnector<E: Env> {
     pub(super) process: Arc<OwnProcess>,
     /// The applied control state, which holds the members' current addresses.
     pub(super) control: OrderedReceiver<Arc<ControlState>>,
-    /// The members that this node cannot connect to.
+    /// The members whose hosts are refusing this node's connections.
     pub(super) refusing: OrderedSender<BTreeSet<NodeId>>,
 }
 
@@ -67,17 +67,14 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypesOf<E>>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendResult<TypesOf<E>>, RpcFailure<E>> {
-        // Allow more time for entries than for heartbeats, because the receiver has to fsync them.
-        let for_entries = self.connector.config.election_timeout();
-        let deadline = if request.entries.is_empty() { option.hard_ttl() } else { for_entries };
         let call = RaftCall::Append {
             previous: convert(request.prev_log_id),
             entries: request.entries.into_iter().map(Into::into).collect(),
             committed: convert(request.leader_commit),
         };
-        match self.call(request.vote, call, deadline).await? {
+        match self.call(request.vote, call, self.response_timeout()).await? {
             RaftResponse::Appended(matched) => Ok(Ok(convert(matched))),
             RaftResponse::Conflict(id) => {
                 Ok(Err(AppendError::Conflict { log_id: id.into(), hint: None }))
@@ -92,20 +89,20 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
     async fn vote(
         &mut self,
         request: VoteRequest<TypesOf<E>>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
         let asked_by = convert(request.leadership_transfer_from);
         let call = RaftCall::Vote { last: convert(request.last_log_id), asked_by };
-        self.vote_in(self.call(request.vote, call, option.hard_ttl()).await?)
+        self.vote_in(self.call(request.vote, call, self.response_timeout()).await?)
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypesOf<E>>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
         let call = RaftCall::PreVote { last: convert(request.last_log_id) };
-        self.vote_in(self.call(request.vote, call, option.hard_ttl()).await?)
+        self.vote_in(self.call(request.vote, call, self.response_timeout()).await?)
     }
 
     async fn full_snapshot(
@@ -129,12 +126,12 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypesOf<E>>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypesOf<E>>, RpcFailure<E>> {
         let to = NodeId(*request.to_node_id());
         let last = convert(request.last_log_id().copied());
         let call = RaftCall::TransferLeader { to, last };
-        self.call(*request.from_leader(), call, option.hard_ttl()).await.map(|_| Ok(()))
+        self.call(*request.from_leader(), call, self.response_timeout()).await.map(|_| Ok(()))
     }
 
     fn backoff(&self) -> Option<Backoff> {
@@ -143,6 +140,14 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
 }
 
 impl<E: NodeEnv> RaftConnection<E> {
+    /// The timeouts that openraft suggests are derived from its timers, and are shorter than the
+    /// round trip to a distant member. It still uses a response that arrives later.
+    fn response_timeout(&self) -> Duration {
+        let config = &self.connector.config;
+        let divisor = if config.rules.allow_for_distant_members() { 1 } else { 3 };
+        config.election_timeout() / divisor
+    }
+
     async fn call(
         &self,
         vote: Vote,
@@ -168,10 +173,12 @@ impl<E: NodeEnv> RaftConnection<E> {
         let outcome = process.call(network, (&peer, control.version), request, deadline).await;
         refusing.send_if_modified(|members| match &outcome {
             Ok(_) => members.remove(&peer.node),
-            Err(NetworkError::Unreachable(_) | NetworkError::Untrusted(_)) => {
-                members.insert(peer.node)
-            }
-            Err(NetworkError::TimedOut(_) | NetworkError::WrongStoreId(_)) => false,
+            Err(NetworkError::Refused(_) | NetworkError::Untrusted(_)) => members.insert(peer.node),
+            Err(
+                NetworkError::Unreachable(_)
+                | NetworkError::TimedOut(_)
+                | NetworkError::WrongStoreId(_),
+            ) => false,
         });
         match outcome {
             // Report a refusal as unreachable, so that openraft backs off before retrying.

@@ -1,6 +1,10 @@
 //! Schedules the Raft leader's heartbeats, replacing openraft's timer. Every lease renewal already
 //! sends a round of heartbeats, so redundant rounds are skipped.
 //!
+//! A follower's first election after losing its leader is also started here. openraft would wait
+//! for its leader lease plus a random delay of similar length. A lease that is long enough for
+//! distant members would then double the time that a local cluster needs to replace its leader.
+//!
 //! A leader whose disk has stalled cannot apply entries, so it can neither renew a lease nor elect
 //! a primary. Such a leader stops sending heartbeats, which lets the followers time out and elect a
 //! replacement.
@@ -9,13 +13,16 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use openraft::ServerState;
+use openraft::errors::Fatal;
 use openraft_rt::{AsyncRuntime, Instant, WatchReceiver};
 use parking_lot::Mutex;
 
-use crate::env::Network;
+use crate::env::{Entropy, Network};
 use crate::runtime::NodeEnv;
 
-use super::handle::{RaftInstance, no_election_ms};
+use super::handle::{RaftHandle, RaftInstance};
+
+use super::types::TypesOf;
 
 /// A leader stops sending heartbeats if a single write takes longer than this. That allows another
 /// member, whose disk may be faster, to take over.
@@ -63,27 +70,75 @@ impl<I: Instant> LastLeaderMessage<I> {
     }
 }
 
-/// Sends heartbeats whenever this member is the leader, until Raft shuts down.
+/// Sends heartbeats while this member is the leader, and watches the leader otherwise, until Raft
+/// shuts down.
 ///
 /// A lost connection triggers an immediate round of heartbeats. If the primary's node has died, a
 /// refused connection is the earliest sign that a failover is needed.
-pub(super) async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>, network: E::Network) {
+pub(super) async fn drive_ticks<E: NodeEnv>(
+    member: Weak<RaftInstance<E>>,
+    network: E::Network,
+    entropy: impl Entropy,
+) {
     let mut lost_connection = false;
+    let mut election_timeout = None;
     while let Some(instance) = member.upgrade() {
-        let leads = instance.raft.metrics().borrow_watched().state == ServerState::Leader;
-        let heartbeat = Duration::from_millis(instance.config.raft_heartbeat_ms);
-        let no_election = Duration::from_millis(no_election_ms(&instance.config));
-        let quiet = if leads { heartbeat } else { no_election };
-        let silence = instance.leader_contact.silence().filter(|silence| *silence < quiet);
+        let (state, has_leader) = {
+            let metrics = instance.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.state, metrics.current_leader.is_some())
+        };
         instance.disk_contact.note(instance.store.unfinished_write());
-        if leads && (silence.is_none() || lost_connection) && instance.disk_contact.answers() {
-            instance.leader_contact.record_now();
-            if instance.raft.trigger().heartbeat().await.is_err() {
-                return;
-            }
-        }
+        let pause = if state == ServerState::Leader {
+            send_heartbeats(&instance, lost_connection).await
+        } else {
+            watch_leader(RaftHandle(instance.clone()), has_leader, &mut election_timeout, &entropy)
+                .await
+        };
+        let Ok(pause) = pause else { return };
         drop(instance);
-        let pause = silence.map_or(heartbeat, |silence| quiet - silence);
         lost_connection = E::Rt::timeout(pause, network.connection_lost()).await.is_ok();
     }
+}
+
+/// Sends a round of heartbeats if one is due. Returns the time until the next one.
+async fn send_heartbeats<E: NodeEnv>(
+    instance: &RaftInstance<E>,
+    is_urgent: bool,
+) -> Result<Duration, Fatal<TypesOf<E>>> {
+    let interval = Duration::from_millis(instance.config.raft_heartbeat_ms);
+    let silence = instance.leader_contact.silence().filter(|silence| *silence < interval);
+    if (silence.is_none() || is_urgent) && instance.disk_contact.answers() {
+        instance.leader_contact.record_now();
+        instance.raft.trigger().heartbeat().await?;
+    }
+    Ok(interval - silence.unwrap_or_default())
+}
+
+/// Starts an election if the leader has just been silent for a random election timeout. Returns the
+/// time until the next check. `timeout` is `None` once the election has been started, because
+/// openraft repeats a failed election by itself.
+async fn watch_leader<E: NodeEnv>(
+    raft: RaftHandle<E>,
+    has_leader: bool,
+    timeout: &mut Option<Duration>,
+    entropy: &impl Entropy,
+) -> Result<Duration, Fatal<TypesOf<E>>> {
+    let config = &raft.0.config;
+    let shortest = config.shortest_election_timeout();
+    // This member may become the leader at any time, and must then send heartbeats.
+    let pause_max = shortest / 2;
+    let Some(silence) = raft.0.leader_contact.silence() else { return Ok(pause_max) };
+    if silence < shortest && timeout.is_none() {
+        let spread = config.election_timeout().saturating_sub(shortest);
+        *timeout = Some(shortest + spread * (entropy.next_u64() % 1_000) as u32 / 1_000);
+    }
+    // Without a leader, this member has already voted for another candidate.
+    if timeout.take_if(|timeout| silence >= *timeout).is_some()
+        && has_leader
+        && raft.has_recalled_log()
+    {
+        raft.0.raft.trigger().elect(true).await?;
+    }
+    Ok(timeout.map_or(pause_max, |timeout| (timeout - silence).min(pause_max)))
 }

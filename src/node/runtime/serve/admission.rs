@@ -78,7 +78,7 @@ impl PeerKind {
                 "the peers listed in the configuration file have not confirmed that the sender \
                      is a member; if this persists, list only current members in `[members]`",
             ),
-            Request::Recall => Ok(()),
+            Request::Recall | Request::Ping => Ok(()),
             Request::Raft(request) => {
                 let sender = request.from.node;
                 let its_term = request.from.term;
@@ -92,7 +92,7 @@ impl PeerKind {
             Request::Heartbeat { report, relayed: false, .. } if report.node != from => {
                 Err("a member may only send its own report")
             }
-            Request::Heartbeat { .. } | Request::Reports => Ok(()),
+            Request::Heartbeat { .. } | Request::Reports | Request::ReportNow => Ok(()),
             Request::Propose(command) if matches!(**command, Command::MemberMoved { .. }) => Ok(()),
             Request::Propose(_)
             | Request::MemberRequest(_)

@@ -9,11 +9,10 @@ mod admission;
 pub(super) mod senders;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pg_replica_protocol::control::Command;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberRequest, Report};
+use pg_replica_protocol::ha::{Ask, Event, HeartbeatReply, MemberRequest, Report};
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Clock, Incoming, Network, Postgres, ReplyTo};
@@ -26,9 +25,6 @@ use crate::runtime::{NodeEnv, RunError, force_quorum};
 
 pub use admission::PeerKind;
 use senders::Claim;
-
-/// How long to wait for the leader's reply to a relayed heartbeat.
-const RELAY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Serves requests until the network is shut down.
 pub(crate) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
@@ -89,6 +85,11 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
             reply.send(Response::Addresses(own.cloned().unwrap_or_default()));
         }
         Request::Reports => context.send(NodeInput::Reports { reply }).await,
+        Request::Ping => reply.send(Response::Pong),
+        Request::ReportNow => {
+            reply.send(Response::Pong);
+            context.send_event(Event::ReportRequested).await;
+        }
         Request::MemberRequest(member_request) => {
             if member_request == MemberRequest::Reload
                 && let Some(postgres) = context.env.postgres()
@@ -170,7 +171,7 @@ async fn heartbeat<E: NodeEnv>(
         return context.send(NodeInput::Heartbeat { report, ask, reply }).await;
     };
     let request = Request::Heartbeat { report, ask, relayed: true, promise: false };
-    let answer = match context.call(&peer, request, RELAY_TIMEOUT).await {
+    let answer = match context.call(&peer, request, context.config.heartbeat_timeout()).await {
         Ok(Response::Heartbeat(answer)) => answer,
         Ok(_) | Err(_) => HeartbeatReply::nothing(leader),
     };

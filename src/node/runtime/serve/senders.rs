@@ -321,13 +321,16 @@ impl Suspect {
 /// made by an operator, who may use any host.
 pub(crate) fn speaks_for_member(request: &Request) -> bool {
     match request {
-        Request::Raft(_) | Request::Heartbeat { .. } | Request::Recall | Request::Stamped(..) => {
-            true
-        }
+        Request::Raft(_)
+        | Request::Heartbeat { .. }
+        | Request::Recall
+        | Request::Ping
+        | Request::Stamped(..) => true,
         Request::Propose(command) => !matches!(**command, Command::Operate { .. }),
         Request::Hello
         | Request::Addresses
         | Request::Reports
+        | Request::ReportNow
         | Request::MemberRequest(_)
         | Request::ForceQuorum(_)
         | Request::Survey { .. }

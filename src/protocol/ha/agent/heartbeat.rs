@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::ids::{ActionId, Epoch, Moment};
+use crate::ids::{ActionId, Epoch, Moment, NodeId};
 
 use super::Agent;
 use super::role_state::{LeaderDowntime, RoleState};
@@ -36,12 +36,20 @@ impl Agent {
         self.start_checks(cx);
     }
 
+    pub(crate) fn on_report_requested(&mut self, cx: &mut Context) {
+        self.leader.awaits_observation = true;
+        self.observe(cx);
+    }
+
     /// L1: the lease is measured from the moment before the request is sent. Any delay on the way,
     /// including a relay through another member, can therefore only shorten the lease.
     pub(crate) fn send_heartbeat(&mut self, cx: &mut Context) {
         self.leader.awaits_observation = false;
         let unheard_since = *self.leader.unheard_since.get_or_insert(cx.now);
-        let Some(to) = self.leader.next_target(cx) else { return };
+        let recipients = self.leader.recipients(cx);
+        if recipients.is_empty() {
+            return;
+        }
         let ask = if self.wants_lease(cx) {
             Ask::Renewal(cx.epoch())
         } else if self.leader.asks_for_version {
@@ -54,11 +62,18 @@ impl Agent {
             let report = report.clone();
             Action::SendHeartbeat { to, promise, sent: cx.now, report, ask }
         };
-        cx.actions.push(heartbeat(to, false));
+        cx.actions.extend(recipients.into_iter().map(|to| heartbeat(to, false)));
         let is_unheard = cx.now.since(unheard_since) >= cx.heartbeat_interval() / 2;
-        if is_unheard && matches!(ask, Ask::Renewal(_)) {
+        if (is_unheard || self.is_renewal_overdue(cx)) && matches!(ask, Ask::Renewal(_)) {
             cx.actions.extend(cx.raft.voters.iter().map(|voter| heartbeat(*voter, true)));
         }
+    }
+
+    /// The leader may be responding, but so late that its renewals barely extend the lease.
+    fn is_renewal_overdue(&self, cx: &Context) -> bool {
+        let duration = Duration::from_millis(cx.control.lease_ms());
+        let age = |lease: Lease| duration.saturating_sub(lease.until.since(cx.now));
+        self.lease.is_some_and(|lease| age(lease) > cx.heartbeat_interval() * 5 / 4)
     }
 
     /// The elected member normally keeps renewing its lease while PostgreSQL is down. This allows
@@ -83,6 +98,7 @@ impl Agent {
 
     pub(crate) fn on_heartbeat_reply(
         &mut self,
+        from: NodeId,
         sent: Moment,
         reply: Option<HeartbeatReply>,
         cx: &mut Context,
@@ -90,10 +106,7 @@ impl Agent {
         let needs_renewal = cx.is_elected();
         let interval = cx.heartbeat_interval();
         let leader = &mut self.leader;
-        let Some(reply) = reply else {
-            leader.unanswered = leader.unanswered.saturating_add(1);
-            return;
-        };
+        let Some(reply) = reply else { return };
         if let RoleState::Primary(primary) = &mut self.state {
             let is_first = reply.heard && primary.downtime_from_leader.is_none();
             let duration = Duration::from_millis(reply.down_ms);
@@ -112,10 +125,8 @@ impl Agent {
         if reply.heard {
             leader.unheard_since = None;
         }
-        if reply.renewed.is_some() || !needs_renewal {
-            leader.unanswered = 0;
-        } else if reply.promise.is_none() {
-            leader.unanswered = leader.unanswered.saturating_add(1);
+        if reply.renewed.is_some() || (reply.heard && !needs_renewal) {
+            leader.note_working_route(from, cx);
         }
         if let Some(version) = reply.current_version {
             leader.confirmed_version = Some((version, sent));

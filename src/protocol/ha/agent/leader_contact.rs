@@ -8,9 +8,6 @@ use crate::ids::{Moment, NodeId, WalPosition};
 use crate::ha::context::Context;
 use crate::ha::lease::ReceivedPromises;
 
-/// After this many consecutive unanswered heartbeats, the member relays its heartbeats through
-/// other members.
-const RELAY_AFTER: u32 = 2;
 /// How long the control state is considered current after the Raft leader has confirmed it. This
 /// allows time for one round trip and for stopping the standby before its data directory is
 /// replaced.
@@ -26,8 +23,10 @@ pub(in crate::ha) struct LeaderContact {
     /// When this member last received a report showing that the primary was running with a lease.
     /// While there is no leader, the primary reports to every voter.
     pub(in crate::ha) primary_leased_at: Option<Moment>,
-    /// The number of consecutive heartbeats that went unanswered or failed to renew the lease.
-    pub(super) unanswered: u32,
+    /// Since when the heartbeats sent directly to the leader have had no effect.
+    unanswered_since: Option<Moment>,
+    /// The member that has relayed a heartbeat successfully since the last one was sent.
+    working_relay: Option<NodeId>,
     /// The next heartbeat is waiting for the observation in progress.
     pub(super) awaits_observation: bool,
     /// Lease promises received directly from the voters.
@@ -46,19 +45,34 @@ pub(in crate::ha) struct LeaderContact {
 }
 
 impl LeaderContact {
-    /// Heartbeats normally go to the leader. If the leader is not responding, each of the other
-    /// members is tried in turn as a relay.
-    pub(super) fn next_target(&mut self, cx: &Context) -> Option<NodeId> {
-        let me = cx.me;
-        let control = &cx.control;
+    /// Heartbeats go to the leader. If the leader is not responding, they also go to another member
+    /// that relays them. The members are tried in turn until one of them gets through.
+    pub(super) fn recipients(&mut self, cx: &Context) -> Vec<NodeId> {
         let leader = cx.raft.leader;
-        if leader == Some(me) || (leader.is_some() && self.unanswered < RELAY_AFTER) {
-            return leader;
+        let unanswered_for = cx.now.since(*self.unanswered_since.get_or_insert(cx.now));
+        let mut recipients = Vec::from_iter(leader);
+        let is_late = unanswered_for > cx.heartbeat_interval() * 3 / 2;
+        if leader.is_none() || (is_late && leader != Some(cx.me)) {
+            recipients.extend(self.working_relay.take().or_else(|| self.next_relay(cx)));
         }
-        let others = control.members.keys().copied().filter(|node| *node != me);
-        let others: Vec<NodeId> = others.filter(|node| !control.has_no_vote(*node)).collect();
+        recipients.dedup();
+        recipients
+    }
+
+    fn next_relay(&mut self, cx: &Context) -> Option<NodeId> {
+        let mut relays = cx.control.voters();
+        relays.retain(|node| *node != cx.me && Some(*node) != cx.raft.leader);
         self.relay_turn = self.relay_turn.wrapping_add(1);
-        others.get(self.relay_turn % others.len().max(1)).copied().or(leader)
+        relays.iter().nth(self.relay_turn % relays.len().max(1)).copied()
+    }
+
+    /// A heartbeat that was sent to `node` has reached the leader.
+    pub(super) fn note_working_route(&mut self, node: NodeId, cx: &Context) {
+        if cx.raft.leader == Some(node) {
+            self.unanswered_since = None;
+        } else {
+            self.working_relay = Some(node);
+        }
     }
 
     /// When the primary last appeared to hold a lease. Returns `None` while this member is in

@@ -9,6 +9,7 @@ use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Outcome, PostgresError, Process, ServerRole, StartMode, UpgradeWork};
 
 use super::Agent;
+use super::decide::fencing::FenceReason;
 use super::decide::limits::{COPY_BACKOFF, QUICK_COPIES_MAX, max_backoff};
 use super::decide::stop::StopReason;
 use super::knowledge::continuity::Continuity;
@@ -47,6 +48,8 @@ pub(super) struct Retry {
     pub(super) stop_at: Moment,
     /// The most recent restarts of a crashed primary, newest first.
     crashes: [Option<Moment>; CRASHES_MAX],
+    /// The last two epochs in which this member lost its lease, and when. The newest comes first.
+    lost_leases: [Option<(Epoch, Moment)>; 2],
 }
 
 impl Retry {
@@ -71,6 +74,18 @@ impl Retry {
     pub(super) fn keeps_crashing(&self, now: Moment) -> bool {
         self.crashes.iter().all(|at| at.is_some_and(|at| now.since(at) < CRASH_WINDOW))
     }
+
+    /// A lease that is lost once may be due to a problem elsewhere. If it is lost again soon
+    /// afterwards, this member's own links are the likely cause.
+    pub(super) fn keeps_losing_lease(&self, now: Moment) -> bool {
+        self.lost_leases.iter().all(|lost| lost.is_some_and(|(_, at)| now.since(at) < CRASH_WINDOW))
+    }
+
+    fn note_lost_lease(&mut self, epoch: Epoch, now: Moment) {
+        if self.lost_leases[0].is_none_or(|(last, _)| last != epoch) {
+            self.lost_leases = [Some((epoch, now)), self.lost_leases[0]];
+        }
+    }
 }
 
 impl Agent {
@@ -90,6 +105,11 @@ impl Agent {
         if restarts_crashed_primary {
             self.retry.crashes.rotate_right(1);
             self.retry.crashes[0] = Some(since);
+        }
+        if let Some(StopReason::Fenced(FenceReason::LeaseEnds(_) | FenceReason::LeaseEnded(_))) =
+            stop_reason
+        {
+            self.retry.note_lost_lease(epoch, since);
         }
         if operation.replaces_data() {
             self.announce_replacement(matches!(operation, Operation::BaseBackup(_)), cx);

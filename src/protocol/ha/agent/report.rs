@@ -40,11 +40,12 @@ impl Agent {
         // change could otherwise replace them after the report.
         let sync = self.postgres.current().map(|seen| &seen.sync);
         let sync = sync.filter(|sync| self.instructions.sync_standbys.as_ref() == Some(sync));
-        let receiver = trusted.and_then(|seen| seen.receiver).map(|receiver| ReceiverReport {
-            upstream: receiver.upstream,
-            epoch: receiver.epoch,
-            silent_ms: millis(receiver.silent_for),
-        });
+        let receiver =
+            trusted.and_then(Observation::running_receiver).map(|receiver| ReceiverReport {
+                upstream: receiver.upstream,
+                epoch: receiver.epoch,
+                silent_ms: millis(receiver.silent_for),
+            });
         Report {
             node: cx.me,
             version: cx.control.version,
@@ -67,6 +68,7 @@ impl Agent {
             user_slots: seen.map(|seen| seen.user_slots.clone()).unwrap_or_default(),
             failed_checks: self.checks.failed(now),
             primary_position: self.leader.primary_position,
+            primary_heard_ms: self.leader.primary_leased_at.map(|at| millis(now.since(at))),
             receiver,
             detached: detached.is_some().then(|| cx.epoch()),
             attached_standbys: seen.map(|o| o.attached_standbys.clone()).unwrap_or_default(),
@@ -81,7 +83,7 @@ impl Agent {
             wall_clock: None,
             awaited_voters: BTreeSet::new(),
             untrusted: BTreeSet::new(),
-            unreachable: BTreeSet::new(),
+            links: BTreeMap::new(),
             leaving: false,
             zone: None,
             started_at: UnixTime::default(),

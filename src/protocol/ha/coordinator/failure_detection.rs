@@ -2,8 +2,12 @@
 //!
 //! While the primary's lease is valid, a failover requires two independent signals. The primary's
 //! node must have stopped reporting, and its PostgreSQL server must be unreachable from every
-//! standby. Restarting the node therefore does not cause a failover. Neither does a broken link
-//! between two members, because heartbeats are then relayed through the others.
+//! standby. Restarting the node therefore does not cause a failover.
+//!
+//! The leader's own links may be the problem, so it never relies on its own view (I13). A primary
+//! that gets no response from the leader contacts all voters, and each voter reports when it last
+//! heard from the primary. The leader needs such reports from a majority. If the primary can still
+//! reach a majority, the two majorities have a member in common, and the epoch continues.
 //!
 //! If both processes have died but the host is still up, both signals arrive immediately. The
 //! kernel refuses connections to the node and closes the replication streams.
@@ -16,19 +20,31 @@ use std::time::Duration;
 use crate::control::{Command, EndReason};
 use crate::ids::{Moment, NodeId, millis};
 
+use super::Coordinator;
 use super::cannot_serve::DOUBLINGS_MAX;
 use super::reports::LastReport;
-use super::{Coordinator, note_since};
+use crate::ha::action::Action;
 use crate::ha::event::RaftView;
 
 /// The minimum promotion timeout during bootstrap. It applies separately to starting `initdb` and
 /// to starting PostgreSQL.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(20);
 
+/// When the primary's node has just died, the standbys are asked for reports at this interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The primary's node is refusing Raft connections.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RefusedConnections {
+    since: Moment,
+    /// When to ask the standbys for reports; `None` once their regular heartbeats are enough.
+    pub(super) next_poll: Option<Moment>,
+}
+
 impl Coordinator {
-    /// Ends the current epoch if its primary has failed.
-    pub(super) fn end_failed_epoch(&self, now: Moment, primary: NodeId) -> Option<Command> {
-        let why = self.why_end_epoch(now, primary)?;
+    /// Ends the current epoch if its primary has failed, and a majority has confirmed the failure.
+    pub(super) fn end_epoch_if_confirmed(&self, now: Moment, primary: NodeId) -> Option<Command> {
+        let why = self.why_end_epoch(self.confirmed_until(now), primary)?;
         let control = &self.control;
         let outages = &self.current.outages;
         let no_lease =
@@ -38,7 +54,18 @@ impl Coordinator {
         Some(Command::EndEpoch { epoch: control.elected.epoch, why, down_ms })
     }
 
-    fn why_end_epoch(&self, now: Moment, primary: NodeId) -> Option<EndReason> {
+    /// How far the timeouts may advance. They stop shortly after the last reports from a majority.
+    /// The allowance covers the interval between two reports, so it never delays a failover while
+    /// reports are arriving. It is too short for the primary's silence to begin and end within it.
+    fn confirmed_until(&self, now: Moment) -> Moment {
+        if !self.rules.judge_silence_by_majority() {
+            return now;
+        }
+        let allowance = Duration::from_millis(self.control.settings.timing.suspect_ms / 2);
+        now.min(self.majority_heard_at().map_or(self.leads_since, |at| at + allowance))
+    }
+
+    pub(super) fn why_end_epoch(&self, now: Moment, primary: NodeId) -> Option<EndReason> {
         let control = &self.control;
         let epoch = control.elected.epoch;
         if control.is_failover_requested() {
@@ -67,7 +94,7 @@ impl Coordinator {
         // With asynchronous commits there is no point in hurrying, because the election has to wait
         // for the lease to expire anyway.
         let can_be_quick = is_promoted && control.sync.relies_on_standbys();
-        if can_be_quick && self.has_died(primary) {
+        if can_be_quick && self.has_died(now, primary) {
             return Some(EndReason::Silent);
         }
         if silence <= silence_limit {
@@ -86,11 +113,19 @@ impl Coordinator {
             .then_some(EndReason::Silent)
     }
 
-    /// When the elected primary last reported. The timeout restarts with each new Raft leader and
-    /// each new epoch.
+    /// When any member last heard from the elected primary's node. The timeout restarts with each
+    /// new Raft leader and each new epoch.
     pub(super) fn last_heard(&self, primary: NodeId) -> Moment {
-        let reported = self.last_reports.get(&primary).map_or(self.leads_since, |last| last.at);
-        reported.max(self.current.since).max(self.leads_since)
+        let heard_at = self.last_contact(primary).unwrap_or_default();
+        heard_at.max(self.current.since).max(self.leads_since)
+    }
+
+    fn last_contact(&self, primary: NodeId) -> Option<Moment> {
+        let reported_at = self.last_reports.get(&primary).map(|last| last.at);
+        if !self.rules.judge_silence_by_majority() {
+            return reported_at;
+        }
+        self.last_reports.values().filter_map(LastReport::primary_heard_at).chain(reported_at).max()
     }
 
     pub(super) fn is_silent_beyond_lease(&self, now: Moment, primary: NodeId) -> bool {
@@ -113,39 +148,47 @@ impl Coordinator {
     }
 
     /// Whether both the node and PostgreSQL appear to have exited on the primary's host. The node
-    /// must be refusing Raft connections, and at least one standby must have lost its replication
-    /// stream. If any standby has received a message since the first refused connection, the result
-    /// is false.
-    fn has_died(&self, primary: NodeId) -> bool {
-        let Some(since) = self.current.refuses_since else { return false };
-        if self.last_reports.get(&primary).is_some_and(|last| last.at > since) {
+    /// must be refusing Raft connections, and the standbys must have lost their replication
+    /// streams. One standby is not enough, because a firewall between the primary and this leader
+    /// can both refuse connections and reset the leader's own stream.
+    fn has_died(&self, now: Moment, primary: NodeId) -> bool {
+        let Some(RefusedConnections { since, .. }) = self.current.refusal else { return false };
+        if self.last_contact(primary) > Some(since) {
             return false;
         }
-        let has_lost =
-            |it: &LastReport| it.at >= since && it.lost_stream == Some(self.current.epoch);
-        let has_second_signal =
-            self.last_reports.values().any(has_lost) && self.last_received(primary) <= Some(since);
+        let epoch = self.current.epoch;
+        let has_lost = |it: &LastReport| it.at >= since && it.lost_stream == Some(epoch);
+        let is_streaming =
+            self.recent_reports(now).any(|it| it.receiver_from(primary, epoch).is_some());
+        let has_second_signal = self.last_reports.values().any(has_lost)
+            && !(is_streaming && self.rules.confirm_refusal_with_all_standbys());
         has_second_signal || !self.rules.require_second_failure_signal()
     }
 
-    /// Tracks whether the primary's node is refusing Raft connections. Returns `true` only for the
-    /// first refusal.
-    pub(in crate::ha) fn note_refusal(&mut self, now: Moment, raft: &RaftView) -> bool {
-        let was_refused = self.is_refused();
-        let refuses = self.control.elected.primary.is_some_and(|it| raft.refusing.contains(&it));
-        note_since(&mut self.current.refuses_since, refuses, now);
-        refuses && !was_refused
-    }
-
-    /// Whether the primary's node has only just died. If so, PostgreSQL may be about to exit as
-    /// well.
-    pub(in crate::ha) fn is_newly_refused(&self, now: Moment) -> bool {
-        let heartbeat = Duration::from_millis(self.control.settings.timing.heartbeat_ms);
-        self.current.refuses_since.is_some_and(|since| now.since(since) < heartbeat)
-    }
-
-    /// Whether the primary's node is refusing Raft connections.
-    pub(in crate::ha) fn is_refused(&self) -> bool {
-        self.current.refuses_since.is_some()
+    /// Tracks whether the primary's node is refusing Raft connections. If the node has only just
+    /// died, PostgreSQL may be about to exit as well. The standbys are then polled for one
+    /// heartbeat interval, so that the failover does not have to wait for their next reports.
+    pub(in crate::ha) fn poll_standbys_after_refusal(
+        &mut self,
+        now: Moment,
+        raft: &RaftView,
+    ) -> Vec<Action> {
+        let control = &self.control;
+        let Some(primary) = control.elected.primary.filter(|it| raft.refusing.contains(it)) else {
+            self.current.refusal = None;
+            return Vec::new();
+        };
+        let refusal = self
+            .current
+            .refusal
+            .get_or_insert(RefusedConnections { since: now, next_poll: Some(now) });
+        if refusal.next_poll.is_none_or(|at| now < at) {
+            return Vec::new();
+        }
+        let is_new =
+            now.since(refusal.since) < Duration::from_millis(control.settings.timing.heartbeat_ms);
+        refusal.next_poll = is_new.then_some(now + POLL_INTERVAL);
+        let standbys = control.data_members().filter(|node| *node != primary);
+        standbys.map(|from| Action::RequestReport { from }).collect()
     }
 }

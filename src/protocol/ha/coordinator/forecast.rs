@@ -18,10 +18,14 @@ use crate::rules::Rules;
 use super::alive::{Alive, DELAY_MAX, cannot_report, replay_time, time_for, too_much_to_replay};
 use super::election::{Election, ElectionBlocker, excess_lag};
 use super::outage::why_closed;
-use crate::ha::report::Report;
+use crate::ha::report::{LinkState, Report};
 
 /// The typical time needed to elect and promote a primary and reconnect the standbys.
 const ELECTION_TIME: Duration = Duration::from_millis(400);
+
+/// Roughly how many round trips between members a failover takes. Most of them are spent on the
+/// standbys' two logins to the new primary.
+const FAILOVER_ROUND_TRIPS: u32 = 24;
 
 /// Predicts what would happen if members failed now, and which standbys could take over.
 #[derive(Debug)]
@@ -119,7 +123,7 @@ impl<'a> Forecaster<'a> {
             let why = format!("the failover would take about {} s longer: {why}", delay.as_secs());
             return Forecast::Blockers(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
         }
-        Forecast::WritesContinue(noticed.max(lease) + ELECTION_TIME + delay)
+        Forecast::WritesContinue(noticed.max(lease) + ELECTION_TIME + delay + self.network_time())
     }
 
     /// A new primary admits clients only once enough standbys have all its WAL. Returns how long
@@ -255,14 +259,37 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// Looks for a broken link between the voters that would remain if the primary failed.
-    fn broken_link(&self) -> Option<String> {
+    /// The links between the voters that would remain if the primary failed.
+    fn remaining_links(&self) -> Vec<(NodeId, NodeId, LinkState)> {
         let mut voters = self.control.voters();
         voters.retain(|node| self.alive.contains(*node) && !self.is_primary(*node));
-        voters.iter().find_map(|from| {
-            let to = self.alive.get(*from)?.unreachable.intersection(&voters).next()?;
-            Some(format!("{from} cannot reach the Raft port of {to}"))
+        let mut links = Vec::new();
+        for from in self.alive.reports().filter(|report| voters.contains(&report.node)) {
+            let to_voters = from.links.iter().filter(|(to, _)| voters.contains(to));
+            links.extend(to_voters.map(|(to, link)| (from.node, *to, *link)));
+        }
+        links
+    }
+
+    /// Describes one of those links that a failover could not rely on.
+    fn broken_link(&self) -> Option<String> {
+        self.remaining_links().into_iter().find_map(|(from, to, link)| match link {
+            LinkState::Up { .. } => None,
+            LinkState::TooSlow { round_trip_ms } => Some(format!(
+                "the round trip from {from} to {to} takes {round_trip_ms} ms, which is too long \
+                 for the Raft timeouts; raise the timeouts in `[raft]`"
+            )),
+            LinkState::Lossy => Some(format!(
+                "{to} often responds late to {from}; check for packet loss or an overloaded host"
+            )),
+            LinkState::Down => Some(format!("{from} cannot reach the Raft port of {to}")),
         })
+    }
+
+    /// How long a failover would spend waiting for the network.
+    fn network_time(&self) -> Duration {
+        let round_trips = self.remaining_links().into_iter().map(|(_, _, link)| link.round_trip());
+        round_trips.max().unwrap_or_default() * FAILOVER_ROUND_TRIPS
     }
 
     /// Explains why these voters would lose their majority without the primary; `None` if they

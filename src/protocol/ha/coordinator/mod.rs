@@ -3,8 +3,8 @@
 //!
 //! [`Coordinator::decide`] lists these decisions in priority order, each with the module that
 //! implements it. They are based on the control state and the members' `reports`. In addition,
-//! `raft_members` changes the Raft voters and transfers Raft leadership, and `forecast` tells
-//! `status` what would happen if the primary failed.
+//! `raft_members` changes the Raft voters, `leadership` transfers Raft leadership, and `forecast`
+//! tells `status` what would happen if the primary failed.
 //!
 //! The coordinator's state is discarded when this member loses Raft leadership. Anything that must
 //! survive a leader change is kept in the control state.
@@ -16,6 +16,7 @@ mod election;
 mod failure_detection;
 mod forecast;
 mod full_disk;
+mod leadership;
 mod outage;
 mod raft_members;
 mod reports;
@@ -33,6 +34,7 @@ use crate::ids::{ActionId, CommandId, Epoch, Moment, NodeId, Term, WalPosition};
 use crate::rules::Rules;
 
 use self::cascades::Cascades;
+use self::failure_detection::RefusedConnections;
 use self::outage::OutageMeter;
 use self::reports::LastReport;
 use super::action::Action;
@@ -90,6 +92,8 @@ pub(super) struct Coordinator {
     pub(super) voters: BTreeSet<NodeId>,
     /// When the Raft voters or the Raft leader were last changed.
     raft_changed_at: Option<Moment>,
+    /// Since when this leader has had worse links than another voter.
+    worse_since: Option<Moment>,
     /// When each Raft peer was last known to be alive. This includes removed members.
     answered_at: BTreeMap<NodeId, Moment>,
 }
@@ -114,8 +118,8 @@ struct CurrentEpoch {
     user_slots: BTreeSet<String>,
     /// When the primary started reporting that it has no lease.
     no_lease_since: Option<Moment>,
-    /// When the primary's node started refusing Raft connections.
-    refuses_since: Option<Moment>,
+    /// Set while the primary's node is refusing Raft connections.
+    refusal: Option<RefusedConnections>,
     /// When the coordinator first saw that the primary could not serve clients and that a standby
     /// could take over.
     replaceable_since: Option<Moment>,
@@ -168,6 +172,7 @@ impl Coordinator {
             propose_after: since,
             voters: BTreeSet::new(),
             raft_changed_at: None,
+            worse_since: None,
             answered_at: BTreeMap::new(),
         }
     }
@@ -191,7 +196,7 @@ impl Coordinator {
         // Without a primary, the only thing to do is to elect one (`election`).
         let Some(primary) = self.control.elected.primary else { return self.elect(now) };
         // The primary has failed, or an operator has requested a failover (`failure_detection`).
-        if let Some(end) = self.end_failed_epoch(now, primary) {
+        if let Some(end) = self.end_epoch_if_confirmed(now, primary) {
             return Some(end.into());
         }
         // Resolve a member removal that was waiting for a change of synchronous standbys
@@ -204,8 +209,11 @@ impl Coordinator {
         if self.control.settings.paused && self.is_silent_beyond_lease(now, primary) {
             return self.current.outages.record_silence(now, &self.control).map(Decision::from);
         }
-        // The remaining decisions need a recent report from the primary.
+        // The remaining decisions need recent reports from the primary and from a majority.
         self.recent_report(primary, now)?;
+        if !self.hears_majority(now) {
+            return None;
+        }
         // The primary is running but cannot serve clients (`cannot_serve`).
         (self.replace_primary(now, primary))
             // Standbys have connected or disconnected, or the mode has changed (`sync_standbys`).
@@ -293,7 +301,8 @@ impl Coordinator {
             let by_standbys = self.last_reports.values().filter_map(LastReport::stream_heard_at);
             let heard = by_standbys.chain([self.last_heard(primary)]);
             let suspicious = heard.map(|at| at + suspect + Duration::from_millis(1));
-            next = suspicious.filter(|at| *at > now).fold(next, Moment::min);
+            let poll = self.current.refusal.and_then(|refusal| refusal.next_poll);
+            next = suspicious.chain(poll).filter(|at| *at > now).fold(next, Moment::min);
         }
         match &self.blocker {
             Some(ElectionBlocker::LeaseUntil(end)) if *end > now => next.min(*end),

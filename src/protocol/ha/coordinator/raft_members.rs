@@ -1,6 +1,5 @@
 //! Keeps Raft's configuration in step with the cluster membership, changing one voter at a time
-//! (I6). Also moves Raft leadership off the primary's host. That way, losing one host does not
-//! cause both a Raft election and a failover.
+//! (I6). Leadership transfers are decided in `leadership`, and share the pause between changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,12 +17,6 @@ const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 /// The shorter interval that applies if the leader has been removed from the cluster. Such a leader
 /// cannot renew leases, so it must transfer leadership quickly.
 const REMOVED_LEADER_INTERVAL: Duration = Duration::from_millis(100);
-/// A new primary must serve clients for this long before it transfers Raft leadership to another
-/// member.
-const SETTLED_FOR: Duration = Duration::from_secs(1);
-/// Leadership is transferred only to a member that has reported recently. The limit is 2.5
-/// heartbeat intervals, but never less than this value.
-const HEARD_WITHIN_MIN: Duration = Duration::from_millis(500);
 
 impl Coordinator {
     /// Returns the next voter change or leadership transfer, if one is due.
@@ -34,6 +27,7 @@ impl Coordinator {
         raft: &RaftView,
     ) -> Option<Action> {
         self.note_answers(me, now, raft);
+        self.note_reach(me, now, raft);
         let control = &self.control;
         let pause = self.raft_changed_at.map_or(Duration::MAX, |at| now.since(at));
         let is_removed = !control.members.contains_key(&me);
@@ -46,7 +40,7 @@ impl Coordinator {
             .or_else(|| learners_differ(control, raft).then(|| raft.voters.clone()));
         let change = match next_voters {
             Some(voters) if pause >= CHANGE_INTERVAL => Action::ChangeVoters { voters },
-            Some(_) | None => self.next_leader(me, now, raft)?,
+            Some(_) | None => Action::TransferLeadership { to: self.next_leader(me, now, raft)? },
         };
         self.raft_changed_at = Some(now);
         Some(change)
@@ -97,41 +91,10 @@ impl Coordinator {
         let answering = voters.iter().filter(|it| answers(it)).count();
         (answering * 2 > voters.len()).then_some(voters)
     }
-
-    fn next_leader(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<Action> {
-        let control = &self.control;
-        let voters = control.voters();
-        // A removed leader no longer receives reports, so it cannot make decisions.
-        let is_removed = !control.members.contains_key(&me);
-        let should_move = control.elected.primary == Some(me) || !voters.contains(&me);
-        // Let any promotion finish first. If the intended leader has just died, the transfer would
-        // trigger a Raft election.
-        let is_settled = control.primary_is_promoted()
-            && (self.current.outages.accepts_since).is_some_and(|at| now.since(at) >= SETTLED_FOR);
-        let may_move = should_move && is_settled && control.switchover.is_none();
-        if !(may_move || is_removed) || !self.rules.move_raft_leader_off_primary() {
-            return None;
-        }
-        let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
-        let limit = HEARD_WITHIN_MIN.max(heartbeat * 5 / 2);
-        let is_heard = |node: &NodeId| {
-            self.last_reports.get(node).is_some_and(|last| now.since(last.at) <= limit)
-        };
-        // Prefer a witness, which never becomes primary and can therefore remain the leader. The
-        // primary is the last resort, because leadership would have to move again.
-        raft.voters
-            .iter()
-            .filter(|node| **node != me && voters.contains(node) && is_near(raft, node))
-            .filter(|node| is_removed || is_heard(node))
-            .min_by_key(|node| {
-                (control.elected.primary == Some(**node), control.keeps_data(**node))
-            })
-            .map(|to| Action::TransferLeadership { to: *to })
-    }
 }
 
 /// Whether this member's Raft log is nearly up to date.
-fn is_near(raft: &RaftView, node: &NodeId) -> bool {
+pub(super) fn is_near(raft: &RaftView, node: &NodeId) -> bool {
     raft.behind.get(node).is_some_and(|missing| *missing <= NEAR_ENTRIES_MAX)
 }
 

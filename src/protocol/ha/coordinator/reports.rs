@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
+
 use crate::ids::{Epoch, Moment, NodeId, Term, millis};
 use crate::postgres::Process;
 
@@ -27,6 +29,11 @@ impl LastReport {
     pub(super) fn stream_heard_at(&self) -> Option<Moment> {
         Some(self.at.before(Duration::from_millis(self.report.receiver?.silent_ms)))
     }
+
+    /// The time of the member's last direct contact with the primary's node.
+    pub(super) fn primary_heard_at(&self) -> Option<Moment> {
+        Some(self.at.before(Duration::from_millis(self.report.primary_heard_ms?)))
+    }
 }
 
 impl Coordinator {
@@ -46,7 +53,7 @@ impl Coordinator {
             // If the primary has failed, this leader may be unable to record the outage. Leave the
             // report unacknowledged in that case, so that the next leader can work out when the
             // outage began.
-            let failed = self.control.elected.primary.and_then(|it| self.end_failed_epoch(now, it));
+            let failed = self.control.elected.primary.and_then(|it| self.why_end_epoch(now, it));
             let heard = failed.is_none();
             let answer = HeartbeatReply { heard, down_ms: self.down_ms(now), ..nothing };
             return Action::AnswerHeartbeat { request, answer };
@@ -179,6 +186,20 @@ impl Coordinator {
     pub(in crate::ha) fn recent_report(&self, node: NodeId, now: Moment) -> Option<&Report> {
         let last = self.last_reports.get(&node)?;
         (now.since(last.at) <= report_limit(&self.control.settings.timing)).then_some(&last.report)
+    }
+
+    /// The latest time by which a majority of the voters had reported. This leader may be cut off
+    /// from the others, so it can draw no conclusions about what has happened since then.
+    pub(super) fn majority_heard_at(&self) -> Option<Moment> {
+        let voters = if self.voters.is_empty() { &self.control.voters() } else { &self.voters };
+        let reports = voters.iter().filter_map(|node| self.last_reports.get(node));
+        reports.map(|last| last.at).sorted().nth_back(voters.len() / 2)
+    }
+
+    /// Whether a majority of the voters is alive and reporting to this leader.
+    pub(super) fn hears_majority(&self, now: Moment) -> bool {
+        let limit = report_limit(&self.control.settings.timing);
+        self.majority_heard_at().is_some_and(|at| now.since(at) <= limit)
     }
 
     /// The reports of the members that are alive.

@@ -45,6 +45,22 @@ fn a_failover_needs_two_signals() {
 }
 
 #[test]
+fn the_primary_is_silent_only_if_a_majority_has_not_heard_from_it() {
+    let ends_epoch_with = |heard_ms: &[(u64, Option<u64>)]| {
+        let control = with_primary(3, Mode::Async);
+        let mut coordinator = leading(&control);
+        for (node, primary_heard_ms) in heard_ms.iter().copied() {
+            let report = Report { primary_heard_ms, ..standby_of_first(node, 5_000) };
+            coordinator.on_report(report, at(5_000));
+        }
+        ends_epoch(next_command(&mut coordinator, 5_000).as_ref())
+    };
+    assert!(ends_epoch_with(&[(2, None), (3, None)]));
+    assert!(!ends_epoch_with(&[(2, None)]), "the leader may be the one that is cut off");
+    assert!(!ends_epoch_with(&[(2, None), (3, Some(100))]), "n3 can still hear the primary");
+}
+
+#[test]
 fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
     let decide_after = |mode: Mode, stream_ended: bool, heard_since: bool| {
         let control = with_primary(3, mode);
@@ -59,7 +75,7 @@ fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
         reports(4_900, primary.clone());
         reports(4_950, standby_of_first(2, 10));
         let raft = RaftView { refusing: [NodeId(1)].into(), ..RaftView::default() };
-        assert!(coordinator.note_refusal(at(5_000), &raft));
+        assert_eq!(coordinator.poll_standbys_after_refusal(at(5_000), &raft).len(), 2);
         let mut reports = |at_ms, report| {
             coordinator.on_report(report, at(at_ms));
         };
@@ -232,6 +248,7 @@ fn the_primary_position_is_noted_until_quorum_sync_is_settled() {
         primary.detached = None;
         primary.version = control.version;
         coordinator.on_report(primary, at(100));
+        coordinator.on_report(standby_of_first(2, 10), at(100));
         next_command(&mut coordinator, 100)
     };
     let progress = Command::NotePrimaryPosition { epoch: Epoch(1), position: position(1, 100) };

@@ -143,6 +143,7 @@ pub(super) fn standby(flush_lsn: u64) -> Observation {
 
 pub(super) fn streaming_from(upstream: u64, epoch: u64, flush_lsn: u64) -> Observation {
     let receiver = WalReceiver {
+        is_stuck: false,
         upstream: NodeId(upstream),
         epoch: Epoch(epoch),
         silent_for: Duration::ZERO,
@@ -205,7 +206,8 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         wall_clock: None,
         awaited_voters: [].into(),
         untrusted: [].into(),
-        unreachable: [].into(),
+        links: [].into(),
+        primary_heard_ms: None,
         written_history: Default::default(),
     }
 }

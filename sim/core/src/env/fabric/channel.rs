@@ -28,6 +28,7 @@ pub(super) type ChannelRef = Arc<Mutex<ChannelState>>;
 
 pub(super) struct ChannelState {
     route: Route,
+    opened_at: Duration,
     segments: VecDeque<Segment>,
     /// Whether the delivery queue or the blocked link will process this channel again.
     scheduled: bool,
@@ -45,6 +46,7 @@ impl Channel {
     pub(super) fn new(fabric: Fabric, route: Route) -> Self {
         let state = ChannelState {
             route,
+            opened_at: true_now(),
             segments: VecDeque::new(),
             scheduled: false,
             not_before: Duration::ZERO,
@@ -82,6 +84,13 @@ impl Channel {
     pub fn is_closed(&self) -> bool {
         lock(&self.channel).closed
     }
+
+    /// Whether a segment that is sent now would get through to the other end.
+    #[must_use]
+    pub fn delivers(&self) -> bool {
+        let (route, is_forgotten) = route_of(&self.fabric, &self.channel);
+        !is_forgotten && !self.fabric.blocks(route)
+    }
 }
 
 impl fmt::Debug for Channel {
@@ -100,12 +109,23 @@ pub(super) fn close(channel: &ChannelRef) {
     drop(dropped);
 }
 
+/// The channel's route, and whether a firewall has forgotten its connection.
+fn route_of(fabric: &Fabric, channel: &ChannelRef) -> (Route, bool) {
+    let ChannelState { route, opened_at, .. } = *lock(channel);
+    let state = lock(&fabric.0.state);
+    let link = state.links.get(&(route.from, route.to));
+    (route, link.is_some_and(|link| link.has_forgotten(route.port, opened_at)))
+}
+
 /// Delivers the segments that are due. If the link is blocked, the channel waits at the link.
 pub(super) fn deliver_due(fabric: &Fabric, channel: &ChannelRef) {
-    let route = lock(channel).route;
-    if fabric.is_blocked(route.from, route.to, route.port) {
+    let (route, is_forgotten) = route_of(fabric, channel);
+    if is_forgotten {
+        return close(channel);
+    }
+    if fabric.blocks(route) {
         let mut state = lock(&fabric.0.state);
-        state.links.entry((route.from, route.to)).or_default().wait(channel.clone(), route.port);
+        state.links.entry((route.from, route.to)).or_default().wait(channel.clone(), route);
         return;
     }
     loop {

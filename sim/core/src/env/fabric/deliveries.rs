@@ -151,7 +151,7 @@ fn run_until_idle(
 fn deliver_now(fabric: &Fabric, delivery: Delivery) {
     match delivery {
         Delivery::Datagram { route, mut deliver } => {
-            if !fabric.is_blocked(route.from, route.to, route.port) {
+            if !fabric.blocks(route) {
                 deliver();
             }
         }

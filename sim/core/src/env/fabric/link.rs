@@ -23,6 +23,38 @@ pub enum Port {
     Postgres,
 }
 
+impl Port {
+    /// The ports that `port` stands for. `None` means both.
+    fn all_of(port: Option<Self>) -> impl Iterator<Item = Self> {
+        [Self::Node, Self::Postgres]
+            .into_iter()
+            .filter(move |it| port.is_none_or(|port| port == *it))
+    }
+}
+
+/// Which end of a connection sends a packet. A firewall treats the two differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sender {
+    /// The end that opened the connection.
+    Opener,
+    /// The end that accepted it.
+    Listener,
+}
+
+/// A firewall rule against the connections that one host opens to another. Connections that are
+/// opened in the opposite direction are not affected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FirewallRule {
+    /// The host that opens the connections.
+    pub from: Endpoint,
+    /// The host that listens.
+    pub to: Endpoint,
+    /// `None` means both ports.
+    pub port: Option<Port>,
+    /// Whether the firewall responds with a reset. Otherwise it drops the packets.
+    pub refuses: bool,
+}
+
 /// The fault of a link that is not blocked.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LinkFault {
@@ -42,9 +74,20 @@ pub(super) struct Route {
     pub(super) from: Endpoint,
     pub(super) to: Endpoint,
     pub(super) port: Option<Port>,
+    pub(super) sender: Sender,
 }
 
 impl Route {
+    /// The route of the packets that `from` sends on a connection that it has opened.
+    pub(super) fn request(from: Endpoint, to: Endpoint, port: Option<Port>) -> Self {
+        Self { from, to, port, sender: Sender::Opener }
+    }
+
+    /// The route of the packets that `from` sends on a connection that `to` has opened.
+    pub(super) fn reply(from: Endpoint, to: Endpoint, port: Option<Port>) -> Self {
+        Self { from, to, port, sender: Sender::Listener }
+    }
+
     /// Whether both ends are on one host. Such a link has no faults.
     pub(super) fn is_local(self) -> bool {
         self.from == self.to
@@ -55,88 +98,108 @@ impl Route {
 #[derive(Default)]
 pub(super) struct Link {
     pub(super) fault: LinkFault,
-    node: PortBlocks,
-    postgres: PortBlocks,
+    /// Indexed by [`Port`].
+    ports: [PortState; 2],
     /// Channels with segments that found the link blocked.
-    waiting: Vec<(ChannelRef, Option<Port>)>,
+    waiting: Vec<(ChannelRef, Route)>,
 }
 
 #[derive(Default)]
-struct PortBlocks {
-    blocks: u32,
+struct PortState {
+    /// Indexed by [`Sender`].
+    blocks: [Blocks; 2],
+    /// The number of firewall rules that refuse the connections opened in this direction.
+    refusals: u32,
+    /// Connections that were opened before this time deliver nothing any more.
+    forgotten_before: Duration,
+}
+
+#[derive(Default)]
+struct Blocks {
+    count: u32,
     since: Duration,
 }
 
 impl Link {
-    pub(super) fn waiting(&self) -> impl Iterator<Item = &(ChannelRef, Option<Port>)> {
+    pub(super) fn waiting(&self) -> impl Iterator<Item = &(ChannelRef, Route)> {
         self.waiting.iter()
     }
 
-    pub(super) fn block(&mut self, port: Option<Port>, now: Duration) {
-        for blocked_port in self.blocked_ports(port) {
-            if blocked_port.blocks == 0 {
-                blocked_port.since = now;
+    pub(super) fn block(&mut self, route: Route, now: Duration) {
+        for port in Port::all_of(route.port) {
+            let blocks = &mut self.ports[port as usize].blocks[route.sender as usize];
+            if blocks.count == 0 {
+                blocks.since = now;
             }
-            blocked_port.blocks += 1;
+            blocks.count += 1;
         }
     }
 
     /// Ends one block. Returns the channels that continue, each with the time of its next
     /// retransmission.
-    pub(super) fn unblock(
-        &mut self,
-        port: Option<Port>,
-        now: Duration,
-    ) -> Vec<(ChannelRef, Duration)> {
-        for blocked_port in self.blocked_ports(port) {
-            blocked_port.blocks = blocked_port.blocks.saturating_sub(1);
+    pub(super) fn unblock(&mut self, route: Route, now: Duration) -> Vec<(ChannelRef, Duration)> {
+        for port in Port::all_of(route.port) {
+            let blocks = &mut self.ports[port as usize].blocks[route.sender as usize];
+            blocks.count = blocks.count.saturating_sub(1);
         }
         self.take_unblocked(now)
     }
 
-    /// Ends all blocks. Returns the same as `unblock`.
+    /// Ends all blocks and refusals. Returns the same as `unblock`.
     pub(super) fn open(&mut self, now: Duration) -> Vec<(ChannelRef, Duration)> {
-        for blocked_port in self.blocked_ports(None) {
-            blocked_port.blocks = 0;
+        for port in &mut self.ports {
+            port.blocks.iter_mut().for_each(|blocks| blocks.count = 0);
+            port.refusals = 0;
         }
         self.take_unblocked(now)
     }
 
-    pub(super) fn is_blocked(&self, port: Option<Port>) -> bool {
-        match port {
-            Some(Port::Node) => self.node.blocks > 0,
-            Some(Port::Postgres) => self.postgres.blocks > 0,
-            None => self.node.blocks > 0 || self.postgres.blocks > 0,
+    pub(super) fn is_blocked(&self, route: Route) -> bool {
+        self.blocks_of(route).any(|blocks| blocks.count > 0)
+    }
+
+    /// Adds or removes one rule that refuses connections.
+    pub(super) fn set_refusal(&mut self, port: Option<Port>, on: bool) {
+        for port in Port::all_of(port) {
+            let refusals = &mut self.ports[port as usize].refusals;
+            *refusals = refusals.saturating_add_signed(if on { 1 } else { -1 });
         }
+    }
+
+    pub(super) fn refuses(&self, port: Port) -> bool {
+        self.ports[port as usize].refusals > 0
+    }
+
+    pub(super) fn forget_connections(&mut self, port: Option<Port>, now: Duration) {
+        for port in Port::all_of(port) {
+            self.ports[port as usize].forgotten_before = now;
+        }
+    }
+
+    pub(super) fn has_forgotten(&self, port: Option<Port>, opened_at: Duration) -> bool {
+        Port::all_of(port).any(|port| opened_at < self.ports[port as usize].forgotten_before)
     }
 
     /// Keeps a channel until the link is open.
-    pub(super) fn wait(&mut self, channel: ChannelRef, port: Option<Port>) {
-        self.waiting.push((channel, port));
+    pub(super) fn wait(&mut self, channel: ChannelRef, route: Route) {
+        self.waiting.push((channel, route));
     }
 
-    fn blocked_ports(&mut self, port: Option<Port>) -> Vec<&mut PortBlocks> {
-        match port {
-            Some(Port::Node) => vec![&mut self.node],
-            Some(Port::Postgres) => vec![&mut self.postgres],
-            None => vec![&mut self.node, &mut self.postgres],
-        }
+    fn blocks_of(&self, route: Route) -> impl Iterator<Item = &Blocks> {
+        let ports = Port::all_of(route.port);
+        ports.map(move |port| &self.ports[port as usize].blocks[route.sender as usize])
     }
 
     fn take_unblocked(&mut self, now: Duration) -> Vec<(ChannelRef, Duration)> {
         let waiting = std::mem::take(&mut self.waiting);
         let mut resumed = Vec::new();
-        for (channel, port) in waiting {
-            if self.is_blocked(port) {
-                self.waiting.push((channel, port));
+        for (channel, route) in waiting {
+            if self.is_blocked(route) {
+                self.waiting.push((channel, route));
                 continue;
             }
-            let since = match port {
-                Some(Port::Node) => self.node.since,
-                Some(Port::Postgres) => self.postgres.since,
-                None => self.node.since.max(self.postgres.since),
-            };
-            resumed.push((channel, next_retry(since, now)));
+            let since = self.blocks_of(route).map(|blocks| blocks.since).max();
+            resumed.push((channel, next_retry(since.unwrap_or_default(), now)));
         }
         resumed
     }

@@ -20,7 +20,7 @@ use crate::env::engine;
 use crate::streams::{Concern, Stream, Streams, lock};
 
 pub use channel::Channel;
-pub use link::{LinkFault, Port};
+pub use link::{FirewallRule, LinkFault, Port};
 
 use deliveries::{Delivery, DeliveryQueue};
 use link::{Link, Route};
@@ -79,8 +79,21 @@ impl Fabric {
         port: impl Into<Option<Port>>,
         deliver: impl FnMut() + Send + 'static,
     ) {
-        let route = Route { from, to, port: port.into() };
-        let mut deliver: Box<dyn FnMut() + Send> = Box::new(deliver);
+        self.send_on(Route::request(from, to, port.into()), Box::new(deliver));
+    }
+
+    /// Sends a datagram in response to one that `to` has sent.
+    pub fn reply(
+        &self,
+        from: Endpoint,
+        to: Endpoint,
+        port: Port,
+        deliver: impl FnMut() + Send + 'static,
+    ) {
+        self.send_on(Route::reply(from, to, Some(port)), Box::new(deliver));
+    }
+
+    fn send_on(&self, route: Route, mut deliver: Box<dyn FnMut() + Send>) {
         let now = true_now();
         if route.is_local() {
             self.0.deliveries.add(now + LOOPBACK, Delivery::Datagram { route, deliver });
@@ -92,7 +105,7 @@ impl Fabric {
         let twice = stream.chance(fault.duplicate);
         let first = now + draw_latency(stream, &fault);
         let second = now + draw_latency(stream, &fault);
-        if lost || self.is_blocked(from, to, route.port) {
+        if lost || self.blocks(route) {
             return;
         }
         if twice {
@@ -105,39 +118,77 @@ impl Fabric {
         self.0.deliveries.add(first, Delivery::Datagram { route, deliver });
     }
 
-    /// Opens one direction of a connection.
+    /// Opens a connection. Returns the channel from `from`, and the channel back to it.
     #[must_use]
-    pub fn channel(&self, from: Endpoint, to: Endpoint, port: impl Into<Option<Port>>) -> Channel {
-        Channel::new(self.clone(), Route { from, to, port: port.into() })
+    pub fn connect(&self, from: Endpoint, to: Endpoint, port: Port) -> [Channel; 2] {
+        let routes = [Route::request(from, to, Some(port)), Route::reply(to, from, Some(port))];
+        routes.map(|route| Channel::new(self.clone(), route))
     }
 
     /// Blocks the link in this direction, for one port or, with `None`, for both. Blocks are
     /// counted: the link is open when every block has ended.
     pub fn block(&self, from: Endpoint, to: Endpoint, port: impl Into<Option<Port>>) {
-        let now = true_now();
-        lock(&self.0.state).links.entry((from, to)).or_default().block(port.into(), now);
-        self.mirror(from, to);
+        let port = port.into();
+        self.set_blocks([Route::request(from, to, port), Route::reply(from, to, port)], true);
     }
 
     /// Ends one block; does nothing if there is none.
     pub fn unblock(&self, from: Endpoint, to: Endpoint, port: impl Into<Option<Port>>) {
-        let now = true_now();
-        let resumed = match lock(&self.0.state).links.get_mut(&(from, to)) {
-            Some(link) => link.unblock(port.into(), now),
-            None => Vec::new(),
-        };
-        self.mirror(from, to);
-        self.resume(resumed);
+        let port = port.into();
+        self.set_blocks([Route::request(from, to, port), Route::reply(from, to, port)], false);
     }
 
-    /// Whether the link is blocked in this direction for this port; with `None`, for any port.
+    /// Adds or removes a firewall rule. It also applies to the connections that exist already.
+    pub fn set_firewall(&self, rule: FirewallRule, on: bool) {
+        let FirewallRule { from, to, port, refuses } = rule;
+        if refuses {
+            lock(&self.0.state).links.entry((from, to)).or_default().set_refusal(port, on);
+        } else {
+            self.set_blocks([Route::request(from, to, port), Route::reply(to, from, port)], on);
+        }
+    }
+
+    /// From now on, the existing connections deliver nothing in this direction. Neither end is
+    /// notified, and new connections work.
+    pub fn forget_connections(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
+        let now = true_now();
+        lock(&self.0.state).links.entry((from, to)).or_default().forget_connections(port, now);
+    }
+
+    /// Whether the packets that `from` sends to this port of `to` are dropped; with `None`, to any
+    /// port.
     #[must_use]
     pub fn is_blocked(&self, from: Endpoint, to: Endpoint, port: impl Into<Option<Port>>) -> bool {
-        if from == to {
-            return false;
-        }
+        self.blocks(Route::request(from, to, port.into()))
+    }
+
+    /// Whether a firewall refuses the connections from `from` to this port. The network still
+    /// delivers their packets, and the receiving side has to respond in the firewall's place.
+    #[must_use]
+    pub fn refuses(&self, from: Endpoint, to: Endpoint, port: Port) -> bool {
+        lock(&self.0.state).links.get(&(from, to)).is_some_and(|link| link.refuses(port))
+    }
+
+    fn blocks(&self, route: Route) -> bool {
         let state = lock(&self.0.state);
-        state.links.get(&(from, to)).is_some_and(|link| link.is_blocked(port.into()))
+        let link = state.links.get(&(route.from, route.to));
+        !route.is_local() && link.is_some_and(|link| link.is_blocked(route))
+    }
+
+    fn set_blocks(&self, routes: [Route; 2], on: bool) {
+        let now = true_now();
+        let mut resumed = Vec::new();
+        for route in routes {
+            let mut state = lock(&self.0.state);
+            let link = state.links.entry((route.from, route.to)).or_default();
+            if on {
+                link.block(route, now);
+            } else {
+                resumed.extend(link.unblock(route, now));
+            }
+        }
+        self.mirror(routes[0].from, routes[0].to);
+        self.resume(resumed);
     }
 
     /// Sets the fault of the link in this direction. It replaces the previous one.

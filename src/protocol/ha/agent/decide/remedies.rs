@@ -252,7 +252,9 @@ fn restore_streaming(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.is_idle(cx) {
         return None;
     }
-    if !stall.has_reconnected && cx.now.since(stall.since) > RECONNECT_AFTER {
+    // PostgreSQL never replaces a stuck WAL receiver, so there is nothing to wait for.
+    let is_stuck = agent.postgres.last()?.receiver.is_some_and(|receiver| receiver.is_stuck);
+    if !stall.has_reconnected && (is_stuck || cx.now.since(stall.since) > RECONNECT_AFTER) {
         return Some(Remedy::Reconnect);
     }
     if stall.awaits_disk {

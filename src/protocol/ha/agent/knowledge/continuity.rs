@@ -148,6 +148,7 @@ mod tests {
 
     fn streaming(flush: u64, upstream_end: u64) -> Observation {
         let receiver = WalReceiver {
+            is_stuck: false,
             upstream: NodeId(1),
             epoch: Epoch(1),
             silent_for: Duration::ZERO,

@@ -41,12 +41,10 @@ impl Agent {
         self.observe(cx);
     }
 
-    /// `is_awaited` is true if the coordinator on this member is waiting for the report.
     pub(crate) fn on_observed(
         &mut self,
         id: ActionId,
         outcome: Outcome<Box<Observation>>,
-        is_awaited: bool,
         cx: &mut Context,
     ) {
         // Drop the result of a superseded request, because it would look more recent than it is.
@@ -70,7 +68,7 @@ impl Agent {
         // report as the end of the outage.
         let has_opened = was_closed && self.postgres.serves_clients();
         let is_upgrading = cx.control.upgrade.is_some() && cx.control.has_no_primary();
-        if self.leader.awaits_observation || is_awaited || has_opened || is_upgrading {
+        if self.leader.awaits_observation || has_opened || is_upgrading {
             self.send_heartbeat(cx);
         }
         if !self.postgres.is_current(requested) {

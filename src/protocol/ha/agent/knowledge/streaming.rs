@@ -119,7 +119,7 @@ impl Agent {
         let RoleState::Standby(standby) = &mut self.state else { return };
         let watch = &mut standby.stream;
         let seen = self.postgres.trusted(cx.now);
-        if seen.and_then(|seen| seen.receiver).is_some_and(|it| it.epoch == cx.epoch()) {
+        if seen.and_then(Observation::running_receiver).is_some_and(|it| it.epoch == cx.epoch()) {
             watch.streams_since.get_or_insert(cx.now);
         } else {
             watch.streams_since = None;

@@ -39,6 +39,7 @@ use crate::ids::{Epoch, Moment, NodeId, WalPosition};
 use crate::postgres::SyncStandbys;
 use crate::rules::Rules;
 
+use self::switchover::SUCCESSOR_GRACE;
 use super::{Alive, Coordinator, Decision};
 
 pub use blocker::ElectionBlocker;
@@ -107,6 +108,8 @@ impl Election<'_> {
             if matches!(elected, Ok(_) | Err(ElectionBlocker::LeaseUntil(_))) {
                 return elected;
             }
+            // A member that is late with its report may be all that the others are missing.
+            self.await_late_reports(SUCCESSOR_GRACE, |node| self.alive.contains(node))?;
         }
         self.choose(self.positions.clone())
     }

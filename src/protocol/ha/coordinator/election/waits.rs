@@ -124,14 +124,19 @@ impl Election<'_> {
         }
         let has_successor = self.has_successor();
         let grace = if has_successor { REPORT_GRACE } else { SUCCESSOR_GRACE };
-        let late: BTreeSet<NodeId> = self
-            .control
-            .candidates()
-            // Until there is a successor, wait for unresponsive members as well, because a new Raft
-            // leader may not have received their reports yet.
-            .filter(|node| self.alive.contains(*node) || !has_successor)
-            .filter(|node| !self.positions.contains_key(node))
-            .collect();
+        // Until there is a successor, wait for unresponsive members as well, because a new Raft
+        // leader may not have received their reports yet.
+        self.await_late_reports(grace, |node| self.alive.contains(node) || !has_successor)
+    }
+
+    /// Waits up to `grace` for the expected candidates to report their WAL positions.
+    pub(super) fn await_late_reports(
+        &self,
+        grace: Duration,
+        is_expected: impl Fn(NodeId) -> bool,
+    ) -> Result<(), ElectionBlocker> {
+        let is_late = |node: &NodeId| is_expected(*node) && !self.positions.contains_key(node);
+        let late: BTreeSet<NodeId> = self.control.candidates().filter(is_late).collect();
         if late.is_empty() || self.now.since(self.electing_since) > grace {
             return Ok(());
         }

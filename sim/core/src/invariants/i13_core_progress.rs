@@ -1,0 +1,235 @@
+//! **I13 a healthy core makes progress.** The *core* is a majority of the voters, with enough data
+//! members for the mode, that has no faults. Whatever lasting faults the other members have:
+//!
+//! 1. The core's clients commit within [`PROGRESS_LIMIT`], and keep committing.
+//! 2. No member outside the core causes repeated failovers.
+//! 3. A primary in the core keeps its role.
+//! 4. If `status` predicts that writes would continue after a failover, they do.
+//!
+//! **Check.** After the last new fault, every client and every router must have a streak of
+//! [`STREAK`] in one epoch, without a pause longer than [`PAUSE_MAX`]. The streak must begin within
+//! the limit. Then the primary is crashed if `status` has promised a failover (`world::lasting`).
+//!
+//! **Assumptions.** The guarantees require a core to wait if commits may exist only outside it. The
+//! oracle establishes that by itself ([`why_core_must_wait`]). `status` must then name a command,
+//! and the clients must commit once the operator has run that command.
+//!
+//! **Tested by** the unit tests below and the mutants for I13 in `docs/internals/proof.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ids::{Epoch, NodeId};
+
+use super::WorldView;
+
+/// Time for a primary outside the core to be replaced because it cannot serve clients (15 s), and
+/// for its successor to be replaced for the same reason (30 s).
+const PROGRESS_LIMIT: Duration = Duration::from_secs(60);
+/// Longer than `unresponsive_ms`, so that a slow but needless failover is noticed too.
+const STREAK: Duration = Duration::from_secs(20);
+/// Time for a few retransmissions on a lossy link.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Once the core has been serving for this long, the faults that it had earlier are no longer a
+/// reason for a failover. TCP needs up to 2 s to notice that a link has healed.
+const SETTLED_AFTER: Duration = Duration::from_secs(3);
+/// A primary outside the core may be re-elected once, because it may have commits that no other
+/// member has.
+const LOST_EPOCHS_MAX: u32 = 2;
+
+/// How the core's clients are doing.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// It is too early to tell.
+    Undecided,
+    /// Every client has kept committing.
+    Steady,
+    /// The limit has passed. The text says what is missing.
+    Overdue(String),
+}
+
+#[derive(Debug)]
+pub(crate) struct CoreProgress {
+    core: BTreeSet<NodeId>,
+    /// The epoch and its primary, as of the last check.
+    elected: Option<(Epoch, NodeId)>,
+    /// Since when the core has been serving in that epoch.
+    serves_since: Option<Duration>,
+    is_settled: bool,
+    lost_epochs: BTreeMap<NodeId, u32>,
+    /// When the current streak began, and why the previous one ended.
+    streak: (Duration, String),
+}
+
+impl CoreProgress {
+    pub(crate) fn new(core: BTreeSet<NodeId>) -> Self {
+        Self {
+            core,
+            elected: None,
+            serves_since: None,
+            is_settled: false,
+            lost_epochs: BTreeMap::new(),
+            streak: Default::default(),
+        }
+    }
+
+    pub(crate) fn core(&self) -> &BTreeSet<NodeId> {
+        &self.core
+    }
+
+    /// Returns the violation if an epoch has ended that should have continued. `booted` is when a
+    /// host last booted.
+    pub(crate) fn check_failovers(
+        &mut self,
+        at: Duration,
+        booted: Option<Duration>,
+        control: &ControlState,
+        view: &WorldView,
+    ) -> Option<String> {
+        let elected = control.elected.primary.map(|primary| (control.elected.epoch, primary));
+        let before = std::mem::replace(&mut self.elected, elected);
+        if before == elected {
+            // I8: a host that has booted may have to wait this long before it votes again.
+            let wait = Duration::from_millis(control.settings.timing.election_wait_ms);
+            let serves = booted.is_none_or(|booted| at > booted + wait)
+                && elected.is_some_and(|(_, primary)| self.serves(primary, control, view));
+            self.serves_since = serves.then(|| self.serves_since.unwrap_or(at));
+            self.is_settled |= self.serves_since.is_some_and(|since| at >= since + SETTLED_AFTER);
+            return None;
+        }
+        self.serves_since = None;
+        self.streak = (at, "the primary was still changing".into());
+        let (_, former) = before?;
+        if std::mem::take(&mut self.is_settled) {
+            return Some(format!("{former} lost its role, although it was in a healthy core"));
+        }
+        let lost = self.lost_epochs.entry(former).or_default();
+        *lost += 1;
+        (*lost == LOST_EPOCHS_MAX + 1).then(|| format!("{former} has lost its role {lost} times"))
+    }
+
+    /// Whether the primary is in the core, can acknowledge commits, and all standbys in the core
+    /// are streaming from it.
+    fn serves(&self, primary: NodeId, control: &ControlState, view: &WorldView) -> bool {
+        let servers = view.servers.iter();
+        let mut servers =
+            servers.filter(|it| self.core.contains(&it.node) && control.keeps_data(it.node));
+        self.core.contains(&primary)
+            && servers.all(|it| {
+                if it.node == primary {
+                    it.could_acknowledge
+                } else {
+                    it.streaming_from == Some(primary)
+                }
+            })
+    }
+
+    /// `since` is the time of the last fault. `commits` names each client, and says when it last
+    /// committed.
+    pub(crate) fn check_clients(
+        &mut self,
+        at: Duration,
+        since: Duration,
+        commits: &[(String, Duration)],
+    ) -> Progress {
+        if let Some((client, last)) = commits.iter().find(|(_, last)| at > *last + PAUSE_MAX) {
+            self.streak =
+                (at, format!("{client} had not committed for {} s", (at - *last).as_secs()));
+        }
+        let (began, why) = &self.streak;
+        if *began > since + PROGRESS_LIMIT {
+            Progress::Overdue(format!(
+                "{} s after the last new fault, {why}",
+                (at - since).as_secs()
+            ))
+        } else if at >= since.max(*began) + STREAK {
+            Progress::Steady
+        } else {
+            Progress::Undecided
+        }
+    }
+}
+
+/// R1: how soon writes must resume if `status` has estimated this time for the failover.
+pub(crate) fn forecast_limit(estimate: Duration) -> Duration {
+    (estimate * 2 + Duration::from_secs(2)).max(Duration::from_secs(5))
+}
+
+/// Why the guarantees forbid the core to elect a primary by itself; `None` if they allow it.
+/// `usable` lists the members of the core that have a usable data directory. Those in `restarted`
+/// have not caught up since their restart, so their disks may have lost commits (L6).
+/// `missing_bytes` is the amount of the last primary's WAL that no usable member has.
+pub(crate) fn why_core_must_wait(
+    control: &ControlState,
+    usable: &BTreeSet<NodeId>,
+    restarted: &BTreeSet<NodeId>,
+    missing_bytes: u64,
+) -> Option<String> {
+    let elected = &control.elected;
+    if elected.primary.or(elected.last_primary).is_some_and(|primary| usable.contains(&primary)) {
+        return None;
+    }
+    if usable.is_empty() {
+        return Some("no member of the core has a usable copy of the database".into());
+    }
+    if !control.sync.relies_on_standbys() {
+        let is_too_much = missing_bytes > control.settings.max_lag_bytes;
+        return is_too_much
+            .then(|| format!("{missing_bytes} bytes of WAL exist only outside the core"));
+    }
+    let sound = usable - restarted;
+    let mut sets = control.sync.configs.iter();
+    let set =
+        sets.find(|set| set.standbys.difference(&sound).count() >= set.confirmations as usize)?;
+    Some(format!("commits confirmed by {set} may exist only outside the core"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// The result at the end of a run in which one client commits whenever `commits` says so.
+    fn progress(commits: impl Fn(u64) -> bool) -> (u64, Progress) {
+        let mut check = CoreProgress::new(BTreeSet::new());
+        let mut last = Duration::ZERO;
+        for at in 0.. {
+            if commits(at) {
+                last = seconds(at);
+            }
+            let progress = check.check_clients(seconds(at), Duration::ZERO, &[("c".into(), last)]);
+            if progress != Progress::Undecided {
+                return (at, progress);
+            }
+        }
+        unreachable!("the limit ends the loop")
+    }
+
+    #[test]
+    fn clients_that_keep_committing_pass_after_one_streak() {
+        assert_eq!(progress(|_| true), (20, Progress::Steady));
+        assert_eq!(progress(|at| at >= 50), (69, Progress::Steady));
+    }
+
+    #[test]
+    fn clients_that_commit_only_now_and_then_fail() {
+        assert!(matches!(progress(|at| at % 25 < 10).1, Progress::Overdue(_)));
+    }
+
+    #[test]
+    fn a_member_that_loses_three_epochs_is_reported() {
+        let mut check = CoreProgress::new(BTreeSet::new());
+        let mut control = ControlState::default();
+        control.elected.primary = Some(NodeId(3));
+        let mut elect_again = || {
+            control.elected.epoch = control.elected.epoch.next();
+            check.check_failovers(Duration::ZERO, None, &control, &WorldView::default())
+        };
+        assert_eq!([elect_again(), elect_again(), elect_again()], [None, None, None]);
+        assert_eq!(elect_again().as_deref(), Some("n3 has lost its role 3 times"));
+    }
+}

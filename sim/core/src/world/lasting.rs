@@ -1,0 +1,175 @@
+//! The part of a run in which the faults outside the core stay. It supplies the check of I13 with
+//! facts, and plays the operator: it reads `status`, follows its advice, and tests its forecast.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use itertools::Itertools;
+use pg_replica_node::api::Status;
+use pg_replica_protocol::ids::NodeId;
+
+use super::CHECK_INTERVAL;
+use super::cluster::World;
+use crate::env::clock::{sleep, true_now};
+use crate::env::host::ProcessKind;
+use crate::invariants::{CoreProgress, Progress, WorldView, forecast_limit, why_core_must_wait};
+use crate::nemesis::FaultInjector;
+use crate::record::sometimes::RareState;
+use crate::scenario::{Answer, ClusterRequest, Process, Target};
+use crate::streams::lock;
+
+/// A commit that arrives later than this after the primary's crash comes from its successor.
+const IN_FLIGHT: Duration = Duration::from_millis(100);
+
+impl World {
+    /// Checks that the core makes progress. Does nothing if the plan has no core.
+    pub(super) async fn outlast_faults(&self) {
+        if self.plan.core.is_none() {
+            return;
+        }
+        let mut outcome = self.await_streak().await;
+        if outcome.is_err()
+            && let Some(why) = self.why_core_must_wait()
+        {
+            outcome = self.follow_advice(&why).await;
+        }
+        lock(&self.core).take();
+        if outcome.is_ok() {
+            outcome = self.test_forecast().await;
+        }
+        if let Err(what) = outcome {
+            self.report_violation("I13", what);
+        }
+    }
+
+    pub(super) fn check_failovers(&self, view: &WorldView) {
+        let booted = *lock(&self.last_boot);
+        if let Some(check) = &mut *lock(&self.core)
+            && let Some(what) =
+                check.check_failovers(true_now(), booted, &self.oracle.newest(), view)
+        {
+            self.report_violation("I13", what);
+        }
+    }
+
+    async fn await_streak(&self) -> Result<(), String> {
+        let since = true_now();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let commits = self.last_commits();
+            let mut check = lock(&self.core);
+            let check = check.as_mut().expect("the core is chosen before the plan ends");
+            match check.check_clients(true_now(), since, &commits) {
+                Progress::Undecided => {}
+                Progress::Steady => return Ok(()),
+                Progress::Overdue(what) => return Err(what),
+            }
+        }
+    }
+
+    /// When each writer and each router last committed. The `stale` writers are left out, because
+    /// they cling to a former primary on purpose.
+    fn last_commits(&self) -> Vec<(String, Duration)> {
+        let workload = &self.plan.workload;
+        let mut commits = Vec::new();
+        for client in workload.stale..workload.writers {
+            let last = self.clients.last_acknowledgement(client).unwrap_or_default();
+            commits.push((format!("client {client}"), last));
+        }
+        for (router, last) in lock(&self.routers).committed_at.iter().enumerate() {
+            commits.push((format!("the client of router {router}"), *last));
+        }
+        commits
+    }
+
+    fn core_members(&self) -> BTreeSet<NodeId> {
+        lock(&self.core).as_ref().map(|check| check.core().clone()).unwrap_or_default()
+    }
+
+    /// The members of the core that have a usable data directory, ordered by their WAL.
+    fn usable_core(&self) -> Vec<NodeId> {
+        let members = self.core_members().into_iter().filter_map(|node| self.member(node));
+        let mut usable: Vec<_> = members.filter(|it| it.server.has_usable_directory()).collect();
+        usable.sort_by_key(|member| member.server.position());
+        usable.iter().map(|member| member.host.node()).collect()
+    }
+
+    fn why_core_must_wait(&self) -> Option<String> {
+        let control = self.oracle.newest();
+        let end_of = |node: NodeId| Some(self.member(node)?.server.position()?.flush_lsn);
+        let usable = self.usable_core();
+        let primary = control.timelines.values().next_back().map(|record| record.primary);
+        let needed = primary.and_then(end_of).unwrap_or_default();
+        let best = usable.last().copied().and_then(end_of).unwrap_or_default();
+        let has_restarted = |node: &NodeId| {
+            self.member(*node).is_some_and(|member| member.host.generation(ProcessKind::Node) > 1)
+        };
+        let is_behind = |node: &NodeId| end_of(*node) < Some(needed);
+        let restarted = usable.iter().copied().filter(has_restarted).filter(is_behind).collect();
+        why_core_must_wait(
+            &control,
+            &usable.into_iter().collect(),
+            &restarted,
+            needed.ahead_of(best),
+        )
+    }
+
+    /// The core is right to wait, so `status` has to offer a way out, and that way has to work.
+    async fn follow_advice(&self, why: &str) -> Result<(), String> {
+        self.oracle.mark(RareState::CoreWaitedForOperator);
+        let Some(best) = self.usable_core().pop() else { return Ok(()) };
+        let status = self.status_of(best).await.ok_or(format!("{best} shows no status"))?;
+        let checks = status.health.checks.iter();
+        let advice: Vec<String> = checks.map(|check| format!("{check} {}", check.hint)).collect();
+        let advice = advice.join("; ");
+        if !advice.contains("--accept-data-loss") {
+            return Err(format!("{why}, but `status` on {best} offers no way out: {advice}"));
+        }
+        // The operator's failover does not count against the member that it deposes.
+        let core = self.core_members();
+        *lock(&self.core) = Some(CoreProgress::new(core));
+        let to = Some(Target::Node(best));
+        self.request(ClusterRequest::Failover { to, accept_data_loss: true }, Answer::Any, 1, None);
+        self.await_streak().await.map_err(|what| format!("the advice did not help: {what}"))
+    }
+
+    /// Crashes the primary if every member that responds predicts that writes would continue.
+    async fn test_forecast(&self) -> Result<(), String> {
+        let statuses =
+            join_all(self.hosts_in_order().into_iter().map(|it| self.status_of(it))).await;
+        let estimate = |status: Status| {
+            let estimate = status.failover.and_then(|failover| failover.expected_ms);
+            if estimate.is_none() {
+                let checks = status.health.checks.iter().join("; ");
+                self.trace_fault(format_args!("status promises no failover: {checks}"));
+            }
+            estimate
+        };
+        let estimates: Option<Vec<u64>> = statuses.into_iter().flatten().map(estimate).collect();
+        let estimate = estimates.and_then(|all| all.into_iter().max());
+        let Some((estimate, primary)) = estimate.zip(self.primary()) else { return Ok(()) };
+        self.oracle.mark(RareState::ForecastTestedUnderLastingFault);
+        self.trace_fault(format_args!("crash of {primary}: status has promised a failover"));
+        self.crash(primary, Process::Host);
+
+        let crashed = true_now();
+        // A client may have to wait for its own timeout before it looks for the new primary.
+        let limit = forecast_limit(Duration::from_millis(estimate)) + self.plan.workload.timeout;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let mut commits = self.last_commits().into_iter();
+            let Some((client, _)) = commits.find(|(_, last)| *last <= crashed + IN_FLIGHT) else {
+                self.restart(primary, Process::Host);
+                return Ok(());
+            };
+            if true_now() > crashed + limit {
+                return Err(format!(
+                    "status had promised a failover in {estimate} ms, but {client} had not \
+                     committed {} ms after the crash of {primary}",
+                    limit.as_millis()
+                ));
+            }
+        }
+    }
+}
