@@ -15,6 +15,7 @@ mod events;
 mod failover;
 mod foreign;
 mod health;
+mod lasting;
 mod load;
 mod logging;
 mod measure;
