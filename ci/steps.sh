@@ -71,10 +71,11 @@ seeds() { echo "$first_seed..$((first_seed + $1 - 1))"; }
 
 sim() { when_idle "$target/debug/sim" "$@"; }
 
-# sweep PROFILE COUNT OPTION…: two profiles are named after the simulated network that they are for.
+# sweep PROFILE COUNT OPTION…: three profiles are for a particular simulated network.
 sweep() {
     local world=()
     [[ $1 != sockets && $1 != turmoil ]] || world=(--world "$1")
+    [[ $1 != lasting ]] || world=(--world sockets)
     sim sweep "chaos/profiles/$1.toml" --seeds "$(seeds "$2")" --jobs "$jobs" "${world[@]}" "${@:3}"
 }
 

@@ -1,6 +1,6 @@
 //! Runs the simulator under `cargo test` on every scenario, every plan in the corpus, and random
-//! scenarios of partitions, pauses and crashes. Every run is checked against all invariants. The
-//! few scenarios that need sockets are tested in the `sim` crate.
+//! scenarios of partitions, pauses and crashes. Every run is checked against all invariants.
+//! Some of the random scenarios have faults that never end, and run on the real transport.
 //!
 //! ```text
 //! cargo test --features sim partitioned                  the tests with this word in their names
@@ -16,13 +16,17 @@ use std::time::Duration;
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use pg_replica_protocol::rules::Mutant;
-use sim_core::report::{RunOptions, RunReport, TraceDetail, WorldKind};
-use sim_core::runs::{Seeds, parse_seeds, run_in_thread, world_of};
-use sim_core::scenario::{Document, Plan, files_of, mutant_name, mutant_named, read_file};
-use sim_core::streams::lock;
+use sim::report::{RunOptions, RunReport, TraceDetail};
+use sim::runs::{Seeds, parse_seeds, run_in_thread, world_of};
+use sim::scenario::{Document, Plan, files_of, mutant_name, mutant_named, read_file};
+use sim::streams::lock;
 
 /// The profile from which each seed draws its faults.
 const PROFILE: &str = "chaos/profiles/failovers.toml";
+/// Every seed that is a multiple of [`LASTING_EVERY`] uses this profile instead.
+const LASTING_PROFILE: &str = "chaos/profiles/lasting.toml";
+/// A run with lasting faults takes about five times as long as one of the others.
+const LASTING_EVERY: u64 = 25;
 const REPLAY: &str = "cargo test --features sim --test simulation --";
 const DEFAULT_SEEDS: &str = "1..2000";
 /// The seeds are divided among this many tests, which run in parallel and show the progress.
@@ -48,6 +52,7 @@ struct Totals {
     faults: usize,
     simulated: Duration,
     with_failover: u64,
+    with_lasting_faults: u64,
     with_two_primaries: u64,
     failed: u64,
 }
@@ -86,17 +91,25 @@ fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> 
     let mut tests = Vec::new();
     for file in files_of(&["scenarios", "chaos/corpus"]).map_err(|bad| bad.to_string())? {
         let plan = read_file(&file).map(|document| document.plan(document.base().seed));
-        if plan.as_ref().is_ok_and(|plan| world_of(plan) != WorldKind::Messages) {
-            continue;
+        let name = file.replace(".toml", "");
+        let mut variants = vec![(name.clone(), plan.clone())];
+        if let Some(other) = plan.ok().and_then(|plan| plan.in_other_mode())
+            && file.starts_with("scenarios")
+        {
+            variants.push((format!("{name}-in-{}-mode", other.cluster.mode), Ok(other)));
         }
-        let (simulation, name) = (Arc::clone(&simulation), file.replace(".toml", ""));
-        tests.push(Trial::test(name.clone(), move || simulation.run_scenario(&name, &plan?)));
+        for (name, plan) in variants {
+            let simulation = Arc::clone(&simulation);
+            tests.push(Trial::test(name.clone(), move || simulation.run_scenario(&name, &plan?)));
+        }
     }
     let profile = read_file(PROFILE).map_err(|bad| bad.to_string())?;
+    let lasting = read_file(LASTING_PROFILE).map_err(|bad| bad.to_string())?;
     for seeds in seeds.blocks(seeds.count().div_ceil(RANDOM_TESTS)) {
-        let (simulation, profile) = (Arc::clone(&simulation), profile.clone());
+        let simulation = Arc::clone(&simulation);
+        let profiles = [profile.clone(), lasting.clone()];
         let name = format!("random/{seeds}");
-        tests.push(Trial::test(name, move || simulation.run_random(&profile, seeds)));
+        tests.push(Trial::test(name, move || simulation.run_random(&profiles, seeds)));
     }
     Ok((simulation, tests))
 }
@@ -116,9 +129,10 @@ impl Simulation {
     }
 
     /// Stops at the first seed that fails.
-    fn run_random(&self, profile: &Document, seeds: Seeds) -> Outcome {
+    fn run_random(&self, [profile, lasting]: &[Document; 2], seeds: Seeds) -> Outcome {
         seeds.iter().try_for_each(|seed| {
-            let plan = profile.plan(seed);
+            let plan =
+                if seed % LASTING_EVERY == 0 { lasting.plan(seed) } else { profile.plan(seed) };
             let report = self.run(&plan, TraceDetail::None);
             lock(&self.totals).add_random(&plan, &report);
             self.judge(&plan, &report, &format!("SIM_SEEDS={seed} "), "random")?;
@@ -131,8 +145,13 @@ impl Simulation {
     }
 
     fn run(&self, plan: &Plan, trace: TraceDetail) -> RunReport {
-        let options = RunOptions { mutant: self.mutant, trace, ..RunOptions::default() };
-        run_in_thread(sim_core::world::run, plan, &options)
+        let options = RunOptions {
+            mutant: self.mutant,
+            trace,
+            world: world_of(plan),
+            ..RunOptions::default()
+        };
+        run_in_thread(sim::world::run, plan, &options)
     }
 
     /// A failure says what was violated first, and how to see the same run again. `variables` and
@@ -162,6 +181,7 @@ impl Totals {
         self.random += 1;
         self.faults += plan.events.len();
         self.simulated += report.virtual_time;
+        self.with_lasting_faults += u64::from(plan.core.is_some());
         self.with_failover += u64::from(report.failovers > 0);
         self.with_two_primaries += u64::from(had_two_primaries(report));
     }
@@ -176,7 +196,8 @@ impl Totals {
         let hours = self.simulated.as_secs_f64() / 3_600.0;
         format!(
             "{runs} These had {faults} faults in {hours:.1} simulated hours, {with_failover} \
-             with a failover, {with_two_primaries} with two primaries."
+             with a failover, {} with lasting faults, {with_two_primaries} with two primaries.",
+            self.with_lasting_faults
         )
     }
 }
