@@ -9,7 +9,6 @@ use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Outcome, PostgresError, Process, ServerRole, StartMode, UpgradeWork};
 
 use super::Agent;
-use super::decide::fencing::FenceReason;
 use super::decide::limits::{COPY_BACKOFF, QUICK_COPIES_MAX, max_backoff};
 use super::decide::stop::StopReason;
 use super::knowledge::continuity::Continuity;
@@ -77,8 +76,9 @@ impl Retry {
 
     /// A lease that is lost once may be due to a problem elsewhere. If it is lost again soon
     /// afterwards, this member's own links are the likely cause.
-    pub(super) fn keeps_losing_lease(&self, now: Moment) -> bool {
-        self.lost_leases.iter().all(|lost| lost.is_some_and(|(_, at)| now.since(at) < CRASH_WINDOW))
+    pub(super) fn keeps_losing_lease(&self, epoch: Epoch, now: Moment) -> bool {
+        let [Some((last, _)), Some((_, before))] = self.lost_leases else { return false };
+        last == epoch && now.since(before) < CRASH_WINDOW
     }
 
     fn note_lost_lease(&mut self, epoch: Epoch, now: Moment) {
@@ -106,9 +106,7 @@ impl Agent {
             self.retry.crashes.rotate_right(1);
             self.retry.crashes[0] = Some(since);
         }
-        if let Some(StopReason::Fenced(FenceReason::LeaseEnds(_) | FenceReason::LeaseEnded(_))) =
-            stop_reason
-        {
+        if matches!(stop_reason, Some(StopReason::Fenced(_))) {
             self.retry.note_lost_lease(epoch, since);
         }
         if operation.replaces_data() {

@@ -80,13 +80,15 @@ impl Coordinator {
             // completing, clients can reach the primary, and a failover would lose their commits.
             longest = longest.min(now.since(outages.advanced_at));
         }
-        let successors = || alive.reporting_standbys().filter(|it| self.could_succeed(it, &alive));
         // A full disk is handled in `full_disk`. That module uses a switchover, so no commits are
         // lost in either mode.
         let outage = outages.ongoing().filter(|outage| outage.why != OutageCause::DiskFull);
         let stalled = outage.filter(|outage| {
             // If too few standbys are healthy, commits would stall on the next primary as well.
-            let healthy = successors().filter(|report| too_much_to_replay(report).is_none());
+            // A standby can confirm commits even if it could not be elected itself.
+            let healthy = (alive.reporting_standbys()).filter(|report| {
+                alive.passes_checks(report) && too_much_to_replay(report).is_none()
+            });
             outage.why == OutageCause::WaitsForDisk
                 || healthy.count() >= self.control.confirmations() as usize
         });
@@ -94,7 +96,8 @@ impl Coordinator {
         let stalled = stalled.map(|outage| Trouble { why: Diagnostic::public(outage.why), lasts });
         // Prefer a failed check, which identifies the cause. Stalled commits are only a symptom.
         let Trouble { why, lasts } = alive.trouble(primary).or(stalled)?;
-        successors().next().map(|_| Trouble { why, lasts: lasts.min(longest) })
+        let has_successor = alive.reporting_standbys().any(|it| self.could_succeed(it, &alive));
+        has_successor.then(|| Trouble { why, lasts: lasts.min(longest) })
     }
 
     /// Whether the primary is cut off from the other servers, or was until a moment ago.

@@ -118,6 +118,8 @@ struct CurrentEpoch {
     user_slots: BTreeSet<String>,
     /// When the primary started reporting that it has no lease.
     no_lease_since: Option<Moment>,
+    /// Whether this leader saw the previous primary being elected again.
+    is_reelected: bool,
     /// Set while the primary's node is refusing Raft connections.
     refusal: Option<RefusedConnections>,
     /// When the coordinator first saw that the primary could not serve clients and that a standby
@@ -266,7 +268,9 @@ impl Coordinator {
     pub(super) fn on_control(&mut self, control: Arc<ControlState>, now: Moment) {
         let epoch = control.elected.epoch;
         if epoch > self.current.epoch {
-            self.current = CurrentEpoch { is_unheard: true, ..CurrentEpoch::new(epoch, now) };
+            let is_reelected = control.elected.last_primary == self.control.elected.last_primary;
+            self.current =
+                CurrentEpoch { is_unheard: true, is_reelected, ..CurrentEpoch::new(epoch, now) };
             self.leases.begin_epoch(epoch);
         }
         if self.control.upgrade.is_some() && control.upgrade.is_none() {
@@ -281,7 +285,10 @@ impl Coordinator {
             self.blocker = None;
         } else if self.electing_since.is_none() {
             self.electing_since = Some((now, control.version));
-            self.failed.extend(control.elected.last_primary.zip(LostEpoch::of(&control, now)));
+            let is_repeated =
+                self.current.is_reelected && now.since(self.current.since) < FAILURE_REMEMBERED;
+            let lost = LostEpoch::of(&control, is_repeated, now);
+            self.failed.extend(control.elected.last_primary.zip(lost));
         }
         self.failed.retain(|_, lost| now.since(lost.at) < FAILURE_REMEMBERED);
         note_since(&mut self.unpromoted_since, !control.primary_is_promoted(), now);

@@ -111,7 +111,7 @@ impl Situation<'_> {
                 None if self.agent.retry.keeps_crashing(self.cx.now) => {
                     self.step_down("PostgreSQL keeps crashing")
                 }
-                None if self.agent.retry.keeps_losing_lease(self.cx.now) => {
+                None if self.agent.retry.keeps_losing_lease(self.cx.epoch(), self.cx.now) => {
                     self.end_epoch(EndReason::CannotRenew)
                 }
                 // The election waits for this member to recover.

@@ -80,8 +80,8 @@ pub(in crate::ha) struct Election<'a> {
 pub(in crate::ha) struct LostEpoch {
     /// When the coordinator saw the epoch end.
     pub(in crate::ha) at: Moment,
-    /// Whether the member is likely to fail again. This is true if its promotion never completed or
-    /// if it could not serve clients.
+    /// Whether the member is likely to fail again. This is true if its promotion never completed,
+    /// if it could not serve clients, or if it keeps losing contact with the others.
     pub(in crate::ha) would_fail_again: bool,
 }
 
@@ -333,10 +333,13 @@ impl Coordinator {
 
 impl LostEpoch {
     /// Returns `Some` if the former primary failed while the rest of the cluster was healthy. The
-    /// election then prefers any other candidate with the same WAL.
-    pub(super) fn of(control: &ControlState, at: Moment) -> Option<Self> {
+    /// election then prefers any other candidate with the same WAL. `is_repeated` means that the
+    /// member had lost the previous epoch as well, only a short time ago.
+    pub(super) fn of(control: &ControlState, is_repeated: bool, at: Moment) -> Option<Self> {
         let would_fail_again = match control.elected.end_reason.as_ref()? {
             EndReason::CannotServe { .. } => true,
+            // I13: a member behind a lossy link would otherwise keep winning with its extra WAL.
+            EndReason::Silent | EndReason::CannotRenew if is_repeated => true,
             EndReason::NotPromoted | EndReason::CannotRenew | EndReason::PostgresFailed(_) => {
                 control.current_timeline().is_none()
             }
