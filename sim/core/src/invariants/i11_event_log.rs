@@ -8,7 +8,8 @@
 //! **Assumptions.** In `async` mode, a failover can lose the tail of the log, but the new primary
 //! writes those events again, so the final check still applies. Events that have not yet reached
 //! the log can be lost in two ways. A forced quorum discards events that only the lost members had,
-//! and the history drops its oldest entries when it is full.
+//! and the history drops its oldest entries when it is full. A failover with `--accept-data-loss`
+//! may discard more of the log than the history can write again.
 //!
 //! **Tested by** the unit tests below and the mutants for I11 in `docs/internals/proof.md`.
 
@@ -34,7 +35,8 @@ pub(super) struct EventLog {
     /// The numbers of the entries that no remaining member knew at a recovery.
     given_up: BTreeSet<u64>,
     pub(super) history_max: Option<usize>,
-    /// The entries below this number were pushed out of a full history.
+    /// The entries below this number were pushed out of a full history, or had left the history
+    /// when an operator accepted the loss of the log's tail.
     first_kept: u64,
 }
 
@@ -47,8 +49,11 @@ impl EventLog {
             self.given_up.extend(self.history.range(first.previous + 1..).map(|(it, _)| *it));
         }
         self.history.extend(new.map(|entry| (entry.number, entry.clone())));
-        if Some(state.history.len()) == self.history_max {
-            self.first_kept = state.history[0].number;
+        let is_full = Some(state.history.len()) == self.history_max;
+        if let Some(first) = state.history.front()
+            && (is_full || state.accepts_data_loss(state.elected.epoch))
+        {
+            self.first_kept = first.number;
         }
         let promoted = state.timelines.iter().map(|(epoch, record)| (*epoch, record.primary));
         self.primaries.extend(promoted);

@@ -86,6 +86,7 @@ impl CoreProgress {
         booted: Option<Duration>,
         control: &ControlState,
         view: &WorldView,
+        has_no_successor: impl FnOnce() -> bool,
     ) -> Option<String> {
         let elected = control.elected.primary.map(|primary| (control.elected.epoch, primary));
         let before = std::mem::replace(&mut self.elected, elected);
@@ -103,6 +104,10 @@ impl CoreProgress {
         let (_, former) = before?;
         if std::mem::take(&mut self.is_settled) {
             return Some(format!("{former} lost its role, although it was in a healthy core"));
+        }
+        if has_no_successor() {
+            // Electing the same member again is then the only way to get any commits.
+            return None;
         }
         let lost = self.lost_epochs.entry(former).or_default();
         *lost += 1;
@@ -156,16 +161,22 @@ pub(crate) fn forecast_limit(estimate: Duration) -> Duration {
     (estimate * 2 + Duration::from_secs(2)).max(Duration::from_secs(5))
 }
 
+/// What the oracle knows about the data inside and outside the core.
+#[derive(Debug)]
+pub(crate) struct CoreData {
+    /// The members of the core that have a usable data directory.
+    pub(crate) usable: BTreeSet<NodeId>,
+    /// Those that have not caught up since a restart, and whose disks may have lost commits (L6).
+    pub(crate) restarted: BTreeSet<NodeId>,
+    /// The amount of the last primary's WAL that no usable member has.
+    pub(crate) missing_bytes: u64,
+    /// When any client last had a commit acknowledged.
+    pub(crate) since_last_commit: Duration,
+}
+
 /// Why the guarantees forbid the core to elect a primary by itself; `None` if they allow it.
-/// `usable` lists the members of the core that have a usable data directory. Those in `restarted`
-/// have not caught up since their restart, so their disks may have lost commits (L6).
-/// `missing_bytes` is the amount of the last primary's WAL that no usable member has.
-pub(crate) fn why_core_must_wait(
-    control: &ControlState,
-    usable: &BTreeSet<NodeId>,
-    restarted: &BTreeSet<NodeId>,
-    missing_bytes: u64,
-) -> Option<String> {
+pub(crate) fn why_core_must_wait(control: &ControlState, data: &CoreData) -> Option<String> {
+    let CoreData { usable, restarted, missing_bytes, since_last_commit } = data;
     let elected = &control.elected;
     if elected.primary.or(elected.last_primary).is_some_and(|primary| usable.contains(&primary)) {
         return None;
@@ -174,8 +185,10 @@ pub(crate) fn why_core_must_wait(
         return Some("no member of the core has a usable copy of the database".into());
     }
     if !control.sync.relies_on_standbys() {
-        let is_too_much = missing_bytes > control.settings.max_lag_bytes;
-        return is_too_much
+        // A primary that is still serving some clients is kept, so that their commits are not lost.
+        let is_growing = *missing_bytes > 0 && *since_last_commit < PAUSE_MAX;
+        let is_too_much = *missing_bytes > control.settings.max_lag_bytes;
+        return (is_too_much || is_growing)
             .then(|| format!("{missing_bytes} bytes of WAL exist only outside the core"));
     }
     let sound = usable - restarted;
@@ -227,7 +240,7 @@ mod tests {
         control.elected.primary = Some(NodeId(3));
         let mut elect_again = || {
             control.elected.epoch = control.elected.epoch.next();
-            check.check_failovers(Duration::ZERO, None, &control, &WorldView::default())
+            check.check_failovers(Duration::ZERO, None, &control, &WorldView::default(), || false)
         };
         assert_eq!([elect_again(), elect_again(), elect_again()], [None, None, None]);
         assert_eq!(elect_again().as_deref(), Some("n3 has lost its role 3 times"));

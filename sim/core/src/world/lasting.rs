@@ -13,7 +13,9 @@ use super::CHECK_INTERVAL;
 use super::cluster::World;
 use crate::env::clock::{sleep, true_now};
 use crate::env::host::ProcessKind;
-use crate::invariants::{CoreProgress, Progress, WorldView, forecast_limit, why_core_must_wait};
+use crate::invariants::{
+    CoreData, CoreProgress, Progress, WorldView, forecast_limit, why_core_must_wait,
+};
 use crate::nemesis::FaultInjector;
 use crate::record::sometimes::RareState;
 use crate::scenario::{Answer, ClusterRequest, Process, Target};
@@ -21,6 +23,9 @@ use crate::streams::lock;
 
 /// A commit that arrives later than this after the primary's crash comes from its successor.
 const IN_FLIGHT: Duration = Duration::from_millis(100);
+
+/// How long the operator watches `status`, which keeps changing if the primary comes and goes.
+const WATCH_LIMIT: Duration = Duration::from_secs(10);
 
 impl World {
     /// Checks that the core makes progress. Does nothing if the plan has no core.
@@ -30,7 +35,8 @@ impl World {
         }
         let mut outcome = self.await_streak().await;
         if outcome.is_err()
-            && let Some(why) = self.why_core_must_wait()
+            && let Some(why) =
+                why_core_must_wait(&self.oracle.newest(), &self.core_data(&self.core_members()))
         {
             outcome = self.follow_advice(&why).await;
         }
@@ -45,9 +51,16 @@ impl World {
 
     pub(super) fn check_failovers(&self, view: &WorldView) {
         let booted = *lock(&self.last_boot);
-        if let Some(check) = &mut *lock(&self.core)
-            && let Some(what) =
-                check.check_failovers(true_now(), booted, &self.oracle.newest(), view)
+        let mut check = lock(&self.core);
+        let Some(check) = check.as_mut() else { return };
+        let (control, core) = (self.oracle.newest(), check.core().clone());
+        // Only the lag counts here. A primary that has lost its role is not serving any client.
+        let has_no_successor = || {
+            let data = CoreData { since_last_commit: Duration::MAX, ..self.core_data(&core) };
+            why_core_must_wait(&control, &data).is_some()
+        };
+        if let Some(what) =
+            check.check_failovers(true_now(), booted, &control, view, has_no_successor)
         {
             self.report_violation("I13", what);
         }
@@ -88,17 +101,17 @@ impl World {
     }
 
     /// The members of the core that have a usable data directory, ordered by their WAL.
-    fn usable_core(&self) -> Vec<NodeId> {
-        let members = self.core_members().into_iter().filter_map(|node| self.member(node));
+    fn usable(&self, core: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let members = core.iter().filter_map(|node| self.member(*node));
         let mut usable: Vec<_> = members.filter(|it| it.server.has_usable_directory()).collect();
         usable.sort_by_key(|member| member.server.position());
         usable.iter().map(|member| member.host.node()).collect()
     }
 
-    fn why_core_must_wait(&self) -> Option<String> {
+    fn core_data(&self, core: &BTreeSet<NodeId>) -> CoreData {
         let control = self.oracle.newest();
         let end_of = |node: NodeId| Some(self.member(node)?.server.position()?.flush_lsn);
-        let usable = self.usable_core();
+        let usable = self.usable(core);
         let primary = control.timelines.values().next_back().map(|record| record.primary);
         let needed = primary.and_then(end_of).unwrap_or_default();
         let best = usable.last().copied().and_then(end_of).unwrap_or_default();
@@ -107,27 +120,34 @@ impl World {
         };
         let is_behind = |node: &NodeId| end_of(*node) < Some(needed);
         let restarted = usable.iter().copied().filter(has_restarted).filter(is_behind).collect();
-        why_core_must_wait(
-            &control,
-            &usable.into_iter().collect(),
-            &restarted,
-            needed.ahead_of(best),
-        )
+        let last_commit = self.last_commits().into_iter().map(|(_, at)| at).max();
+        CoreData {
+            usable: usable.into_iter().collect(),
+            restarted,
+            missing_bytes: needed.ahead_of(best),
+            since_last_commit: true_now().saturating_sub(last_commit.unwrap_or_default()),
+        }
     }
 
     /// The core is right to wait, so `status` has to offer a way out, and that way has to work.
     async fn follow_advice(&self, why: &str) -> Result<(), String> {
         self.oracle.mark(RareState::CoreWaitedForOperator);
-        let Some(best) = self.usable_core().pop() else { return Ok(()) };
-        let status = self.status_of(best).await.ok_or(format!("{best} shows no status"))?;
-        let checks = status.health.checks.iter();
-        let advice: Vec<String> = checks.map(|check| format!("{check} {}", check.hint)).collect();
-        let advice = advice.join("; ");
-        if !advice.contains("--accept-data-loss") {
-            return Err(format!("{why}, but `status` on {best} offers no way out: {advice}"));
+        let core = self.core_members();
+        let Some(best) = self.usable(&core).pop() else { return Ok(()) };
+        let since = true_now();
+        loop {
+            let status = self.status_of(best).await.ok_or(format!("{best} shows no status"))?;
+            let checks = status.health.checks.iter();
+            let advice = checks.map(|check| format!("{check} {}", check.hint)).join("; ");
+            if advice.contains("--accept-data-loss") {
+                break;
+            }
+            if true_now() > since + WATCH_LIMIT {
+                return Err(format!("{why}, but `status` on {best} offers no way out: {advice}"));
+            }
+            sleep(CHECK_INTERVAL).await;
         }
         // The operator's failover does not count against the member that it deposes.
-        let core = self.core_members();
         *lock(&self.core) = Some(CoreProgress::new(core));
         let to = Some(Target::Node(best));
         self.request(ClusterRequest::Failover { to, accept_data_loss: true }, Answer::Any, 1, None);
