@@ -110,7 +110,7 @@ impl<E: NodeEnv> NodeContext<E> {
         let elected = &self.raft.control().elected;
         let (epoch, written) = report.written_history;
         if elected.primary == Some(report.node) && elected.epoch == epoch {
-            self.raft.set_written_history(written);
+            self.raft.set_written_history(epoch, written);
         }
     }
 

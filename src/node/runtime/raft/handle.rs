@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
@@ -101,8 +100,8 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     /// The primary's latest WAL position, taken from its lease promise requests.
     pub(super) primary_position: OrderedSender<Option<WalPosition>>,
     pub(super) recall: OrderedSender<Recall>,
-    /// The number of the last history entry known to be in the event log.
-    written_history: AtomicU64,
+    /// The number of the last history entry known to be in the event log of that epoch's primary.
+    written_history: Mutex<(Epoch, u64)>,
     control: OrderedReceiver<Arc<ControlState>>,
     /// The members that are refusing Raft's connections.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
@@ -172,7 +171,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             promised: Mutex::new(promised),
             primary_position: watch::channel(store.primary_position()).0,
             recall: watch::channel(Recall::default()).0,
-            written_history: AtomicU64::new(0),
+            written_history: Mutex::default(),
             control,
             refusing,
             leader_contact: LastLeaderMessage::none(),
@@ -218,9 +217,17 @@ impl<E: NodeEnv> RaftHandle<E> {
         Ok(self.0.raft.initialize(members).await?)
     }
 
-    /// Records that the event log contains the history up to entry `number`.
-    pub fn set_written_history(&self, number: u64) {
-        self.0.written_history.store(number, Ordering::Relaxed);
+    /// Records that the event log on the primary of `epoch` has the history up to entry `number`.
+    pub fn set_written_history(&self, epoch: Epoch, number: u64) {
+        *self.0.written_history.lock() = (epoch, number);
+    }
+
+    /// How much of the history may be dropped. A former primary's position does not count, because
+    /// its successor may have to write those entries again.
+    fn written_history(&self) -> u64 {
+        let (epoch, number) = *self.0.written_history.lock();
+        let elected = &self.control().elected;
+        if elected.epoch == epoch && elected.primary.is_some() { number } else { 0 }
     }
 
     /// Proposes a command. Works only on the leader.
@@ -235,7 +242,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let entry = LogEntry {
             command,
             at: UnixTime(self.0.clock.wall_ms()),
-            written_history: self.0.written_history.load(Ordering::Relaxed),
+            written_history: self.written_history(),
         };
         let written = async {
             // openraft refuses entries unless a quorum has acknowledged a recent heartbeat. With
