@@ -115,7 +115,7 @@ impl TestCluster for SimulatedCluster {
         let (model, reports_before) = (self.model(node), reports());
         let writing = async {
             let session = self.session(node).await;
-            assert_eq!(model.is_writable(), session.as_ref().is_some_and(Session::is_primary));
+            assert_eq!(model.admits_writers(), session.as_ref().is_some_and(Session::is_primary));
             let Some(session) = session else { return WriteResult::Refused };
             match session.write(row(number)).await {
                 WriteOutcome::Acknowledged { .. } => WriteResult::Acknowledged,

@@ -73,11 +73,10 @@ impl Outsiders {
 
 /// Whether a member must keep working under this fault, which may therefore stay inside the core.
 fn is_tolerated(fault: &Fault) -> bool {
-    match fault {
-        Fault::Link { flaw: LinkFlaw::Latency { delay }, .. } => *delay <= TOLERATED_LATENCY,
-        Fault::LogStall { .. } | Fault::Sockets { flaw: SocketFlaw::DnsOutage, .. } => true,
-        _ => false,
+    if let Fault::Link { flaw: LinkFlaw::Latency { delay }, .. } = fault {
+        return *delay <= TOLERATED_LATENCY;
     }
+    matches!(fault, Fault::LogStall { .. } | Fault::Sockets { flaw: SocketFlaw::DnsOutage, .. })
 }
 
 impl<M: FaultInjector> Nemesis<'_, M> {

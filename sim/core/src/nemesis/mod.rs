@@ -20,7 +20,7 @@ use crate::env::endpoint::Endpoint;
 use crate::env::fabric::{FirewallRule, LinkFault, Port};
 use crate::scenario::{
     Answer, ClusterRequest, DiskFlaw, Fault, LinkFlaw, Links, Plan, PlanEvent, PostgresFlaw,
-    Process, Roles, SocketFlaw, Target, write_duration,
+    Process, Roles, Shape, SocketFlaw, Target, write_duration,
 };
 
 use cuts::{Choices, Directions};
@@ -279,17 +279,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
 
     fn apply(&mut self, index: usize, fault: &Fault) {
         let (hit, undo) = match fault {
-            Fault::Partition { shape, ports } => {
-                let (cuts, all_found) =
-                    self.directions(index, |choices| cuts::of(shape, choices, self.machines));
-                let port = cuts::port(*ports);
-                for (from, to) in &cuts {
-                    self.machines.block(*from, *to, port);
-                }
-                self.machines.struck(index, &[], &cuts);
-                let undo = cuts.into_iter().map(|(from, to)| Undo::Unblock(from, to, port));
-                (all_found, undo.collect())
-            }
+            Fault::Partition { shape, ports } => self.partition(index, shape, cuts::port(*ports)),
             Fault::Firewall { from, to, ports, refuses } => {
                 let (directions, all_found) = self.directions(index, |choices| {
                     cuts::firewall(*from, *to, choices, self.machines)
@@ -356,6 +346,16 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             self.machines.note(format!("{fault}"));
         }
         self.undo.entry(index).or_default().extend(undo);
+    }
+
+    fn partition(&mut self, index: usize, shape: &Shape, port: Option<Port>) -> (bool, Vec<Undo>) {
+        let (cuts, all_found) =
+            self.directions(index, |choices| cuts::of(shape, choices, self.machines));
+        for (from, to) in &cuts {
+            self.machines.block(*from, *to, port);
+        }
+        self.machines.struck(index, &[], &cuts);
+        (all_found, cuts.into_iter().map(|(from, to)| Undo::Unblock(from, to, port)).collect())
     }
 
     /// The network directions that `find` returns for this event, and whether all targets of the
@@ -444,15 +444,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 self.update_disk(node);
                 (true, Some(Undo::Disk(node)))
             }
-            Fault::Postgres { flaw, .. } => {
-                let hit =
-                    self.machines.keeps_data(node) && self.machines.set_postgres(node, *flaw, true);
-                if flaw.happens_once() {
-                    return (hit, None);
-                }
-                *self.flaws.entry((node, *flaw)).or_default() += 1;
-                (hit, Some(Undo::Postgres(node, *flaw)))
-            }
+            Fault::Postgres { flaw, .. } => self.apply_to_postgres(node, *flaw),
             Fault::Sockets { flaw, .. } => {
                 let hit = self.machines.set_sockets(node, *flaw, true);
                 *self.socket_flaws.entry((node, *flaw)).or_default() += 1;
@@ -469,6 +461,15 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             | Fault::Link { .. }
             | Fault::Request { .. } => (false, None),
         }
+    }
+
+    fn apply_to_postgres(&mut self, node: NodeId, flaw: PostgresFlaw) -> (bool, Option<Undo>) {
+        let hit = self.machines.keeps_data(node) && self.machines.set_postgres(node, flaw, true);
+        if flaw.happens_once() {
+            return (hit, None);
+        }
+        *self.flaws.entry((node, flaw)).or_default() += 1;
+        (hit, Some(Undo::Postgres(node, flaw)))
     }
 
     fn heal(&mut self, index: usize) {

@@ -276,6 +276,16 @@ impl Server {
         self.0.state().running.as_ref().is_some_and(Running::is_writable)
     }
 
+    /// Whether a new session would be read-write, which also requires a lease.
+    #[must_use]
+    pub fn admits_writers(&self) -> bool {
+        let state = self.0.state();
+        state
+            .running
+            .as_ref()
+            .is_some_and(|run| run.is_writable() && self.0.fence_allows_commits(run))
+    }
+
     /// Whether a commit that begins now would be acknowledged if nothing changed.
     #[must_use]
     pub fn could_acknowledge_now(&self) -> bool {

@@ -90,15 +90,7 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
             reply.send(Response::Pong);
             context.send_event(Event::ReportRequested).await;
         }
-        Request::MemberRequest(member_request) => {
-            if member_request == MemberRequest::Reload
-                && let Some(postgres) = context.env.postgres()
-                && let Some(why) = postgres.broken_file().await
-            {
-                return reply.send(Response::Refused(why));
-            }
-            context.send(NodeInput::MemberRequest { member_request, reply }).await;
-        }
+        Request::MemberRequest(request) => member_request(&context, request, reply).await,
         Request::ForceQuorum(request) => {
             reply.send(match force_quorum::force_quorum(&context, request).await {
                 Ok(summary) => Response::Accepted(summary),
@@ -113,6 +105,21 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
         }
         Request::Raft(request) => reply.send(raft(&context, request).await),
     }
+}
+
+/// Passes an operator's request to the event loop. A reload is refused if a file is invalid.
+async fn member_request<E: NodeEnv>(
+    context: &NodeContext<E>,
+    member_request: MemberRequest,
+    reply: ReplyTo<Response>,
+) {
+    if member_request == MemberRequest::Reload
+        && let Some(postgres) = context.env.postgres()
+        && let Some(why) = postgres.broken_file().await
+    {
+        return reply.send(Response::Refused(why));
+    }
+    context.send(NodeInput::MemberRequest { member_request, reply }).await;
 }
 
 /// Handles a Raft RPC, and makes the node exit if its binary is too old for the cluster. The node
