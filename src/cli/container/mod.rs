@@ -262,7 +262,7 @@ fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError
 
 fn log(what: &str) {
     pg_replica_host::log_queue::write(format!("pg_replica: {what}\n"));
-    // The entrypoint often goes on to execute another program.
+    // The entrypoint may call `exec` next, which would discard the queue.
     pg_replica_host::log_queue::flush();
 }
 

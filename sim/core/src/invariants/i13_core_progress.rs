@@ -11,7 +11,7 @@
 //! the limit. Then the primary is crashed if `status` has promised a failover (`world::lasting`).
 //!
 //! **Assumptions.** The guarantees require a core to wait if commits may exist only outside it. The
-//! oracle establishes that by itself ([`why_core_must_wait`]). `status` must then name a command,
+//! oracle checks that independently ([`why_core_must_wait`]). `status` must then name a command,
 //! and the clients must commit once the operator has run that command.
 //!
 //! **Tested by** the unit tests below and the mutants for I13 in `docs/internals/proof.md`.
@@ -174,7 +174,7 @@ pub(crate) struct CoreData {
     pub(crate) since_last_commit: Duration,
 }
 
-/// Why the guarantees forbid the core to elect a primary by itself; `None` if they allow it.
+/// Why the guarantees forbid an automatic election in the core; `None` if they allow it.
 pub(crate) fn why_core_must_wait(control: &ControlState, data: &CoreData) -> Option<String> {
     let CoreData { usable, restarted, missing_bytes, since_last_commit } = data;
     let elected = &control.elected;

@@ -80,7 +80,7 @@ fn is_tolerated(fault: &Fault) -> bool {
 }
 
 impl<M: FaultInjector> Nemesis<'_, M> {
-    /// Whether this event stays beyond its `for`. A crash loop goes on restarting its process.
+    /// Whether this event stays beyond its `for`. A crash loop keeps restarting its process.
     pub(super) fn is_lasting(&self, index: usize) -> bool {
         self.outsiders.is_some()
             && !matches!(self.plan.events[index].fault, Fault::CrashLoop { .. })

@@ -48,7 +48,7 @@ pub trait FaultInjector {
     fn unblock(&self, from: Endpoint, to: Endpoint, port: Option<Port>);
     /// Adds or removes a firewall rule. Equal rules are counted.
     fn set_firewall(&self, rule: FirewallRule, on: bool);
-    /// Makes the existing connections deliver nothing in one direction, for ever.
+    /// Permanently drops all data on the existing connections, in one direction.
     fn forget_connections(&self, from: Endpoint, to: Endpoint, port: Option<Port>);
     /// Stops or resumes reading the node's standard error.
     fn set_log_stall(&self, node: NodeId, on: bool);

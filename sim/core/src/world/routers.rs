@@ -241,7 +241,7 @@ impl Router {
             if is_open() || !self.world.rules.abandon_silent_connection() {
                 open_at = true_now();
             }
-            // I13: a lucky break must not rescue a session that would otherwise wait for ever.
+            // I13: a chance disconnect must not rescue a session that would otherwise hang.
             let breaks = self.world.plan.core.is_none() && self.stream.chance(BREAK_CHANCE);
             if breaks || true_now() > open_at + SILENCE_LIMIT {
                 *was_broken = true;

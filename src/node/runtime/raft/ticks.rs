@@ -117,7 +117,7 @@ async fn send_heartbeats<E: NodeEnv>(
 
 /// Starts an election if the leader has just been silent for a random election timeout. Returns the
 /// time until the next check. `timeout` is `None` once the election has been started, because
-/// openraft repeats a failed election by itself.
+/// openraft retries a failed election automatically.
 async fn watch_leader<E: NodeEnv>(
     raft: RaftHandle<E>,
     has_leader: bool,
