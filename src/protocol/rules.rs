@@ -283,6 +283,8 @@ rules! {
     lead_only_with_best_links: KeepCutOffLeader,
     /// I13: Raft waits for a response for as long as it waits for a heartbeat.
     allow_for_distant_members: ExpectQuickResponses,
+    /// I13: a leader whose distant followers never respond together restarts their heartbeats.
+    realign_heartbeats: LeaveHeartbeatsOutOfStep,
     /// I13: a WAL receiver that has stopped running is not streaming, and is replaced.
     replace_stopped_receiver: TrustStoppedReceiver,
     /// I13: the router gives up a connection whose packets are not being acknowledged.

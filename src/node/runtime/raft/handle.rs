@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
@@ -38,9 +38,6 @@ const KEPT_FRACTION: u64 = 5;
 const SNAPSHOT_TIMEOUT_MS: u64 = 2_000;
 /// The timeout for Raft requests, as a multiple of the maximum election timeout.
 const TIMEOUT_ELECTIONS: u32 = 4;
-
-/// How often a proposal is repeated while the leader is waiting for a quorum's acknowledgement.
-const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 type Library<E> = Raft<TypesOf<E>, StateMachine<<E as Env>::Disk>>;
 type Instant<E> = <<E as Env>::Rt as AsyncRuntime>::Instant;
@@ -106,6 +103,8 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     /// The members that are refusing Raft's connections.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
     pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
+    /// Tells the connections to stop waiting for the heartbeats in flight.
+    pub(super) abandon_heartbeats: OrderedSender<()>,
     /// Set when a Raft leader sends entries whose format is too new for this binary. Holds that
     /// leader's ballot and the required release.
     pub(super) too_new_leader: Mutex<Option<(Ballot, Release)>>,
@@ -147,12 +146,14 @@ impl<E: NodeEnv> RaftHandle<E> {
         let promised = PromisedLeases::new(present, env.clock().now() + wait);
         let (machine, control) = StateMachine::new(store.clone(), stored, observer);
         let (refused, refusing) = watch::channel(BTreeSet::new());
+        let (abandon_heartbeats, abandoned_heartbeats) = watch::channel(());
         let connector = PeerConnector::<E> {
             network: env.network().clone(),
             config: config.clone(),
             process: process.clone(),
             control: control.clone(),
             refusing: refused,
+            abandoned_heartbeats,
         };
         let raft = Library::<E>::new(node.0, library, connector, store.clone(), machine)
             .await
@@ -175,6 +176,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             control,
             refusing,
             leader_contact: LastLeaderMessage::none(),
+            abandon_heartbeats,
             too_new_leader: Mutex::new(None),
             store,
             disk_contact: DiskContact::new(),
@@ -244,22 +246,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             at: UnixTime(self.0.clock.wall_ms()),
             written_history: self.written_history(),
         };
-        let written = async {
-            // openraft refuses entries unless a quorum has acknowledged a recent heartbeat. With
-            // distant members, that is true only for a moment after each response.
-            let until = self.0.clock.now() + self.0.config.round_trip_limit();
-            loop {
-                match self.0.raft.client_write(entry.clone()).await {
-                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))
-                        if forward.reason == ForwardReason::LeaseExpired
-                            && self.0.clock.now() < until =>
-                    {
-                        E::Rt::sleep(LEASE_POLL_INTERVAL).await;
-                    }
-                    written => return written,
-                }
-            }
-        };
+        let written = self.write_within_lease(|| self.0.raft.client_write(entry.clone()));
         match E::Rt::timeout(self.request_timeout(), written).await {
             Ok(Ok(response)) => Proposal::Applied(response.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {

@@ -64,9 +64,12 @@ impl<E: NodeEnv> RaftHandle<E> {
     ) -> Result<()> {
         let decisive = self.changes_voters(&membership).then_some(DecisiveEntry::Voters);
         let changes = self.await_promised(decisive).await;
-        let raft = self.0.raft.clone();
+        let handle = self.clone();
         let written = E::Rt::spawn(async move {
-            let written = raft.append_membership(membership, Payload::Blank, [expected]).await;
+            let raft = &handle.0.raft;
+            let append =
+                || raft.append_membership(membership.clone(), Payload::Blank, [expected.clone()]);
+            let written = handle.write_within_lease(append).await;
             // Hold the guards until the append finishes, because the entry can still reach the log
             // after the caller has timed out.
             drop(changes);

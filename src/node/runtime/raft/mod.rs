@@ -4,6 +4,7 @@
 //! - `store` persists the Raft log and the vote, and `state_machine` maintains the control state.
 //! - `network` sends RPCs, `messages` handles them, and `ticks` schedules the leader's heartbeats.
 //! - `membership` changes the voters.
+//! - `leader_lease` gets entries accepted when the followers are far away.
 //! - `promise` renews leases while there is no leader.
 //! - `recall` protects against a store that has been rolled back.
 //! - `formats` defines the wire and on-disk formats.
@@ -11,6 +12,7 @@
 
 mod formats;
 mod handle;
+mod leader_lease;
 mod membership;
 mod messages;
 mod network;

@@ -42,6 +42,8 @@ pub(super) struct PeerConnector<E: Env> {
     pub(super) control: OrderedReceiver<Arc<ControlState>>,
     /// The members whose hosts are refusing this node's connections.
     pub(super) refusing: OrderedSender<BTreeSet<NodeId>>,
+    /// Changes when the leader stops waiting for the heartbeats in flight (see `leader_lease`).
+    pub(super) abandoned_heartbeats: OrderedReceiver<()>,
 }
 
 /// The connection to one member.
@@ -69,12 +71,15 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: AppendEntriesRequest<TypesOf<E>>,
         _: RPCOption,
     ) -> Result<AppendResult<TypesOf<E>>, RpcFailure<E>> {
+        let is_heartbeat = request.entries.is_empty();
         let call = RaftCall::Append {
             previous: convert(request.prev_log_id),
             entries: request.entries.into_iter().map(Into::into).collect(),
             committed: convert(request.leader_commit),
         };
-        match self.call(request.vote, call, self.response_timeout()).await? {
+        let sent = self.call(request.vote, call, self.response_timeout());
+        let response = if is_heartbeat { self.unless_abandoned(sent).await } else { sent.await };
+        match response? {
             RaftResponse::Appended(matched) => Ok(Ok(convert(matched))),
             RaftResponse::Conflict(id) => {
                 Ok(Err(AppendError::Conflict { log_id: id.into(), hint: None }))
@@ -148,6 +153,18 @@ impl<E: NodeEnv> RaftConnection<E> {
         config.election_timeout() / divisor
     }
 
+    async fn unless_abandoned(
+        &self,
+        heartbeat: impl Future<Output = Result<RaftResponse, RpcFailure<E>>> + Send,
+    ) -> Result<RaftResponse, RpcFailure<E>> {
+        let mut abandoned = self.connector.abandoned_heartbeats.clone();
+        drop(abandoned.borrow_and_update());
+        match E::Rt::select2(heartbeat, abandoned.changed()).await {
+            Select2::First(response) => response,
+            Select2::Second(_) => Err(self.timed_out(RPCTypes::AppendEntries, Duration::ZERO)),
+        }
+    }
+
     async fn call(
         &self,
         vote: Vote,
@@ -160,7 +177,7 @@ impl<E: NodeEnv> RaftConnection<E> {
             RaftCall::Snapshot { .. } => RPCTypes::InstallSnapshot,
             RaftCall::TransferLeader { .. } => RPCTypes::TransferLeader,
         };
-        let PeerConnector { network, config, process, control, refusing } = &self.connector;
+        let PeerConnector { network, process, control, refusing, .. } = &self.connector;
         let control = control.borrow_watched().clone();
         let mut peer = self.peer.clone();
         if let Some(member) = control.members.get(&peer.node)
@@ -187,12 +204,7 @@ impl<E: NodeEnv> RaftConnection<E> {
             }
             Ok(Response::Raft(response)) => Ok(response),
             Ok(_) => Err(self.unexpected_response()),
-            Err(NetworkError::TimedOut(_)) => Err(RPCError::Timeout(Timeout {
-                action,
-                id: config.node.0,
-                target: self.peer.node.0,
-                timeout: deadline,
-            })),
+            Err(NetworkError::TimedOut(_)) => Err(self.timed_out(action, deadline)),
             Err(error) => Err(self.unreachable(&error)),
         }
     }
@@ -202,6 +214,11 @@ impl<E: NodeEnv> RaftConnection<E> {
             return Err(self.unexpected_response());
         };
         Ok(VoteResponse::new(Vote::from(ballot), convert(last), granted))
+    }
+
+    fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RpcFailure<E> {
+        let id = self.connector.config.node.0;
+        RPCError::Timeout(Timeout { action, id, target: self.peer.node.0, timeout })
     }
 
     fn unexpected_response(&self) -> RpcFailure<E> {
