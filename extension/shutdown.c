@@ -6,17 +6,28 @@
 
 #include <fcntl.h>
 #include <sched.h>
+#include <signal.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
+#include <sys/shm.h>
 #include <unistd.h>
 
 #include "client_hooks.h"
 #include "shutdown.h"
+#include "storage/fd.h"
 #include "storage/ipc.h"
 #include "storage/lwlock.h"
+#include "storage/pg_shmem.h"
+#include "utils/pidfile.h"
 
 /* A session with fewer page faults has mapped so little that it exits within a few milliseconds. */
 #define LARGE_SESSION_PAGE_FAULTS 2000
+
+/* Unmapping fewer shared pages than this takes about a millisecond. Huge pages are not counted. */
+#define MANY_SHARED_PAGES 8000
+
+/* How long the memory of a shut-down server stays mapped, so that a switchover can finish first. */
+#define UNMAP_DELAY_SECONDS 2
 
 /* A container may see many more cores than its CPU quota allows it to use. */
 #define CONCURRENT_EXITS_MAX 16
@@ -43,11 +54,75 @@ static void
 wait_for_turn_to_exit(void)
 {
 	struct flock turn = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = MyProcPid % concurrent_exits, .l_len = 1};
+
+	/* If this fails, the process simply exits out of turn. */
+	(void) fcntl(exit_locks, F_SETLKW, &turn);
+}
+
+/* Reads the beginning of a file. The result is empty if that fails. */
+static const char *
+read_start(const char *path)
+{
+	static char text[4 * MAXPGPATH];
+	int			file = open(path, O_RDONLY);
+	ssize_t		length = read(file, text, sizeof(text) - 1);
+
+	close(file);
+	text[Max(length, 0)] = '\0';
+	return text;
+}
+
+static bool
+would_delay_shutdown(void)
+{
+	unsigned long shared_pages = 0;
+
+	(void) sscanf(read_start("/proc/self/statm"), "%*u %*u %lu", &shared_pages);
+	return shared_pages >= MANY_SHARED_PAGES && strstr(read_start("postmaster.pid"), "\n" PM_STATUS_STOPPING) != NULL;
+}
+
+/* Runs in the address space of a session that has exited, and holds on to nothing else. */
+static int
+unmap_later(void *unused)
+{
+	/* PostgreSQL opens a few files beyond its limit, such as the client's socket. */
+	for (int file = 0; file < 2 * max_files_per_process; file++)
+		if (file != exit_locks)
+			close(file);
+	sleep(UNMAP_DELAY_SECONDS);
+	wait_for_turn_to_exit();
+	return 0;
+}
+
+/*
+ * Leaves the session's address space to a new process, so that the session itself exits at once.
+ *
+ * The postmaster writes the shutdown checkpoint only after all sessions have exited, and the kernel unmaps an address
+ * space when its last user exits. The new process is not a child of the postmaster, and runs no PostgreSQL code.
+ */
+static bool
+leave_memory_behind(void)
+{
+	static char stack[64 * 1024] pg_attribute_aligned(16);
+	sigset_t	signals;
+
+	sigfillset(&signals);
+	sigprocmask(SIG_SETMASK, &signals, NULL);
+	/* The node and the next postmaster recognize the server's processes by these two properties. */
+	if (chdir("/") < 0 || shmdt(UsedShmemSegAddr) < 0)
+		return false;
+	return clone(unmap_later, stack + sizeof(stack), CLONE_VM | SIGCHLD, NULL) > 0;
+}
+
+static void
+on_session_exit(void)
+{
 	struct rusage usage;
 
-	/* If anything fails, the session simply exits out of turn. */
-	if (getrusage(RUSAGE_SELF, &usage) == 0 && usage.ru_minflt >= LARGE_SESSION_PAGE_FAULTS)
-		(void) fcntl(exit_locks, F_SETLKW, &turn);
+	if (getrusage(RUSAGE_SELF, &usage) < 0 || usage.ru_minflt < LARGE_SESSION_PAGE_FAULTS)
+		return;
+	if (!would_delay_shutdown() || !leave_memory_behind())
+		wait_for_turn_to_exit();
 }
 
 static void
@@ -55,7 +130,7 @@ on_authentication(struct Port *port, int status)
 {
 	if (next_authentication)
 		next_authentication(port, status);
-	(void) atexit(wait_for_turn_to_exit);
+	(void) atexit(on_session_exit);
 }
 
 /*

@@ -7,7 +7,7 @@
 
 use std::process::Command;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use harness::{Background, Cluster, Condition, Ledger, option, within};
 use pg_replica_protocol::control::Mode;
@@ -109,7 +109,7 @@ fn five_hundred_connections_cause_no_failover_and_no_slow_switchover_in_async_mo
     survives_load(Mode::Async);
 }
 
-/// Each session has to unmap the pages that it has touched, which makes the shutdown take seconds.
+/// Each session has to unmap the pages that it has touched, which takes 15 s of CPU time in total.
 fn switches_over_with_large_sessions(mode: Mode) {
     const READ_AND_SLEEP: &str = "set enable_seqscan = off;
         select count(*) from pgbench_accounts where ctid = any (array(
@@ -126,20 +126,26 @@ fn switches_over_with_large_sessions(mode: Mode) {
         cluster.psql(cluster.primary(), sleepers) == "380"
     });
 
-    let began = Instant::now();
+    let former = cluster.primary();
+    let ledger = Ledger::start_at(&cluster, &cluster.direct_app_url());
     cluster.admin("switchover --yes");
-    println!("the switchover took {:?}", began.elapsed());
+    cluster.wait_for(Condition::Streaming);
+
+    let pause = ledger.finish().longest_pause();
+    println!("nobody could write for {pause:?}");
+    assert!(pause <= Duration::from_secs(3));
     assert_eq!(kills(&cluster), 0.0);
+    assert!(!cluster.log(former).contains("rewound"));
 }
 
 #[test]
 #[ignore = "release check"]
-fn a_switchover_waits_for_sessions_that_have_read_all_of_shared_buffers_in_quorum_sync_mode() {
+fn sessions_that_have_read_all_of_shared_buffers_delay_no_switchover_in_quorum_sync_mode() {
     switches_over_with_large_sessions(Mode::QuorumSync);
 }
 
 #[test]
 #[ignore = "release check"]
-fn a_switchover_waits_for_sessions_that_have_read_all_of_shared_buffers_in_async_mode() {
+fn sessions_that_have_read_all_of_shared_buffers_delay_no_switchover_in_async_mode() {
     switches_over_with_large_sessions(Mode::Async);
 }
