@@ -13,6 +13,8 @@
  */
 #include "postgres.h"
 
+#include <sys/mman.h>
+
 #include "access/xact.h"
 #include "access/xlog.h"
 #include "client_hooks.h"
@@ -21,11 +23,15 @@
 #include "executor/executor.h"
 #include "lease.h"
 #include "miscadmin.h"
+#include "replication/walsender.h"
 #include "tcop/utility.h"
+#include "utils/backend_status.h"
 #include "utils/guc.h"
 #include "utils/snapmgr.h"
 
 bool		commit_fence = true;
+
+CommitFacts *commit_facts;
 
 /* Whether the next result sent by this session acknowledges a commit. */
 static bool confirms_commit;
@@ -143,6 +149,15 @@ checked_putmessage_noblock(char type, const char *message, size_t length)
 		usual_methods->putmessage_noblock(type, message, length);
 }
 
+static void
+note_commit_end(XLogRecPtr end)
+{
+	uint64		known = pg_atomic_read_u64(&commit_facts->last_end);
+
+	while (known < end && !pg_atomic_compare_exchange_u64(&commit_facts->last_end, &known, end))
+		continue;
+}
+
 /*
  * Starts checking outgoing messages after a commit whose WAL ends at `end`. The results of earlier
  * commits in the same query or procedure may still be unsent.
@@ -155,6 +170,11 @@ check_result(XLogRecPtr end, bool is_commit)
 	/* Background processes have no client. */
 	if (MyProcPort == NULL)
 		return;
+	/* The nodes' sessions are walsenders. A Unix socket does not show that the port is reachable. */
+	if (!am_walsender && MyBEEntry->st_clientaddr.addr.ss_family != AF_UNIX && !is_unconfirmed)
+		pg_atomic_fetch_add_u64(&commit_facts->count, 1);
+	/* This precedes the check of the lease, so the observer cannot miss an acknowledged commit. */
+	note_commit_end(end);
 	if (usual_methods == NULL)
 	{
 		usual_methods = PqCommMethods;
@@ -301,9 +321,21 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 		check_result(XactLastRecEnd, is_commit);
 }
 
-void
-define_commit_fence_setting(void)
+static const char *
+show_state(void)
 {
+	return RecoveryInProgress() ? "standby" : has_lease() ? "primary" : "fenced";
+}
+
+void
+define_commit_fence_settings(void)
+{
+	static char *state;
+
+	/* A setting rather than a function, so that a standby's node can read it without a database. */
+	DefineCustomStringVariable("pg_replica.state",
+							   "Shows whether this server is a primary, a standby, or a fenced primary without a lease.",
+							   NULL, &state, "", PGC_INTERNAL, 0, NULL, NULL, show_state);
 	DefineCustomBoolVariable("pg_replica.commit_fence",
 							 "Refuses commits while this server has no lease.",
 							 "Disable this only for repairs, because two servers could then accept writes.",
@@ -313,6 +345,9 @@ define_commit_fence_setting(void)
 void
 install_commit_fence(void)
 {
+	commit_facts = mmap(NULL, sizeof(*commit_facts), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+	if (commit_facts == MAP_FAILED)
+		ereport(FATAL, (errmsg("could not map shared memory for pg_replica: %m")));
 	install_confirmation();
 	next_authentication = ClientAuthentication_hook;
 	ClientAuthentication_hook = on_authentication;

@@ -68,7 +68,7 @@ _PG_init(void)
 							 "Whether pg_replica has opened this server to clients.",
 							 "Set automatically by pg_replica.",
 							 &accepts_clients, true, PGC_SIGHUP, 0, NULL, NULL, NULL);
-	define_commit_fence_setting();
+	define_commit_fence_settings();
 	define_router_settings();
 	define_member_settings();
 	define_message_file_setting();

@@ -4,10 +4,11 @@
  * Everything comes from shared memory or from this process's settings. Nothing here may wait for a lock that is held
  * during I/O, such as ControlFileLock, because a slow disk would then look like a hung server.
  *
- * The values are not read atomically, so their order matters in two places:
+ * The values are not read atomically, so their order matters in three places:
  *
  * - The synchronous standbys are read before the LSNs. If the setting changes in between, the flush LSN still covers every
  *   commit that was acknowledged under an earlier setting.
+ * - The lease is read before the LSN of the last commit. If there was none, no later commit has been acknowledged.
  * - The states of the WAL receiver and the startup process are read before their positions. If both were idle,
  *   the LSNs are final.
  */
@@ -17,7 +18,9 @@
 #if PG_VERSION_NUM >= 150000
 #include "access/xlogrecovery.h"
 #endif
+#include "commit_fence.h"
 #include "confirmation.h"
+#include "lease.h"
 #include "miscadmin.h"
 #include "replication/slot.h"
 #include "replication/walreceiver.h"
@@ -115,6 +118,8 @@ waits_for_wal_disk(void)
 static void
 add_primary(StringInfo json)
 {
+	bool		is_fenced = !has_lease();
+	uint64		no_commit = 0;
 #if PG_VERSION_NUM >= 150000
 	TimeLineID	timeline;
 	XLogRecPtr	flushed = GetFlushRecPtr(&timeline);
@@ -126,6 +131,10 @@ add_primary(StringInfo json)
 	add_raw(json, "primary", "{");
 	add_number(json, "timeline", timeline);
 	add_number(json, "flush_lsn", flushed);
+	/* Until the first commit, the WAL that the server started with stands in for earlier commits. */
+	(void) pg_atomic_compare_exchange_u64(&commit_facts->last_end, &no_commit, flushed);
+	add_if_valid(json, "final_commit_lsn", is_fenced ? pg_atomic_read_u64(&commit_facts->last_end) : 0);
+	add_number(json, "client_commits", pg_atomic_read_u64(&commit_facts->count));
 	add_bool(json, "waits_for_wal_disk", flushed != GetXLogInsertRecPtr() && waits_for_wal_disk());
 	appendStringInfoChar(json, '}');
 }

@@ -256,8 +256,12 @@ rules! {
     remove_half_copied_wal: ReadHalfCopiedWal,
     /// A primary that is running but cannot serve clients is replaced.
     replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
-    /// When a partition heals, the standbys get time to retry their logins to the primary.
-    wait_for_checks_after_partition: FailOverWhenPartitionHeals,
+    /// An async primary that only the other members cannot reach is not replaced.
+    keep_primary_that_clients_reach: IgnoreClientCommits,
+    /// I14: an async primary that has to be replaced first hands over the rest of its WAL.
+    hand_over_remaining_wal: AbandonRemainingWal,
+    /// A standby that cannot reach its upstream's PostgreSQL port streams through the node.
+    forward_replication: StreamOnlyDirectly,
     /// A restarted async primary takes part in the election even if no standby can log in to it.
     reelect_restarted_async_primary: PassOverRestartedPrimary,
     /// A primary that is out of disk space switches over to a standby that has free space.

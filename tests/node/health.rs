@@ -391,3 +391,44 @@ fn an_outage_that_force_quorum_ends_is_recorded_from_the_loss_of_the_majority() 
         assert!(expected.contains(&recorded), "{recorded:?} is not in {expected:?}");
     }
 }
+
+/// Nobody who saw the outage begin is still running when it ends.
+#[test]
+#[ignore = "release check"]
+fn the_history_gives_a_lower_bound_if_all_hosts_have_rebooted() {
+    let Some(mut cluster) = Cluster::builder().start() else { return };
+    let primary = cluster.primary();
+    for host in cluster.standbys().into_iter().chain([primary]) {
+        cluster.kill(host);
+        sleep(Duration::from_secs(3));
+    }
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_for(Condition::Streaming);
+
+    assert_eq!(longest_outage(&cluster)["accuracy"], "at least");
+    assert_contains(&cluster.admin("history"), "at least");
+}
+
+#[test]
+#[ignore = "release check"]
+fn elections_back_off_while_all_wal_disks_are_full() {
+    let Some(mut cluster) = Cluster::builder().with_small_disks().with_app().start() else {
+        return;
+    };
+    let primary = cluster.primary();
+    let before = cluster.wait_for(Condition::Healthy).epoch;
+    (1..=3).for_each(|host| fill_data_disk(&mut cluster, host));
+    let end = Instant::now() + Duration::from_secs(40);
+    while Instant::now() < end {
+        // This soon needs a new WAL segment, which crashes the server.
+        let write = "select pg_logical_emit_message(true, '', repeat('x', 20000000))";
+        let _ = cluster.try_psql(primary, write);
+        sleep(Duration::from_secs(1));
+    }
+    let elections = cluster.status(primary).unwrap().epoch - before;
+    println!("{elections} elections in 40 s:\n{}", cluster.admin("history"));
+    assert!((1..=10).contains(&elections));
+
+    (1..=3).for_each(|host| cluster.disks(host).data.set_full(false).unwrap());
+    cluster.wait_for(Condition::Streaming);
+}

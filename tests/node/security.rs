@@ -16,6 +16,7 @@ use harness::{
     printed, program, within,
 };
 use pg_replica_cli::demo::processes_in;
+use pg_replica_host::postgres::NODE_ROLE;
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_node::env::{Network, NetworkError, Peer};
 use pg_replica_node::net::{Certificates, Identity, OsNetwork};
@@ -24,6 +25,7 @@ use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{ClusterRequest, Command, Mode};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, Term};
 use rustix::process::geteuid;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::{Builder, Runtime};
 
 const PASSWORD: &str = "hunter2";
@@ -132,6 +134,7 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
     nothing_runs_as_root(&cluster);
     strangers_get_nowhere(&cluster);
     a_removed_witness_gets_nowhere_on_the_members_port(&cluster);
+    only_data_members_get_replication_through_the_members_port(&cluster);
     values_of_parameters_are_for_administrators(&cluster);
     cluster.must("admin", "access grant operator alice.c.pg-replica");
     cluster.must("alice", "reload n2");
@@ -215,6 +218,10 @@ fn strangers_get_nowhere(cluster: &SecureCluster) {
 impl SecureCluster {
     /// Sends a request to the members' port, with the certificate of a node.
     fn call(&self, from: u64, to: usize, request: Request) -> Result<Response, NetworkError> {
+        self.as_member(from, to, async |network, peer| network.call(&peer, request, LIMIT).await)
+    }
+
+    fn as_member<T>(&self, from: u64, to: usize, act: impl AsyncFnOnce(OsNetwork, Peer) -> T) -> T {
         let [ca, cert, key] = ["ca.crt".into(), format!("n{from}.crt"), format!("n{from}.key")]
             .map(|name| self.directory.root().join("tls").join(name));
         let certificates = Certificates::read(&ca, &cert, &key).expect("they exist");
@@ -223,7 +230,7 @@ impl SecureCluster {
         runtime().block_on(async {
             let network = OsNetwork::bind(identity, ([127, 0, 0, 1], 0).into(), certificates).await;
             let peer = Peer { node, address, store_id: StoreId::default() };
-            network.expect("a free port").call(&peer, request, LIMIT).await
+            act(network.expect("a free port"), peer).await
         })
     }
 }
@@ -242,6 +249,26 @@ fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &SecureCluster) {
         assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");
     }
     assert!(!cluster.await_health().paused);
+}
+
+fn only_data_members_get_replication_through_the_members_port(cluster: &SecureCluster) {
+    // A startup message for the node's superuser, a query, and a Terminate message.
+    let parameters = format!("user\0{NODE_ROLE}\0database\0postgres\0\0");
+    let length = u32::try_from(parameters.len() + 8).unwrap().to_be_bytes();
+    let messages =
+        [&length, &b"\0\x03\0\0"[..], parameters.as_bytes(), b"Q\0\0\0\x0dselect 1\0X\0\0\0\x04"];
+    let response_to = |from| {
+        cluster.as_member(from, 1, async |network, peer| {
+            let mut tunnel = network.open_tunnel(&peer).await.unwrap();
+            let mut response = Vec::new();
+            // Either call fails if the node closes the connection first.
+            let _ = tunnel.write_all(&messages.concat()).await;
+            let _ = tunnel.read_to_end(&mut response).await;
+            String::from_utf8_lossy(&response).into_owned()
+        })
+    };
+    assert_eq!(response_to(4), "");
+    assert_contains(&response_to(2), "cannot execute SQL commands in WAL sender");
 }
 
 /// The file of n5 even names the removed member.

@@ -114,7 +114,12 @@ pub(crate) trait TestCluster {
     async fn sleep(&self, span: Duration);
 
     fn upstream(&self, node: u64, epoch: u64) -> Upstream {
-        Upstream { node: NodeId(node), address: self.address(node), epoch: Epoch(epoch) }
+        Upstream {
+            node: NodeId(node),
+            address: self.address(node),
+            epoch: Epoch(epoch),
+            is_forwarded: false,
+        }
     }
 
     /// Observes the server until the condition is true. `condition` is for the error message.

@@ -171,15 +171,17 @@ pub(crate) async fn a_standby_hears_an_idle_primary(cluster: impl TestCluster) {
 pub(crate) async fn a_standby_notices_that_its_upstream_has_become_a_standby(
     cluster: impl TestCluster,
 ) {
-    let is_cascading = |seen: &Observation| seen.receiver.map(|receiver| receiver.is_cascading);
+    let is_read_only =
+        |seen: &Observation| seen.receiver.map(|receiver| receiver.upstream_is_read_only);
     cluster.bootstrap_with_standbys(&[2]).await;
+    cluster.extend_lease(1, Epoch(1), Duration::from_hours(1)).await;
     cluster.sleep(2 * KEEPALIVE).await;
-    assert_eq!(is_cascading(&cluster.server(2).observe().await.unwrap()), Some(false));
+    assert_eq!(is_read_only(&cluster.server(2).observe().await.unwrap()), Some(false));
 
     cluster.server(1).stop(StopMode::Fast).await.unwrap();
     cluster.start_detached(1).await;
 
-    cluster.wait_until(2, "streams from a standby", |seen| is_cascading(seen) == Some(true)).await;
+    cluster.wait_until(2, "streams from a standby", |seen| is_read_only(seen) == Some(true)).await;
 }
 
 /// n3 is stopped, and n1 is lost later. Each time, the other servers go through several WAL files.

@@ -318,7 +318,8 @@ async fn no_lease_is_promised_while_the_end_of_the_epoch_may_be_committed() {
     let (cluster, member) = isolated_leader_in_first_epoch().await;
     let promise = || member.promise_lease(NodeId(1), Epoch(1), None);
     assert!(promise().is_some());
-    let end = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 };
+    let end =
+        Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down: Default::default() };
     assert_eq!(member.propose(end).await, Proposal::Unknown);
     assert_eq!(promise(), None);
     cluster.leader().await;

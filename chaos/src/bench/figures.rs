@@ -230,7 +230,11 @@ mod tests {
             applied,
             state: Arc::default(),
         };
-        let end = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Operator, down_ms: 0 };
+        let end = Command::EndEpoch {
+            epoch: Epoch(1),
+            why: EndReason::Operator,
+            down: Default::default(),
+        };
         let elect = Command::Elect {
             after: Epoch(1),
             primary: NodeId(2),

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pg_replica_protocol::control::Accuracy;
 use pg_replica_protocol::health::Verdict;
 use pg_replica_protocol::ids::NodeId;
 use sim::report::Violation;
@@ -140,7 +141,7 @@ pub struct Record {
     /// The base backups after the cluster was first ready.
     pub base_backups: u64,
     /// The outages in the history of the healed cluster, or why they could not be read.
-    pub history: Option<Result<Vec<Span>, String>>,
+    pub history: Option<Result<Vec<(Span, Accuracy)>, String>>,
 }
 
 impl Record {

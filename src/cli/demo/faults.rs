@@ -166,7 +166,10 @@ impl Experiment {
         let outages = results.outages.get(self.outages_before..).unwrap_or_default();
         let total: Duration = outages.iter().sum();
         let time = if outages.is_empty() {
-            "Writes were not interrupted.".to_owned()
+            format!(
+                "The longest pause between commits was {} ms.",
+                results.longest_recent_pause.as_millis()
+            )
         } else {
             format!("Writes stopped for {:.1} s.", total.as_secs_f64())
         };

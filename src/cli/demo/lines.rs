@@ -85,7 +85,7 @@ fn summary(results: &WriteResults) -> String {
     let shown: Vec<String> =
         outages[hidden..].iter().map(|outage| format!("{:.2} s", outage.as_secs_f64())).collect();
     let outages = match (shown.is_empty(), hidden) {
-        (true, _) => "none".to_owned(),
+        (true, _) => format!("none (longest pause: {} ms)", results.longest_pause.as_millis()),
         (false, 0) => shown.join(", "),
         (false, hidden) => format!("{hidden} earlier, then {}", shown.join(", ")),
     };

@@ -209,6 +209,7 @@ impl DemoRun {
             return;
         }
         let Some(&fault) = fault else { return };
+        self.writers.iter().for_each(Writers::begin_experiment);
         match Experiment::begin(fault, cluster, polled.primary(), results).await {
             Ok(experiment) => self.experiment = Some(experiment),
             Err(error) => self.refusal = format!("{error:#}"),

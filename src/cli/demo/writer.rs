@@ -33,6 +33,8 @@ pub(crate) struct WriteResults {
     pub(crate) since_last: Duration,
     /// The longest time between two acknowledged commits.
     pub(crate) longest_pause: Duration,
+    /// The same, since the last call to [`Writers::begin_experiment`].
+    pub(super) longest_recent_pause: Duration,
     /// The duration of each outage.
     pub(super) outages: Vec<Duration>,
     /// The time since the end of the last outage; `None` if there was none.
@@ -53,6 +55,7 @@ struct Tally {
     last_error: Option<String>,
     recent: Vec<Instant>,
     longest_pause: Duration,
+    longest_recent_pause: Duration,
     outages: Vec<Duration>,
     last_outage_ended: Option<Instant>,
     /// The highest sequence number that each writer has tried to insert.
@@ -86,6 +89,10 @@ impl Writers {
         Self { tally, config, tasks, started: Instant::now() }
     }
 
+    pub(super) fn begin_experiment(&self) {
+        self.tally.lock().longest_recent_pause = Duration::ZERO;
+    }
+
     pub(super) fn age(&self) -> Duration {
         self.started.elapsed()
     }
@@ -101,6 +108,7 @@ impl Writers {
             rate_now: 4 * tally.recent.iter().filter(|at| is_now(**at)).count() as u64,
             since_last: tally.last.map_or(Duration::ZERO, |last| now.duration_since(last)),
             longest_pause: tally.longest_pause,
+            longest_recent_pause: tally.longest_recent_pause,
             outages: tally.outages.clone(),
             since_outage: tally.last_outage_ended.map(|ended| now.duration_since(ended)),
             errors: tally.errors,
@@ -194,6 +202,7 @@ impl Tally {
         if let Some(last) = self.last.replace(now) {
             let gap = now.duration_since(last);
             self.longest_pause = self.longest_pause.max(gap);
+            self.longest_recent_pause = self.longest_recent_pause.max(gap);
             if gap >= OUTAGE_MIN {
                 self.outages.push(gap);
                 self.last_outage_ended = Some(now);

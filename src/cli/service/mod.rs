@@ -22,7 +22,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use pg_replica_host::guard::{GuardPlan, OsGuard};
 use pg_replica_host::hooks::{self, Hook};
-use pg_replica_host::postgres::{OsPostgres, PostgresInstance};
+use pg_replica_host::postgres::{OsPostgres, PostgresInstance, forward_replication};
 use pg_replica_host::{OsClock, OsDisk, OsEntropy, OsEnv};
 use pg_replica_node::api::{self, Access, Backend, ClusterClient, DatabaseHost, StatusBoard};
 use pg_replica_node::env::Clock;
@@ -98,6 +98,8 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     if let (Some(instance), Some(postgres)) = (&instance, &postgres) {
         spawn_maintenance(postgres, &board, backend.clone());
         serve_sql_functions(instance, board.clone(), backend.clone())?;
+        forward_replication(instance, &network, &board)
+            .map_err(path_error(instance.socket_directory()))?;
     }
     spawn_watchers(&loaded, &board, backend.clone());
     let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, Some(tls.clone())));

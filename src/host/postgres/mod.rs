@@ -45,6 +45,7 @@ pub use files::{remove_file, replace_file, sibling};
 pub use operations::{OsPostgres, ServerAccess};
 pub(crate) use process::kill::KillPermit;
 pub use process::kill::{KillReason, kill_server_blocking};
+pub use replication::forward::forward_replication;
 pub use wal::records::Timestamp;
 
 /// Feeds the bytes to all the file and command output parsers. Used by `tests/fuzz`.

@@ -147,7 +147,8 @@ pub fn standby(flush_lsn: u64) -> Observation {
         epoch: Epoch(1),
         silent_for: Duration::from_millis(5),
         upstream_end: None,
-        is_cascading: false,
+        upstream_is_read_only: false,
+        is_forwarded: false,
     };
     Observation {
         role: ServerRole::Standby,
@@ -179,6 +180,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
             upstream: receiver.upstream,
             epoch: receiver.epoch,
             silent_ms: 5,
+            is_forwarded: receiver.is_forwarded,
         }),
         detached: None,
         attached_standbys: seen.attached_standbys.clone(),
@@ -200,7 +202,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         has_caught_up: true,
         is_replay_stalled: false,
         unrecorded_outage: None,
-        unheard_commit: None,
+        idle_ms: 0,
         receive_speed: None,
         replay_speed: None,
         disks: [].into(),
@@ -278,9 +280,7 @@ impl TestNode {
             heard: true,
             renewed: Some(epoch),
             lease_ms,
-            current_version: None,
-            promise: None,
-            down_ms: 0,
+            ..HeartbeatReply::default()
         };
         self.step(ms, Event::HeartbeatAnswered { to, sent, answer: Some(answer) });
         let armed = self.actions.iter().rev().find_map(|action| match action {

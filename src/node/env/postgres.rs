@@ -273,6 +273,10 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         until: Moment,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
+    /// Makes the commit fence refuse commits for the rest of `epoch`, whatever leases follow. This
+    /// never waits for the server or a disk. See [`Observation::final_commit_lsn`].
+    fn stop_commits(&self, epoch: Epoch);
+
     /// Appends any missing history entries to the event log in the database. This works only on a
     /// primary that is accepting clients.
     ///

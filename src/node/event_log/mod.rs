@@ -134,7 +134,6 @@ fn subject(event: &ClusterEvent) -> String {
         | ClusterEvent::PrimaryPromoted { .. }
         | ClusterEvent::EpochEnded { .. }
         | ClusterEvent::WritesStopped { .. }
-        | ClusterEvent::OutageCorrected { .. }
         | ClusterEvent::WritesResumed { .. } => "primary".into(),
         ClusterEvent::MemberAdded { member }
         | ClusterEvent::MemberCaughtUp { member }
@@ -186,7 +185,8 @@ mod tests {
         let reason = EndReason::Silent.to_string();
         let member = format!("n{member}");
         let begins_outage = down_ms > 0;
-        ClusterEvent::EpochEnded { member, reason, planned: false, down_ms, begins_outage }
+        let down = pg_replica_protocol::control::Downtime::measured(down_ms);
+        ClusterEvent::EpochEnded { member, reason, planned: false, down, begins_outage }
     }
 
     fn tables(history: &RecentHistory) -> Rows {

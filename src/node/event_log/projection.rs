@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pg_replica_events::{Error, Projection, Rows, Stop, StoredEvent, Table};
-use pg_replica_protocol::control::ClusterEvent;
+use pg_replica_protocol::control::{Accuracy, ClusterEvent, Downtime};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use time::serde::rfc3339;
@@ -53,6 +53,7 @@ struct OutageRow {
     reason: String,
     former_primary: String,
     next_primary: Option<String>,
+    accuracy: Accuracy,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -96,8 +97,8 @@ impl Projection for ClusterHistory {
                 primary.start_lsn = Some(start_lsn);
                 rows.put(&PRIMARIES, primary)
             }
-            ClusterEvent::EpochEnded { member, reason, planned, down_ms, begins_outage } => {
-                let outage = OutageRow::begun(event, member, reason, planned, down_ms);
+            ClusterEvent::EpochEnded { member, reason, planned, down, begins_outage } => {
+                let outage = OutageRow::begun(event, member, reason, planned, down);
                 if let Some(mut primary) = rows.get::<PrimaryRow>(&PRIMARIES, epoch.id())? {
                     primary.ended_at = Some(outage.began_at);
                     primary.reason = Some(outage.reason.clone());
@@ -105,8 +106,8 @@ impl Projection for ClusterHistory {
                 }
                 if begins_outage { begin_outage(rows, outage) } else { Ok(()) }
             }
-            ClusterEvent::WritesStopped { member, reason, planned, down_ms } => {
-                begin_outage(rows, OutageRow::begun(event, member, reason, planned, down_ms))
+            ClusterEvent::WritesStopped { member, reason, planned, down } => {
+                begin_outage(rows, OutageRow::begun(event, member, reason, planned, down))
             }
             ClusterEvent::WritesResumed { member, outage, up_ms, overrun } => {
                 let id = Uuid::from_u64_pair(epoch.history, outage);
@@ -117,10 +118,6 @@ impl Projection for ClusterHistory {
                 let at = at - Duration::from_millis(up_ms);
                 end_outage(rows, id, at, Some(&member))?;
                 end_outage(rows, newest.outage_id, at, Some(&member))
-            }
-            ClusterEvent::OutageCorrected { outage, ago_ms } => {
-                let id = Uuid::from_u64_pair(epoch.history, outage);
-                shorten_outage(rows, id, at - Duration::from_millis(ago_ms))
             }
             ClusterEvent::RequestSubmitted { id, request, by, outcome, message } => {
                 let ended_at = (outcome != "in progress").then_some(at);
@@ -180,14 +177,6 @@ fn mark_unplanned(rows: &mut Rows, id: Uuid, reason: String) -> Result<(), Stop>
     rows.put(&OUTAGES, OutageRow { planned: false, reason, ..outage })
 }
 
-/// Moves the start of an outage to a later time. The new value is clamped between the original
-/// start and end, because the timestamps may come from different hosts' clocks.
-fn shorten_outage(rows: &mut Rows, id: Uuid, began_at: OffsetDateTime) -> Result<(), Stop> {
-    let Some(mut outage) = rows.get::<OutageRow>(&OUTAGES, id)? else { return Ok(()) };
-    outage.began_at = began_at.min(outage.ended_at.unwrap_or(began_at)).max(outage.began_at);
-    rows.put(&OUTAGES, outage)
-}
-
 /// Does nothing if the outage has already ended.
 fn end_outage(
     rows: &mut Rows,
@@ -234,18 +223,19 @@ impl PrimaryRow {
 }
 
 impl OutageRow {
-    /// Creates the row for an outage that started `down_ms` before this event. The row has the same
+    /// Creates the row for an outage that started `down` before this event. The row has the same
     /// ID as the event.
     fn begun(
         event: &StoredEvent,
         member: String,
         reason: String,
         planned: bool,
-        down_ms: u64,
+        down: Downtime,
     ) -> Self {
         Self {
             id: event.id,
-            began_at: event.happened_at - Duration::from_millis(down_ms),
+            began_at: event.happened_at - Duration::from_millis(down.ms),
+            accuracy: down.accuracy,
             ended_at: None,
             planned,
             reason,

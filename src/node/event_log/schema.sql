@@ -20,8 +20,10 @@ CREATE TABLE replica.outages (
     planned boolean,
     reason text,
     former_primary text,
-    next_primary text
+    next_primary text,
+    accuracy text
 );
+COMMENT ON COLUMN replica.outages.accuracy IS 'whether the duration is measured, or only a bound: at least, or at most';
 COMMENT ON TABLE replica.outages IS 'periods in which no client could commit; ended_at is null while the outage is ongoing';
 
 CREATE TABLE replica.requests (

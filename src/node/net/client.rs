@@ -19,7 +19,8 @@ use super::super::sockets::{Sockets, with_timeout};
 use super::frame::{FramedTls, decode, encode, frames};
 use super::tls::{Certificates, Loaded};
 use super::{
-    Envelope, HANDSHAKE_TIMEOUT, HandshakeReply, Identity, PeerWarnings, Request, Response,
+    Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, Identity, PeerWarnings, Request,
+    Response, Tunnel,
 };
 
 /// Capacity of the send queue. When the queue is full, requests fail immediately, because a peer
@@ -52,15 +53,12 @@ pub(super) struct PeerConnection {
 
 impl PeerConnection {
     pub(super) fn open<S: Sockets>(
-        sockets: S,
-        identity: Identity,
+        dialer: Dialer<S>,
         tls: Certificates,
-        peer: Peer,
         lost: Arc<Notify>,
     ) -> Self {
         let (calls, waiting) = mpsc::channel(QUEUED_CALLS_MAX);
-        let warnings = PeerWarnings::default();
-        let caller = ConnectionTask { sockets, identity, tls, peer, waiting, lost, warnings };
+        let caller = ConnectionTask { dialer, tls, waiting, lost };
         drop(S::Rt::spawn(caller.run()));
         Self { calls, numbers: AtomicU64::new(0) }
     }
@@ -92,47 +90,39 @@ impl PeerConnection {
     }
 }
 
-/// The task that owns the connection.
-struct ConnectionTask<S: Sockets> {
-    sockets: S,
-    identity: Identity,
-    tls: Certificates,
-    peer: Peer,
-    waiting: mpsc::Receiver<Call>,
-    lost: Arc<Notify>,
-    warnings: PeerWarnings<InstantOf<S>>,
+/// Opens connections to one peer.
+pub(super) struct Dialer<S: Sockets> {
+    pub(super) sockets: S,
+    pub(super) identity: Identity,
+    pub(super) peer: Peer,
+    pub(super) warnings: PeerWarnings<InstantOf<S>>,
 }
 
-impl<S: Sockets> ConnectionTask<S> {
-    async fn run(mut self) {
-        while let Ok(Some(call)) = with_timeout::<S::Rt, _>(IDLE_TIMEOUT, self.waiting.recv()).await
-        {
-            let mut next = Some(call).filter(|call| !call.answer.is_closed());
-            while let Some(call) = next.take() {
-                let tls = self.tls.now();
-                let unreachable = NetworkError::Unreachable(self.peer.node);
-                match with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, self.connect(&tls)).await {
-                    Ok(Ok(stream)) => next = self.run_connection(stream, &tls, call).await,
-                    Ok(Err(error)) => self.fail_waiting_calls(call, error),
-                    Err(_) => self.fail_waiting_calls(call, unreachable),
-                }
-            }
-        }
+impl<S: Sockets> Dialer<S> {
+    /// The server sends nothing after its handshake until the client has, so no data is buffered.
+    pub(super) async fn open_tunnel(&self, tls: &Loaded) -> Result<Tunnel<S>, NetworkError> {
+        Ok(self.connect_in_time(tls, true).await?.into_inner())
     }
 
-    /// Fails `call` and all queued calls with `error`. None of them has been sent.
-    fn fail_waiting_calls(&mut self, call: Call, error: NetworkError) {
-        let _ = call.answer.send(Err(error.clone()));
-        while let Ok(call) = self.waiting.try_recv() {
-            let _ = call.answer.send(Err(error.clone()));
-        }
+    async fn connect_in_time(
+        &self,
+        tls: &Loaded,
+        is_tunnel: bool,
+    ) -> Result<FramedTls<S::Stream>, NetworkError> {
+        let connected =
+            with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, self.connect(tls, is_tunnel)).await;
+        connected.unwrap_or(Err(NetworkError::Unreachable(self.peer.node)))
     }
 
     fn peer_name(&self) -> String {
         format!("{} at {}", self.peer.node, self.peer.address)
     }
 
-    async fn connect(&self, tls: &Loaded) -> Result<FramedTls<S::Stream>, NetworkError> {
+    async fn connect(
+        &self,
+        tls: &Loaded,
+        is_tunnel: bool,
+    ) -> Result<FramedTls<S::Stream>, NetworkError> {
         let unreachable = |why: io::Error| {
             tracing::debug!("could not connect to {}: {why}", self.peer_name());
             if is_distrust(&why) {
@@ -151,7 +141,8 @@ impl<S: Sockets> ConnectionTask<S> {
             self.warnings.warn(&self.peer_name(), &problem);
         });
         let mut framed = Framed::new(connected.map_err(unreachable)?, frames());
-        let frame = encode(&self.identity.handshake(self.peer.store_id)).map_err(unreachable)?;
+        let handshake = Handshake { is_tunnel, ..self.identity.handshake(self.peer.store_id) };
+        let frame = encode(&handshake).map_err(unreachable)?;
         framed.send(frame).await.map_err(unreachable)?;
         let reply = match with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, framed.next()).await {
             Ok(Some(frame)) => decode(&frame.map_err(unreachable)?).map_err(unreachable)?,
@@ -174,6 +165,38 @@ impl<S: Sockets> ConnectionTask<S> {
                 self.warnings.warn(&self.peer_name(), &problem);
                 Err(NetworkError::Refused(self.peer.node))
             }
+        }
+    }
+}
+
+/// The task that owns the connection.
+struct ConnectionTask<S: Sockets> {
+    dialer: Dialer<S>,
+    tls: Certificates,
+    waiting: mpsc::Receiver<Call>,
+    lost: Arc<Notify>,
+}
+
+impl<S: Sockets> ConnectionTask<S> {
+    async fn run(mut self) {
+        while let Ok(Some(call)) = with_timeout::<S::Rt, _>(IDLE_TIMEOUT, self.waiting.recv()).await
+        {
+            let mut next = Some(call).filter(|call| !call.answer.is_closed());
+            while let Some(call) = next.take() {
+                let tls = self.tls.now();
+                match self.dialer.connect_in_time(&tls, false).await {
+                    Ok(stream) => next = self.run_connection(stream, &tls, call).await,
+                    Err(error) => self.fail_waiting_calls(call, error),
+                }
+            }
+        }
+    }
+
+    /// Fails `call` and all queued calls with `error`. None of them has been sent.
+    fn fail_waiting_calls(&mut self, call: Call, error: NetworkError) {
+        let _ = call.answer.send(Err(error.clone()));
+        while let Ok(call) = self.waiting.try_recv() {
+            let _ = call.answer.send(Err(error.clone()));
         }
     }
 

@@ -7,6 +7,8 @@
 //! and may come in any order. There is one connection per peer and `ConnectionKind`, so that a
 //! large snapshot cannot delay a lease renewal. If a connection fails, the next request opens a new
 //! one.
+//!
+//! A connection can also be a [`Tunnel`], which carries raw bytes after the handshake.
 
 mod client;
 mod frame;
@@ -22,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use futures_util::future::BoxFuture;
 use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
 use pg_replica_protocol::control::Release;
@@ -29,13 +32,14 @@ use pg_replica_protocol::ids::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, SetOnce, mpsc};
+use tokio_rustls::TlsStream;
 
 use crate::env::{Incoming, IsKnown, Network, NetworkError, Peer};
 use crate::runtime::raft::{RaftCall, RaftRequest};
 use crate::runtime::wire::{Request, Response};
 use crate::sockets::{Sockets, Tcp};
 
-use client::PeerConnection;
+use client::{Dialer, PeerConnection};
 #[cfg(fuzzing)]
 pub use frame::messages_in;
 pub use tls::{Certificates, Pem, TlsError, client_config, client_config_for_any_member};
@@ -74,7 +78,18 @@ struct Handshake {
     /// A client sends the store ID that it expects the server to have, or zero if unknown. A server
     /// sends its own store ID.
     store_id: StoreId,
+    /// Whether the client is opening a [`Tunnel`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_tunnel: bool,
 }
+
+/// A connection between two members that carries raw bytes. Standbys use it for replication if they
+/// cannot reach their upstream's PostgreSQL port.
+pub type Tunnel<S = Tcp> = TlsStream<<S as Sockets>::Stream>;
+
+/// Serves a tunnel from the member with this ID in its certificate.
+pub type TunnelServer<S> =
+    Box<dyn Fn(NodeId, Tunnel<S>) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
 
 impl Identity {
     fn handshake(&self, store_id: StoreId) -> Handshake {
@@ -83,6 +98,7 @@ impl Identity {
             cluster: self.cluster.clone(),
             from: self.node,
             store_id,
+            is_tunnel: false,
         }
     }
 }
@@ -176,6 +192,7 @@ struct NetworkState<S: Sockets> {
     connection_lost: Arc<Notify>,
     store_id: SetOnce<StoreId>,
     is_known: Mutex<IsKnown>,
+    tunnel_server: SetOnce<TunnelServer<S>>,
     warnings: PeerWarnings<<S::Rt as AsyncRuntime>::Instant>,
 }
 
@@ -213,6 +230,7 @@ impl<S: Sockets> OsNetwork<S> {
             connection_lost: Arc::default(),
             store_id: SetOnce::new(),
             is_known: Mutex::new(Box::new(|_| false)),
+            tunnel_server: SetOnce::new(),
             warnings: PeerWarnings::default(),
         }));
         // The task ends when the last clone of the network is dropped.
@@ -226,16 +244,34 @@ impl<S: Sockets> OsNetwork<S> {
         self.0.store_id.wait().await;
     }
 
+    /// Starts accepting tunnels from members. Only the first call has any effect.
+    pub fn serve_tunnels(&self, server: TunnelServer<S>) {
+        let _ = self.0.tunnel_server.set(server);
+    }
+
+    /// Opens a tunnel to another member.
+    pub async fn open_tunnel(&self, peer: &Peer) -> Result<Tunnel<S>, NetworkError> {
+        self.dialer(peer).open_tunnel(&self.0.tls.now()).await
+    }
+
+    fn dialer(&self, peer: &Peer) -> Dialer<S> {
+        Dialer {
+            sockets: self.0.sockets.clone(),
+            identity: self.0.identity.clone(),
+            peer: peer.clone(),
+            warnings: PeerWarnings::default(),
+        }
+    }
+
     fn connection(&self, peer: &Peer, kind: ConnectionKind) -> Arc<PeerConnection> {
         let mut connections = self.0.connections.lock();
         // The member ID and store ID are part of the key, because they are verified only during the
         // handshake.
         let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), kind);
         connections.retain(|_, connection| !connection.is_closed());
-        let NetworkState { sockets, identity, tls, .. } = &*self.0;
         let open = || {
             let lost = self.0.connection_lost.clone();
-            PeerConnection::open(sockets.clone(), identity.clone(), tls.clone(), peer.clone(), lost)
+            PeerConnection::open(self.dialer(peer), self.0.tls.clone(), lost)
         };
         connections.entry(key).or_insert_with(|| Arc::new(open())).clone()
     }

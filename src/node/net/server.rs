@@ -32,11 +32,15 @@ const PENDING_REQUESTS_MAX: usize = 64;
 /// A silent connection is closed after this time. Clients close unused connections earlier.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// How often the client of an open tunnel is authorized again.
+const TUNNEL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 type Inbox = mpsc::Sender<IncomingRequest>;
 
 /// A client that has completed the handshake.
 struct AcceptedClient {
     node: NodeId,
+    is_tunnel: bool,
     /// The client's IP address.
     source: String,
     certificate: Chain,
@@ -82,7 +86,27 @@ async fn serve_connection<S: Sockets>(
     if is_known() {
         slot.mark_as_member(from);
     }
+    if client.is_tunnel {
+        let state = network.upgrade().filter(|_| is_known());
+        let served = state.and_then(|it| Some(it.tunnel_server.get()?(from, stream.into_inner())));
+        let Some(served) = served else { return Ok(()) };
+        return tokio::select! {
+            biased;
+            ended = served => ended,
+            () = until_distrusted::<S::Rt>(client, is_known) => Ok(()),
+        };
+    }
     serve_requests::<S::Rt>(stream, client, is_known, inbox).await
+}
+
+/// Waits until the client has been removed from the cluster, or its CA is no longer trusted.
+async fn until_distrusted<Rt: AsyncRuntime>(
+    mut client: AcceptedClient,
+    is_known: impl Fn() -> bool,
+) {
+    while is_known() && client.is_still_trusted() {
+        Rt::sleep(TUNNEL_CHECK_INTERVAL).await;
+    }
 }
 
 /// Performs the handshake. Returns `None` if the client was refused.
@@ -109,9 +133,9 @@ async fn handshake<S: Sockets>(
         network.warnings.warn(&source, &format!("{own} refused the connection: {why}"));
     }
     stream.send(encode(&reply)?).await?;
-    let node = handshake.from;
+    let Handshake { from: node, is_tunnel, .. } = handshake;
     let tls = network.tls.clone();
-    let client = AcceptedClient { node, source, certificate, tls, checked_with };
+    let client = AcceptedClient { node, is_tunnel, source, certificate, tls, checked_with };
     Ok(accepted.then_some((stream, client)))
 }
 

@@ -12,7 +12,7 @@ use pg_replica_protocol::health::{Finding, HealthCode};
 use pg_replica_protocol::ids::{ActionId, Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::{Outcome, PostgresError};
 
-use crate::env::{Clock, ReplyTo};
+use crate::env::{Clock, Postgres, ReplyTo};
 
 use super::NodeEnv;
 use super::context::NodeContext;
@@ -41,6 +41,9 @@ impl<E: NodeEnv> NodeLoop<E> {
             }
             Action::DisarmGuard { epoch } => {
                 self.queue_guard_command(GuardCommand::Disarm { epoch })
+            }
+            Action::StopCommits { epoch } => {
+                context.env.postgres().into_iter().for_each(|it| it.stop_commits(epoch));
             }
             Action::SendHeartbeat { to, promise, sent, report, ask } => {
                 self.send_heartbeat(to, promise, sent, report, ask);

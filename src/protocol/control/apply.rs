@@ -19,7 +19,7 @@ use super::command::{Command, EndReason, FencingProof, LogEntry, election_basis}
 use super::evidence::missing_evidence;
 use super::history::ClusterEvent;
 use super::members::check_bootstrap;
-use super::outage::Writes;
+use super::outage::{Downtime, Writes};
 use super::refusal::{Refusal, refuse};
 use super::settings::{Mode, Settings};
 use super::state::{
@@ -97,8 +97,9 @@ impl ControlState {
                     self.needs = release.clone();
                 },
             ),
-            Command::EndEpoch { epoch, why, down_ms }
-            | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
+            Command::EndEpoch { epoch, why, down } | Command::StepDown { epoch, why, down } => {
+                self.end_epoch(*epoch, why, *down)
+            }
             Command::Elect { after, primary, sync, sync_version, reports, proof, not_gathered } => {
                 let election = ProposedElection {
                     after: *after,
@@ -128,13 +129,10 @@ impl ControlState {
                 self.note_primary_position(*epoch, *position)
             }
             Command::NoteKnownWal { epoch, known } => self.note_known_wal(*epoch, known),
-            Command::WritesStopped { epoch, why, down_ms } => {
-                self.writes_stopped(*epoch, why, *down_ms)
-            }
+            Command::WritesStopped { epoch, why, down } => self.writes_stopped(*epoch, why, *down),
             Command::WritesResumed { epoch, up_ms, absent } => {
                 self.writes_resumed(*epoch, *up_ms, absent, at)
             }
-            Command::CorrectOutage { epoch, ago_ms } => self.correct_outage(*epoch, *ago_ms),
             Command::Operate { id, request, by } => {
                 return self.operate(*id, request, by.as_ref(), at, rules);
             }
@@ -198,7 +196,7 @@ impl ControlState {
         &mut self,
         epoch: Epoch,
         why: &EndReason,
-        down_ms: u64,
+        down: Downtime,
     ) -> Result<(), Refusal> {
         let node = self.require_current_epoch(epoch)?.to_string();
         if self.primary_is_promoted() {
@@ -219,14 +217,11 @@ impl ControlState {
         let what = format!("{node} is no longer the primary: {reason}");
         let begins_outage = self.writes == Writes::Possible;
         self.note(
-            ClusterEvent::EpochEnded { member: node, reason, planned, down_ms, begins_outage },
+            ClusterEvent::EpochEnded { member: node, reason, planned, down, begins_outage },
             what,
         );
         if begins_outage {
-            self.begin_outage(down_ms);
-            if *why == EndReason::Silent {
-                self.estimated_outage = self.history.back().map(|entry| (epoch, entry.number));
-            }
+            self.begin_outage(down.ms);
         }
         self.switchover_after_epoch_end(epoch, why);
         self.refuse_pending_removals();

@@ -16,6 +16,7 @@ use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::access::{Author, Grant};
+use super::outage::Downtime;
 use super::release::Release;
 use super::settings::{Settings, SettingsChange};
 use super::state::{Member, RequestOutcome};
@@ -52,6 +53,8 @@ pub enum EndReason {
         why: String,
         /// Number of consecutive epochs that have ended this way, including this one.
         in_a_row: u32,
+        /// I14: the end of the primary's last commit, if it has handed over.
+        wal_end: Option<WalPosition>,
     },
     /// An operator has declared a majority of the members lost.
     #[display("a majority of the members was lost")]
@@ -292,18 +295,20 @@ pub enum Command {
         epoch: Epoch,
         /// The reason, which is recorded in the history.
         why: EndReason,
-        /// Time since the last contact with the primary.
-        down_ms: u64,
+        /// How long the primary has been out of service.
+        #[serde(flatten)]
+        down: Downtime,
     },
-    /// The primary's own node ends the epoch after PostgreSQL has stopped.
+    /// The primary's own node ends the epoch after PostgreSQL has stopped committing.
     #[display("the primary of epoch {} stepped down: {why}", epoch.0)]
     StepDown {
         /// The epoch to end.
         epoch: Epoch,
         /// The reason, which is recorded in the history.
         why: EndReason,
-        /// How long PostgreSQL has been down.
-        down_ms: u64,
+        /// How long the primary has been out of service.
+        #[serde(flatten)]
+        down: Downtime,
     },
     /// Elects the primary for the next epoch.
     #[display(
@@ -422,7 +427,8 @@ pub enum Command {
         /// The cause of the outage.
         why: String,
         /// How long ago writes stopped.
-        down_ms: u64,
+        #[serde(flatten)]
+        down: Downtime,
     },
     /// Records that clients can commit.
     #[display("clients can write in epoch {}", epoch.0)]
@@ -435,15 +441,6 @@ pub enum Command {
         /// caused the outage.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         absent: BTreeSet<NodeId>,
-    },
-    /// Corrects the recorded start time of an outage. A partitioned primary may keep committing
-    /// after its last heartbeat, but cannot report this until it reconnects.
-    #[display("the primary of epoch {} committed after its last report", epoch.0)]
-    CorrectOutage {
-        /// The former primary's epoch.
-        epoch: Epoch,
-        /// Time since the former primary last committed a transaction.
-        ago_ms: u64,
     },
     /// Executes an operator's request.
     #[display("request {}: {request}", id.0)]

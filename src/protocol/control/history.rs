@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Epoch, UnixTime};
 use crate::rules::Rules;
 
+use super::outage::Downtime;
 use super::state::{ControlState, RequestOutcome};
 
 /// Maximum number of entries buffered while the event log cannot be written. If older entries are
@@ -17,6 +18,9 @@ pub const HISTORY_MAX: usize = 1_000;
 /// mode, a failover can lose the tail of that log, and the next primary must then write those
 /// entries again.
 const WRITTEN_KEPT: usize = 50;
+
+/// An epoch is short if it ends within this time.
+const SHORT_EPOCH_MS: u64 = 5_000;
 
 /// How many entry numbers are reserved for each command.
 const ENTRIES_PER_COMMAND: u64 = 16;
@@ -68,18 +72,20 @@ pub enum ClusterEvent {
         /// Whether the primary was asked to step down.
         planned: bool,
         /// How long the primary had been unreachable or down.
-        down_ms: u64,
+        #[serde(flatten)]
+        down: Downtime,
         /// Whether this event starts an outage. This is false if clients were already unable to
         /// write.
         begins_outage: bool,
     },
-    /// Writes stopped, but the epoch did not end. The outage started `down_ms` before this event.
+    /// Writes stopped, but the epoch did not end. The outage started `down` before this event.
     WritesStopped {
         member: String,
         reason: String,
         /// Whether a switchover or manual failover is in progress.
         planned: bool,
-        down_ms: u64,
+        #[serde(flatten)]
+        down: Downtime,
     },
     /// An outage ended `up_ms` before this event.
     WritesResumed {
@@ -91,13 +97,6 @@ pub enum ClusterEvent {
         /// gives the cause.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         overrun: Option<String>,
-    },
-    /// An outage actually started later than its recorded start time. The corrected start time is
-    /// `ago_ms` before this event.
-    OutageCorrected {
-        /// The number of the entry that recorded the start of the outage.
-        outage: u64,
-        ago_ms: u64,
     },
     MemberAdded {
         member: String,
@@ -135,6 +134,17 @@ impl ControlState {
     #[must_use]
     pub fn last_event(&self) -> u64 {
         self.history.back().map_or(0, |last| last.number)
+    }
+
+    /// How many of the latest epochs have ended within seconds of their election.
+    pub(crate) fn short_epochs(&self) -> u32 {
+        let ends = self.history.iter().rev();
+        let ends = ends.filter(|entry| matches!(entry.event, ClusterEvent::EpochEnded { .. }));
+        let is_short = |end: &&HistoryEntry| {
+            let first = self.history.iter().find(|entry| entry.epoch == end.epoch);
+            first.is_some_and(|first| end.at.0.saturating_sub(first.at.0) < SHORT_EPOCH_MS)
+        };
+        u32::try_from(ends.take_while(is_short).count()).unwrap_or(u32::MAX)
     }
 
     /// Adds an entry to the history.

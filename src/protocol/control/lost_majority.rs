@@ -14,6 +14,7 @@ use crate::rules::Rules;
 
 use super::command::{EndReason, list};
 use super::history::ClusterEvent;
+use super::outage::{Accuracy, Downtime};
 use super::settings::Mode;
 use super::state::{ControlState, ElectedPrimary, MemberKind, RequestOutcome};
 
@@ -119,6 +120,9 @@ impl ControlState {
     /// Ends the epoch and drops the synchronous sets. Keeping those sets would make the next
     /// election wait for the lost members.
     fn give_up_primary(&mut self, down_ms: u64) {
+        // Zero means that all surviving members have restarted since they last saw the primary.
+        let accuracy = if down_ms == 0 { Accuracy::AtLeast } else { Accuracy::Measured };
+        let down = Downtime { ms: down_ms, accuracy };
         if let Some(switchover) = self.switchover.take() {
             let why = "a majority of the members was declared lost".into();
             self.record_outcome(switchover.id, RequestOutcome::Unknown(why));
@@ -130,7 +134,7 @@ impl ControlState {
             self.record_outcome(upgrade.id, RequestOutcome::Unknown(why));
         }
         // This fails harmlessly if the epoch has already ended.
-        let _ = self.end_epoch(self.elected.epoch, &EndReason::MajorityLost, down_ms);
+        let _ = self.end_epoch(self.elected.epoch, &EndReason::MajorityLost, down);
         self.scheduled_switchover = None;
         self.sync.configs.clear();
         self.sync.version += 1;

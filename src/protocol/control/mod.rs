@@ -53,7 +53,7 @@ pub use history::{ClusterEvent, HISTORY_MAX, HistoryEntry};
 pub use lost_majority::ForcedQuorum;
 pub use members::check_bootstrap;
 pub use names::{MemberNameError, MemberNames, UnknownMemberName, check_name, default_name};
-pub use outage::Writes;
+pub use outage::{Accuracy, Downtime, Writes};
 pub use parameters::{
     OWN_PARAMETERS, ParameterError, check_parameter, is_own_parameter, runs_programs,
 };

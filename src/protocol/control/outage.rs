@@ -20,6 +20,49 @@ use super::upgrade::UpgradeStep;
 /// A switchover that stops writes for longer than this is treated as an unplanned outage.
 const SWITCHOVER_PAUSE_MAX_MS: u64 = 5_000;
 
+/// How long an outage had already lasted when it was recorded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Downtime {
+    /// The duration in milliseconds.
+    #[serde(rename = "down_ms")]
+    pub ms: u64,
+    /// Whether the duration is only a bound.
+    #[serde(default, skip_serializing_if = "Accuracy::is_measured")]
+    pub accuracy: Accuracy,
+}
+
+impl Downtime {
+    /// A duration whose start was observed.
+    #[must_use]
+    pub fn measured(ms: u64) -> Self {
+        Self { ms, accuracy: Accuracy::Measured }
+    }
+}
+
+/// How well the start of an outage is known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Accuracy {
+    /// The start is known to within the interval between two reports.
+    #[default]
+    #[serde(rename = "measured")]
+    Measured,
+    /// The outage may have begun earlier, because the members that saw its start have restarted.
+    #[serde(rename = "at least")]
+    AtLeast,
+    /// The outage may have begun later. The primary may have kept committing without the other
+    /// members noticing, or its clients may have been idle.
+    #[serde(rename = "at most")]
+    AtMost,
+}
+
+impl Accuracy {
+    /// Whether the duration is more than a bound.
+    #[must_use]
+    pub fn is_measured(&self) -> bool {
+        *self == Self::Measured
+    }
+}
+
 /// Whether clients can commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Writes {
@@ -42,7 +85,7 @@ impl ControlState {
         &mut self,
         epoch: Epoch,
         why: &str,
-        down_ms: u64,
+        down: Downtime,
     ) -> Result<(), Refusal> {
         let member = self.require_current_epoch(epoch)?.to_string();
         if self.writes != Writes::Possible {
@@ -52,8 +95,8 @@ impl ControlState {
         let is_stopping = self.upgrade.as_ref().is_some_and(|it| it.step == UpgradeStep::Stopping);
         let planned = self.switchover.is_some() || is_stopping;
         let reason = if planned { self.planned_stop_reason() } else { why.to_owned() };
-        self.note(ClusterEvent::WritesStopped { member, reason, planned, down_ms }, what);
-        self.begin_outage(down_ms);
+        self.note(ClusterEvent::WritesStopped { member, reason, planned, down }, what);
+        self.begin_outage(down.ms);
         Ok(())
     }
 
@@ -61,14 +104,6 @@ impl ControlState {
     pub(super) fn begin_outage(&mut self, down_ms: u64) {
         let entry = self.last_event();
         self.writes = Writes::Stopped { entry, down_ms };
-    }
-
-    pub(super) fn correct_outage(&mut self, epoch: Epoch, ago_ms: u64) -> Result<(), Refusal> {
-        let estimated = self.estimated_outage.take_if(|(known, _)| *known == epoch);
-        let (_, outage) = estimated.ok_or("this outage needs no correction")?;
-        let what = format!("the primary of epoch {} committed after its last report", epoch.0);
-        self.note(ClusterEvent::OutageCorrected { outage, ago_ms }, what);
-        Ok(())
     }
 
     /// Describes why the primary is being stopped and who requested it. The requester is not always

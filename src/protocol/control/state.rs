@@ -275,10 +275,6 @@ pub struct ControlState {
     pub last_crashed_epoch: Epoch,
     /// Whether clients can commit, according to the history.
     pub writes: Writes,
-    /// When a primary stops responding, the start time of the outage can only be estimated. This
-    /// field holds the epoch and history entry number for the latest such outage. It is cleared
-    /// once the former primary has corrected the estimate.
-    pub estimated_outage: Option<(Epoch, u64)>,
     /// Number of consecutive epochs that ended because the primary could not serve clients. Each
     /// such failover doubles the timeout for the next one.
     pub unserved_epochs: u32,

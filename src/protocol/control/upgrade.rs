@@ -22,6 +22,7 @@ use crate::ids::{CommandId, NodeId, SystemId, WalPosition};
 use crate::postgres::SyncStandbys;
 
 use super::command::{ClusterRequest, EndReason};
+use super::outage::Downtime;
 use super::refusal::{Refusal, refuse};
 use super::settings::{Settings, SettingsChange};
 use super::state::{ControlState, RequestOutcome};
@@ -241,7 +242,11 @@ impl ControlState {
                 // `end_epoch` aborts any upgrade in progress, so clear the field and restore it
                 // below.
                 self.upgrade = None;
-                self.end_epoch(self.elected.epoch, &EndReason::Operator, down_ms)?;
+                self.end_epoch(
+                    self.elected.epoch,
+                    &EndReason::Operator,
+                    Downtime::measured(down_ms),
+                )?;
                 self.elected.shut_down_at = Some(old_end);
                 self.recorded_position = Some(old_end);
             }

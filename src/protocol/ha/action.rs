@@ -93,6 +93,12 @@ pub enum Action {
         /// The epoch whose deadline should be cleared.
         epoch: Epoch,
     },
+    /// Make the commit fence refuse commits for the rest of the epoch, even under a valid lease.
+    /// This takes effect before any later action starts.
+    StopCommits {
+        /// The current epoch.
+        epoch: Epoch,
+    },
     /// Send a heartbeat. Completes with `HeartbeatAnswered`.
     SendHeartbeat {
         /// The Raft leader, or another member.
@@ -292,6 +298,7 @@ impl fmt::Display for Action {
                 write!(f, "arm the guard for epoch {} until {deadline}", lease.epoch.0)
             }
             Self::DisarmGuard { epoch } => write!(f, "disarm the guard for epoch {}", epoch.0),
+            Self::StopCommits { epoch } => write!(f, "stop commits in epoch {}", epoch.0),
             Self::SendHeartbeat { to, promise: true, ask: Ask::Renewal(epoch), .. } => {
                 write!(f, "ask {to} to promise the lease for epoch {}", epoch.0)
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use crate::control::MemberRequest;
-use crate::control::{Applied, ControlState};
+use crate::control::{Applied, ControlState, EndReason};
 use crate::ha::GuardDeadline;
 use crate::ids::{ActionId, Epoch, Moment, NodeId, Term};
 use crate::postgres::{Check, CheckFailure, Observation, Outcome, RewindReport};
@@ -223,6 +223,11 @@ pub struct HeartbeatReply {
     /// already been recorded. A primary whose node has just restarted has no other way of finding
     /// out.
     pub down_ms: u64,
+    /// Time since the Raft leader last knew the primary to be serving, or `None` if it never did.
+    /// The next leader needs this to tell when an outage began.
+    pub served_ms: Option<u64>,
+    /// Set if the primary has to hand over to a standby, because it cannot serve clients.
+    pub step_down: Option<EndReason>,
 }
 
 impl HeartbeatReply {

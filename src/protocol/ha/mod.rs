@@ -34,7 +34,7 @@
 //! 3. If a majority of the voters stops hearing from the primary, and no standby can reach it
 //!    either, the coordinator ends the epoch, and the lease is no longer renewed
 //!    (`coordinator::failure_detection`). The same happens if the primary is running but cannot
-//!    serve clients (`coordinator::cannot_serve`).
+//!    serve clients (`coordinator::cannot_serve`). Such a primary loses no commit (I14).
 //! 4. Each standby stops receiving WAL before it reports its WAL position (L3), so the reported
 //!    positions cannot change during the election (`agent::knowledge::observe`).
 //! 5. The next primary is elected once the former primary provably cannot acknowledge commits. That
@@ -63,7 +63,8 @@
 //! bounded loss in async · **I5** self-fencing · **I6** a removed member never returns · **I7**
 //! nothing destroyed · **I8** Raft's own guarantees · **I9** liveness · **I10** every operator
 //! request is executed once, refused, or reported as unknown · **I13** a healthy majority makes
-//! progress, whatever faults the other members have.
+//! progress, whatever faults the other members have · **I14** no commit of a running, reachable
+//! primary is abandoned.
 //!
 //! `docs/internals/proof.md` contains the proof and lemmas L1 to L6. For each invariant, it lists
 //! the simulator's check, the scenarios that exercise the check, and the mutants that the check

@@ -38,6 +38,8 @@ pub struct ReceiverReport {
     pub epoch: Epoch,
     /// Time since the last contact with the upstream.
     pub silent_ms: u64,
+    /// Whether the WAL comes through the upstream's node rather than its PostgreSQL port.
+    pub is_forwarded: bool,
 }
 
 /// The state of the connections that one member opens to another member's node.
@@ -92,8 +94,10 @@ pub struct FailedCheck {
     pub check: Check,
     /// Why the check failed.
     pub failure: CheckFailure,
-    /// Time since the check last got a response.
+    /// Time since the check last got a response, or else since its first attempt.
     pub silent_ms: u64,
+    /// Whether the check has ever got a response since this member's server started.
+    pub was_answered: bool,
 }
 
 impl FailedCheck {
@@ -184,10 +188,8 @@ pub struct Report {
     /// history. The first value is the reported duration, and the second is the age of that report.
     /// Both are in milliseconds.
     pub unrecorded_outage: Option<(u64, u64)>,
-    /// Set if this member kept committing while its lease renewals were failing. The values are the
-    /// epoch and the age of the last such commit in milliseconds. The other members may have
-    /// recorded that period as an outage.
-    pub unheard_commit: Option<(Epoch, u64)>,
+    /// Time since a client last committed through the PostgreSQL port, or since the node started.
+    pub idle_ms: u64,
     /// Whether the member holds a lease for the current epoch.
     pub leased: bool,
     /// Problems that the member has detected, usually about itself.

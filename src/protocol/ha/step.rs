@@ -120,8 +120,8 @@ impl Core {
         let Some((_, since)) = self.leads_since.filter(|(leads, _)| *leads == term) else { return };
         let mut coordinator = Coordinator::new(term, since, self.cx.control.clone(), self.cx.rules);
         let contact = &self.agent.leader;
-        if let Some(leased) = contact.last_sign_of_lease(&self.cx) {
-            coordinator.after_time_without_leader(leased, contact.stream_heard_at);
+        if let Some(served) = contact.served_at.max(contact.primary_leased_at) {
+            coordinator.recall_service(served, contact.stream_heard_at);
         }
         coordinator.on_control(self.cx.control.clone(), self.cx.now);
         self.coordinator = Some(coordinator);

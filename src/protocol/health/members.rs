@@ -127,6 +127,12 @@ fn replication(report: &Report, view: &ClusterView<'_>) -> Vec<Finding> {
     }
     let forecaster = view.forecaster();
     let mut findings = forecaster.blockers_of(report);
+    if let Some(receiver) = report.receiver.filter(|receiver| receiver.is_forwarded) {
+        let detail = format!(
+            "{member} cannot reach the PostgreSQL port, and streams through pg_replica instead"
+        );
+        findings.push(HealthCode::LoginFailing.on(receiver.upstream, detail));
+    }
     let missing_slots = forecaster.missing_slots(report).map(|slot| format!("{slot:?}")).join(", ");
     if findings.is_empty() && !missing_slots.is_empty() {
         let detail = format!("has not copied {missing_slots} from the primary yet");

@@ -206,8 +206,10 @@ pub struct WalReceiver {
     pub silent_for: Duration,
     /// The end of WAL last reported by the upstream; `None` until its first message arrives.
     pub upstream_end: Option<Lsn>,
-    /// Whether the upstream has reported that it is a standby itself. `false` if that is unknown.
-    pub is_cascading: bool,
+    /// Whether the upstream is known to be a standby itself, or a primary without a lease.
+    pub upstream_is_read_only: bool,
+    /// See [`Upstream::is_forwarded`].
+    pub is_forwarded: bool,
     /// Whether the process should have timed out by now, but has not. This means that it is not
     /// running, for example because it was stopped with SIGSTOP.
     pub is_stuck: bool,
@@ -274,6 +276,8 @@ pub struct Upstream {
     pub address: String,
     /// The current epoch, which this server includes in its `application_name`.
     pub epoch: Epoch,
+    /// Whether to stream through the two members' nodes, because `address` cannot be reached.
+    pub is_forwarded: bool,
 }
 
 /// How to start the server.
@@ -551,6 +555,11 @@ pub struct Observation {
     pub replay_hold: Option<ReplayHold>,
     /// Whether any session on the primary is waiting for a WAL write or sync.
     pub waits_for_wal_disk: bool,
+    /// How many transactions the primary's clients have committed through the PostgreSQL port since
+    /// the server started. Read-only transactions and the nodes' own sessions are not counted.
+    pub client_commits: u64,
+    /// The end of the last acknowledged commit; `None` unless the commit fence is refusing commits.
+    pub final_commit_lsn: Option<Lsn>,
     /// The names of user-created replication slots. On a standby, these are the copies of the
     /// primary's slots.
     pub user_slots: BTreeSet<String>,
@@ -606,6 +615,8 @@ impl Observation {
             replay_lsn: None,
             replay_hold: None,
             waits_for_wal_disk: false,
+            client_commits: 0,
+            final_commit_lsn: None,
             user_slots: BTreeSet::new(),
             awaits_upstream: false,
             receiver: None,

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::builder::Namespaces;
 use super::{CLIENTS, Cluster, HOSTS};
 use crate::command::text_of;
-use crate::lab::{self, Disk, DiskSpeed, Disks, Namespace, Port};
+use crate::lab::{self, Disk, DiskSpeed, Disks, FirewallRule, Namespace, Port};
 use crate::{LIMIT, exits_with, holds_within, within};
 
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(40);
@@ -154,6 +154,19 @@ impl Cluster {
         let direction = [from, to].map(|host| lab::host_address(NodeId(host as u64))).into();
         let switch = &self.namespaces_mut().lab.switch;
         switch.faults.lock().blocks.insert((direction, Some(Port::Node)), 1);
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// Makes the firewall of `to` drop the packets from these hosts to its PostgreSQL port. This
+    /// replaces all earlier firewall rules. Needs namespaces.
+    pub fn block_postgres_port(&mut self, from: &[usize], to: usize) {
+        let rule = |from: &usize| FirewallRule {
+            direction: [*from, to].map(|host| lab::host_address(NodeId(host as u64))).into(),
+            port: Some(Port::Postgres),
+            refuses: false,
+        };
+        let switch = &self.namespaces_mut().lab.switch;
+        switch.faults.lock().firewall = from.iter().map(rule).collect();
         switch.apply_faults().expect("nftables accepts the rules");
     }
 

@@ -279,7 +279,11 @@ mod tests {
 
     #[test]
     fn missing_entries_and_multiple_voter_changes_are_reported() {
-        let command = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Operator, down_ms: 0 };
+        let command = Command::EndEpoch {
+            epoch: Epoch(1),
+            why: EndReason::Operator,
+            down: Default::default(),
+        };
         let logged = |index, message: &str| (index, (Duration::ZERO, message.to_owned()));
         let log = BTreeMap::from([logged(3, BY_SNAPSHOT), logged(4, "a"), logged(5, "b")]);
         let both = [4, 5].map(|index| (index, (command.clone(), UnixTime::default())));
@@ -298,7 +302,11 @@ mod tests {
 
     #[test]
     fn log_lines_are_compared_with_the_entry_and_its_result() {
-        let command = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Operator, down_ms: 0 };
+        let command = Command::EndEpoch {
+            epoch: Epoch(1),
+            why: EndReason::Operator,
+            down: Default::default(),
+        };
         let refused = Applied::Refused("no".into());
         assert!(matches_entry(&command.to_string(), &command, &Applied::Done));
         assert!(matches_entry(&format!("{command}: done"), &command, &Applied::Done));

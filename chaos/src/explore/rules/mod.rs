@@ -81,7 +81,7 @@ mod testing {
                 ended: Duration::from_secs(45),
                 ..Round::default()
             }],
-            history: Some(Ok(vec![span(10_000, 10_000 + ms)])),
+            history: Some(Ok(vec![(span(10_000, 10_000 + ms), Default::default())])),
             ..Record::default()
         }
     }

@@ -5,8 +5,13 @@
 //! only new connections fail and existing sessions can still commit. The same applies if the
 //! primary keeps its role and a local client can still commit. In that situation, the cluster
 //! cannot distinguish a blocked port from a broken link between members.
+//!
+//! An outage that is marked "at least" may have begun earlier, and one that is marked "at most" may
+//! have begun later. The bound itself must hold.
 
 use std::time::Duration;
+
+use pg_replica_protocol::control::Accuracy;
 
 use super::seconds;
 use crate::explore::record::{self, RESOLUTION, Record, Round, Span};
@@ -20,8 +25,13 @@ pub(super) fn check(record: &Record) -> Option<String> {
     }
 }
 
-fn check_round(record: &Record, round: &Round, reported: &[Span]) -> Option<String> {
+fn check_round(record: &Record, round: &Round, history: &[(Span, Accuracy)]) -> Option<String> {
     let whole = Span { from: round.fault_span.from, to: round.ended };
+    let longest = |(span, accuracy): &(Span, Accuracy)| match accuracy {
+        Accuracy::AtLeast => Span { from: span.from.min(whole.from), ..*span },
+        Accuracy::Measured | Accuracy::AtMost => *span,
+    };
+    let reported: &[Span] = &history.iter().map(longest).collect::<Vec<_>>();
     let gaps_in = |commits: &[Duration], within| {
         let all = record::gaps(commits, within).into_iter();
         all.filter(|gap| gap.length() > RESOLUTION).collect::<Vec<_>>()
@@ -39,7 +49,9 @@ fn check_round(record: &Record, round: &Round, reported: &[Span]) -> Option<Stri
             "after {fault} no client could write for {length}, and the history has {known} of that"
         ));
     }
-    let mut in_round = reported.iter().filter(|it| !whole.covered_by(&[**it]).is_zero());
+    let certain = history.iter().filter(|(_, accuracy)| *accuracy != Accuracy::AtMost);
+    let mut in_round =
+        certain.map(|(span, _)| span).filter(|it| !whole.covered_by(&[**it]).is_zero());
     let invented = in_round.find(|outage| is_off(**outage, &gaps(**outage)))?;
     let seen = gaps(*invented);
     let (length, real) = (seconds(invented.length()), seconds(invented.covered_by(&seen)));
@@ -54,7 +66,18 @@ mod tests {
     use super::*;
 
     fn with_history(outages: &[Span]) -> Record {
-        Record { history: Some(Ok(outages.to_vec())), ..run_with_outage(4_000) }
+        let outages = outages.iter().map(|span| (*span, Accuracy::Measured)).collect();
+        Record { history: Some(Ok(outages)), ..run_with_outage(4_000) }
+    }
+
+    #[test]
+    fn a_bound_may_be_off_in_one_direction_only() {
+        let is_true = |from, accuracy| {
+            let history = Some(Ok(vec![(span(from, 14_000), accuracy)]));
+            check(&Record { history, ..run_with_outage(4_000) }).is_none()
+        };
+        assert!(is_true(13_000, Accuracy::AtLeast) && !is_true(8_000, Accuracy::AtLeast));
+        assert!(is_true(8_000, Accuracy::AtMost) && !is_true(13_000, Accuracy::AtMost));
     }
 
     #[test]

@@ -15,8 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools;
+use pg_replica_protocol::control::Accuracy;
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use rustix::process::Pid;
+use serde::Deserialize;
 use serde_json::Value;
 use sim::nemesis::FaultInjector;
 use sim::report::Measured;
@@ -285,7 +287,7 @@ impl<'a> Explorer<'a> {
     }
 
     /// The outages that `GET /audit` lists. One that has not ended lasts until now.
-    async fn reported_outages(&self) -> Result<Vec<Span>, String> {
+    async fn reported_outages(&self) -> Result<Vec<(Span, Accuracy)>, String> {
         let primary = self.world.primary().ok_or("there is no primary")?;
         let audit = self.page(primary, "/audit?limit=1000").await.ok_or("no answer")?;
         let outages = audit["outages"].as_array().ok_or_else(|| audit.to_string())?;
@@ -297,8 +299,13 @@ impl<'a> Explorer<'a> {
         let span = |outage: &Value| {
             let to = time(&outage["ended_at"]).unwrap_or_else(|| self.world.now());
             let from = time(&outage["began_at"]).ok_or_else(|| outage.to_string())?;
-            self.note(format!("history: outage from {from:.3?} to {to:.3?}: {}", outage["reason"]));
-            Ok(Span { from, to })
+            let accuracy =
+                Accuracy::deserialize(&outage["accuracy"]).map_err(|why| why.to_string())?;
+            let reason = &outage["reason"];
+            self.note(format!(
+                "history: outage from {from:.3?} to {to:.3?} ({accuracy:?}): {reason}"
+            ));
+            Ok((Span { from, to }, accuracy))
         };
         outages.iter().map(span).collect()
     }

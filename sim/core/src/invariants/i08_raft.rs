@@ -253,7 +253,8 @@ mod tests {
     #[test]
     fn one_log_entry_with_two_results_is_reported() {
         let (mut check, mut findings) = (Raft::default(), Findings::default());
-        let command = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 };
+        let command =
+            Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down: Default::default() };
         assert!(check.is_new(7));
         check.applied(ms(1), NodeId(1), (7, &command, &Applied::Done), &mut findings);
         check.applied(ms(1), NodeId(2), (7, &command, &Applied::Done), &mut findings);

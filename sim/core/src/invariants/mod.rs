@@ -1,4 +1,4 @@
-//! The invariants I1 to I13, one file each, and the oracle that passes facts to them.
+//! The invariants I1 to I14, one file each, and the oracle that passes facts to them.
 //!
 //! The simulator reports each fact to the [`Oracle`] as it happens, in true time. It also passes in
 //! the state of all servers about ten times a second, and whenever a server changes. Each check is
@@ -23,6 +23,7 @@ mod i10_answers;
 mod i11_event_log;
 mod i12_routed_commits;
 mod i13_core_progress;
+mod i14_no_abandoned_commit;
 mod oracle;
 mod rare;
 #[cfg(test)]
@@ -57,6 +58,7 @@ pub enum Invariant {
     I9,
     I10,
     I11,
+    I14,
 }
 
 impl fmt::Display for Invariant {

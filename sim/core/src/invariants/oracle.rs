@@ -27,6 +27,7 @@ use super::i08_raft::Raft;
 use super::i09_liveness::Liveness;
 use super::i10_answers::Answers;
 use super::i11_event_log::EventLog;
+use super::i14_no_abandoned_commit::NoAbandonedCommit;
 use super::rare::RareStates;
 use super::view::{Exemption, Exemptions, Healed, Promise, RequestAnswer, Window, WorldView};
 use super::{Findings, Violation};
@@ -75,6 +76,7 @@ struct Inner {
     liveness: Liveness,
     answers: Answers,
     event_log: EventLog,
+    no_abandoned_commit: NoAbandonedCommit,
     rare: RareStates,
     raft_views: BTreeMap<NodeId, RaftView>,
     barred: Option<(Epoch, NodeId)>,
@@ -211,12 +213,15 @@ impl Oracle {
         self.lock().self_fencing.last_end(node)
     }
 
-    /// Checks all servers for I1 and I5. Called whenever something happens to a server.
+    /// Checks all servers for I1, I5 and I14. Called whenever something happens to a server.
     pub fn check_servers(&self, view: &WorldView) {
         let at = (self.true_time)();
         let inner = &mut *self.lock();
         inner.single_writer.check_servers(at, view, &inner.exemptions, &mut inner.findings);
         inner.self_fencing.check_servers(at, view, &inner.exemptions, &mut inner.findings);
+        let elected = &inner.newest.elected;
+        let lease_end = elected.primary.and_then(|it| inner.self_fencing.until(it, elected.epoch));
+        inner.no_abandoned_commit.check_servers(at, &inner.newest, view, lease_end);
     }
 
     /// Checks all servers for I1, I5 and I9. Called ten times a second.
@@ -423,6 +428,7 @@ impl Inner {
         let is_allowed_late = self.single_writer.is_allowed_late(ack, &self.exemptions);
         self.membership.acknowledged(ack, lease_until, is_allowed_late, findings);
         self.durability.acknowledged(ack, findings);
+        self.no_abandoned_commit.acknowledged(ack);
         if !overlaps {
             self.bounded_loss.acknowledged(ack);
         }
@@ -474,6 +480,7 @@ impl Inner {
         self.rare.applied(applied);
         if *applied == Applied::Done {
             self.bounded_loss.elected(at, command, &self.newest, &mut self.findings);
+            self.no_abandoned_commit.applied(at, command, &self.newest, &mut self.findings);
         }
     }
 

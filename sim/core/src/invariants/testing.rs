@@ -101,6 +101,8 @@ pub(super) fn primary(node: u64, epoch: u64) -> ServerView {
         synchronous: false,
         role: ServerRole::Primary,
         up: true,
+        is_intact: false,
+        is_reachable_primary: false,
         position: Some(position(epoch, 1_000)),
         streaming_from: None,
         lag_bytes: 0,

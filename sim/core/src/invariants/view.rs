@@ -25,6 +25,10 @@ pub struct ServerView {
     pub role: ServerRole,
     /// Whether its process answers.
     pub up: bool,
+    /// Whether it runs as a primary, responds to its node, and can read its WAL.
+    pub is_intact: bool,
+    /// Whether it was the last to be elected, its node is running, and no link to it is blocked.
+    pub is_reachable_primary: bool,
     /// The newest timeline and the flush LSN of its directory; `None` if that is empty.
     pub position: Option<WalPosition>,
     pub streaming_from: Option<NodeId>,

@@ -13,6 +13,7 @@ use super::state::{Commit, Phase, Running, Timer, Walsender};
 use super::wire::{ClientRequest, ClientResponse, Link};
 use crate::record::facts::{Acknowledged, Fact, Row, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
+use crate::streams::lock;
 
 impl Running {
     /// Whether clients can write.
@@ -45,6 +46,9 @@ impl Running {
 impl Core {
     /// Whether the commit fence allows commits now. Always true if it is not loaded.
     pub(super) fn fence_allows_commits(&self, run: &Running) -> bool {
+        if *lock(&self.revoked) == Some(run.epoch) {
+            return false;
+        }
         if !self.commit_fence || !self.rules.commit_fence_checks_lease() {
             return true;
         }
@@ -208,6 +212,7 @@ impl RunningServer<'_> {
             return;
         }
         self.core.registry.acknowledge(commit.row);
+        self.run.client_commits += u64::from(link.is_remote());
         if commit.row.is_direct() {
             self.core.report(Fact::Acknowledged(Acknowledged {
                 at: self.now,

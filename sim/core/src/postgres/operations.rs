@@ -36,9 +36,10 @@ use super::server::Server;
 use super::session::WriteOutcome;
 use super::state::{Phase, Receiver, State, Walsender};
 use super::upstream::UpstreamHandshake;
-use super::wire::Input;
+use super::wire::{Input, route_to};
 use super::{tools, upgrade};
 use crate::env::clock::{sleep, true_now};
+use crate::env::fabric::Port;
 use crate::record::facts::Row;
 use crate::scenario::PostgresFlaw;
 use crate::streams::lock;
@@ -72,6 +73,7 @@ pub struct SimPostgres {
 impl SimPostgres {
     #[must_use]
     pub fn new(server: Server) -> Self {
+        *lock(&server.core().revoked) = None;
         let stalled_in = Arc::new(AtomicU64::new(0));
         Self {
             server,
@@ -131,7 +133,7 @@ impl SimPostgres {
     /// What the upstream has on its disk.
     async fn fetch_upstream(&self, upstream: &Upstream) -> Result<Directory, PostgresError> {
         let core = self.server.core();
-        let copy = core.registry.copy(core.place(), upstream.node, false);
+        let copy = core.registry.copy(core.place(), route_to(upstream), false);
         let answer = within(OBSERVE_TIMEOUT, copy).await.and_then(Result::ok);
         let silent = || Err(format!("{} does not answer", upstream.node));
         answer.unwrap_or_else(silent).map_err(Diagnostic::public).map_err(PostgresError::Transient)
@@ -202,8 +204,14 @@ impl Postgres for SimPostgres {
         }
         let old = state.directory.as_ref().and_then(|own| own.old_version.as_ref());
         let second_directory = lock(&self.checked).clone().or(old.map(|_| SecondDirectory::Old));
+        let run = state.running.as_ref().filter(|run| run.role == ServerRole::Primary);
+        let run = run.filter(|_| process == Process::Up);
         Ok(Observation {
             second_directory,
+            client_commits: run.map_or(0, |run| run.client_commits),
+            final_commit_lsn: run
+                .filter(|run| !core.fence_allows_commits(run))
+                .map(|run| run.visible),
             ..observation_of(&mut state, process, self.server.core().rules)
         })
     }
@@ -231,7 +239,8 @@ impl Postgres for SimPostgres {
                 Ok(())
             }
             Check::Login(node, _) => {
-                let login = core.registry.handshake(core.place(), *node, 1, COMMAND_TIMEOUT);
+                let route = (*node, Port::Postgres);
+                let login = core.registry.handshake(core.place(), route, 1, COMMAND_TIMEOUT);
                 login.await.map_err(Diagnostic::public).map_err(CheckFailure::Dead)
             }
         }
@@ -418,6 +427,10 @@ impl Postgres for SimPostgres {
             return Ok(());
         }
         self.command(|reply| Control::ExtendLease(epoch, until, reply)).await
+    }
+
+    fn stop_commits(&self, epoch: Epoch) {
+        *lock(&self.server.core().revoked) = Some(epoch);
     }
 
     async fn record_history(&self, history: &RecentHistory) -> Result<(), PostgresError> {
@@ -616,7 +629,8 @@ fn wal_receiver(receiver: &Receiver, rules: Rules) -> Option<WalReceiver> {
         silent_for,
         is_stuck: is_overdue && rules.replace_stopped_receiver(),
         upstream_end: receiver.upstream_end,
-        is_cascading: receiver.is_cascading,
+        upstream_is_read_only: receiver.upstream_is_read_only,
+        is_forwarded: receiver.upstream.is_forwarded,
     })
 }
 

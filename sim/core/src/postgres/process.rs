@@ -527,6 +527,7 @@ impl Running {
             routed_transactions: BTreeSet::new(),
             commits: VecDeque::new(),
             waiting_own_sessions: 0,
+            client_commits: 0,
             flushing: None,
             visible: pg_replica_protocol::ids::Lsn::default(),
             visible_rows: 0,

@@ -10,7 +10,7 @@ use super::control::Reply;
 use super::durable::divergence_lsn;
 use super::process::RunningServer;
 use super::state::{Phase, Promotion, Receiver, ReceiverConnection, Timer};
-use super::wire::{Input, Link, Peer, ReplicationMessage, StreamingRequest};
+use super::wire::{Input, Link, Peer, ReplicationMessage, StreamingRequest, route_to};
 use crate::record::facts::Fact;
 use crate::scenario::PostgresFlaw;
 
@@ -91,7 +91,7 @@ impl RunningServer<'_> {
             last_message_at: self.now,
             diverges_at: None,
             upstream_end: None,
-            is_cascading: false,
+            upstream_is_read_only: false,
             refusal: None,
             permanent: false,
             unread: None,
@@ -163,8 +163,8 @@ impl RunningServer<'_> {
             return;
         }
         let core = self.core;
-        let link =
-            core.registry.link(core.place(), receiver.upstream.node, Peer::Standby(core.node));
+        let (node, port) = route_to(&receiver.upstream);
+        let link = core.registry.link(core.place(), node, port, Peer::Standby(core.node));
         let request = StreamingRequest {
             standby: core.host.member(),
             is_copy: core.host.member() != core.node,
@@ -192,8 +192,8 @@ impl RunningServer<'_> {
             return;
         };
         receiver.last_message_at = self.now;
-        receiver.is_cascading =
-            matches!(message, ReplicationMessage::Keepalive { in_recovery: true, .. });
+        receiver.upstream_is_read_only =
+            matches!(message, ReplicationMessage::Keepalive { is_read_only: true, .. });
         match message {
             ReplicationMessage::Accepted(history, end) => {
                 if !self.dir.can_complete_with(&history) {

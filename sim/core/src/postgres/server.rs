@@ -50,6 +50,8 @@ pub(super) struct Core {
     pub(super) size: u32,
     pub(super) rules: Rules,
     pub(super) ended: Notify,
+    /// The epoch in which the node has stopped commits. A restart of the node forgets it.
+    pub(super) revoked: Mutex<Option<Epoch>>,
     state: Mutex<State>,
 }
 
@@ -68,6 +70,7 @@ impl Server {
             size: config.size,
             rules: config.rules,
             ended: Notify::new(),
+            revoked: Mutex::default(),
             state: Mutex::default(),
         });
         core.registry.register(node, &core);
@@ -364,6 +367,22 @@ impl Server {
         Some(self.0.state().directory.as_ref()?.position())
     }
 
+    /// I14: whether the server is running as a primary, responds to its node, and can read its WAL.
+    #[must_use]
+    pub fn is_intact_primary(&self) -> bool {
+        let flaws = self.0.state().flaws.clone();
+        self.primary_epoch().is_some()
+            && self.process() == Process::Up
+            && !flaws.has(PostgresFlaw::DiskStall)
+            && !flaws.has(PostgresFlaw::ObservationFails)
+    }
+
+    /// Whether the node on this host is running.
+    #[must_use]
+    pub fn has_working_node(&self) -> bool {
+        self.0.has_working_node()
+    }
+
     /// Whether a commit is waiting for the disk or for standbys.
     #[must_use]
     pub fn has_waiting_commits(&self) -> bool {
@@ -489,6 +508,11 @@ impl Core {
             // A host without power, or a frozen one, does not even refuse.
             None => (!state.powered_off && !self.host.is_frozen()).then_some(input),
         }
+    }
+
+    /// Whether the node on this host could forward a connection.
+    pub(super) fn has_working_node(&self) -> bool {
+        self.host.is_running(ProcessKind::Node) && !self.host.is_paused(ProcessKind::Node)
     }
 
     /// Whether the process exists and is paused.

@@ -16,6 +16,7 @@ use super::wire::{ClientRequest, ClientResponse, Input, Link, Peer, Registry};
 use crate::env::clock::{sleep, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::engine;
+use crate::env::fabric::Port;
 use crate::record::facts::Row;
 use crate::streams::lock;
 use crate::workload;
@@ -75,7 +76,7 @@ impl Registry {
     /// Opens a session from `from` to the server of `to`. It waits without a limit.
     pub async fn connect(&self, from: Endpoint, to: NodeId) -> Result<Session, ConnectError> {
         let inbox = Arc::new(ClientInbox::default());
-        let link = self.link(from, to, Peer::Client(inbox.clone()));
+        let link = self.link(from, to, Port::Postgres, Peer::Client(inbox.clone()));
         // Created before the first message, so that dropping the future closes the session.
         let session = Session { link: link.clone(), inbox, requests: AtomicU64::new(0) };
         let answer = session.inbox.expect_response(0);

@@ -133,6 +133,8 @@ pub(super) struct Running {
     pub(super) routed_transactions: BTreeSet<u64>,
     /// Commits without an answer yet, in the order of the WAL.
     pub(super) commits: VecDeque<Commit>,
+    /// How many commits have been acknowledged to other hosts.
+    pub(super) client_commits: u64,
     /// How many of the node's own sessions wait for standbys. Each keeps the slot of a walsender.
     pub(super) waiting_own_sessions: usize,
     pub(super) flushing: Option<Lsn>,
@@ -217,8 +219,8 @@ pub(super) struct Receiver {
     pub(super) diverges_at: Option<Lsn>,
     /// Where the upstream's WAL ended when it accepted this receiver.
     pub(super) upstream_end: Option<Lsn>,
-    /// Whether the last message said that the upstream is a standby.
-    pub(super) is_cascading: bool,
+    /// Whether the last message said that the upstream cannot commit.
+    pub(super) upstream_is_read_only: bool,
     /// Why the upstream refused the last attempt.
     pub(super) refusal: Option<String>,
     /// Whether the upstream will refuse every later attempt too.

@@ -21,6 +21,7 @@ use super::operations::within;
 use super::server::{Core, Server};
 use super::state::State;
 use crate::env::clock::sleep;
+use crate::env::fabric::Port;
 use crate::record::facts::{Fact, Row};
 use crate::scenario::PostgresFlaw;
 
@@ -197,7 +198,8 @@ impl<'a> Tool<'a> {
         source: &Upstream,
         primary_only: bool,
     ) -> Result<Directory, PostgresError> {
-        let answer = self.core.registry.copy(self.core.place(), source.node, primary_only);
+        let answer =
+            self.core.registry.copy(self.core.place(), (source.node, Port::Postgres), primary_only);
         match self.unless_stopped(within(SOURCE_TIMEOUT, answer)).await? {
             Some(Ok(Ok(copy))) => Ok(copy),
             Some(Ok(Err(why))) => Err(PostgresError::Transient(Diagnostic::public(why))),

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use super::operations::within;
 use super::server::Core;
+use super::wire::route_to;
 use crate::env::engine;
 use crate::streams::lock;
 
@@ -66,9 +67,11 @@ impl UpstreamHandshake {
 impl RunningHandshake {
     fn start(core: &Arc<Core>, upstream: &Upstream) -> Self {
         let (send, result) = oneshot::channel();
-        let (node, place, registry) = (upstream.node, core.place(), core.registry.clone());
+        let route = route_to(upstream);
+        let place = core.place();
+        let registry = core.registry.clone();
         let task = engine::spawn(async move {
-            let handshake = registry.handshake(place, node, ROUND_TRIPS, ROUND_TRIP_TIMEOUT);
+            let handshake = registry.handshake(place, route, ROUND_TRIPS, ROUND_TRIP_TIMEOUT);
             let outcome =
                 handshake.await.map_err(Diagnostic::public).map_err(PostgresError::Transient);
             // The operation may have stopped waiting.

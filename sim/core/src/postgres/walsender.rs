@@ -141,6 +141,8 @@ impl RunningServer<'_> {
 
     pub(super) fn on_keepalive_due(&mut self) {
         if !self.flaws.has(PostgresFlaw::WalsenderStuck) {
+            let is_read_only =
+                self.run.role == ServerRole::Standby || !self.core.fence_allows_commits(self.run);
             let mut dead = Vec::new();
             for (number, walsender) in &mut self.run.walsenders {
                 let is_due = walsender.reply_due_at() <= self.now;
@@ -149,8 +151,7 @@ impl RunningServer<'_> {
                 } else if is_due || walsender.due_at() <= self.now {
                     walsender.reply_requested |= is_due;
                     walsender.last_sent = self.now;
-                    let in_recovery = self.run.role == ServerRole::Standby;
-                    let keepalive = ReplicationMessage::Keepalive { reply: is_due, in_recovery };
+                    let keepalive = ReplicationMessage::Keepalive { reply: is_due, is_read_only };
                     walsender.link.send_to_standby(keepalive);
                 }
             }

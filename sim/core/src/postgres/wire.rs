@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, SystemId, Timeline};
-use pg_replica_protocol::postgres::TimelineOrigin;
+use pg_replica_protocol::postgres::{TimelineOrigin, Upstream};
 use tokio::sync::oneshot;
 
 use super::control::Control;
@@ -48,6 +48,7 @@ pub(super) struct Connection {
     pub(super) number: u64,
     pub(super) server: NodeId,
     from: Endpoint,
+    port: Port,
     peer: Peer,
     registry: Registry,
     forward: Channel,
@@ -137,10 +138,10 @@ pub(super) enum ReplicationMessage {
     },
     Wal(Arc<[Record]>),
     /// The upstream is alive and has nothing to send. With `reply` it asks for a confirmation.
-    /// A real standby learns `in_recovery` on a separate connection.
+    /// A real standby learns `is_read_only` on a separate connection.
     Keepalive {
         reply: bool,
-        in_recovery: bool,
+        is_read_only: bool,
     },
     /// The walsender has ended.
     Reset,
@@ -154,6 +155,11 @@ pub(super) struct CopyRequest {
 
 type HandshakeReply = Box<dyn FnOnce(Result<(), String>) + Send>;
 type CopyReply = Box<dyn FnOnce(Result<Directory, String>) + Send>;
+
+/// The member and port to which a standby connects.
+pub(super) fn route_to(upstream: &Upstream) -> (NodeId, Port) {
+    (upstream.node, if upstream.is_forwarded { Port::Node } else { Port::Postgres })
+}
 
 impl Registry {
     /// A registry without servers.
@@ -186,18 +192,20 @@ impl Registry {
         rows.retain(|entry| !state.acknowledged.contains(&entry.row));
     }
 
-    /// Opens a connection from `from` to the server of `node`.
-    pub(super) fn link(&self, from: Endpoint, node: NodeId, peer: Peer) -> Link {
+    /// Opens a connection from `from` to the server of `node`. With [`Port::Node`], the nodes on
+    /// both hosts forward it.
+    pub(super) fn link(&self, from: Endpoint, node: NodeId, port: Port, peer: Peer) -> Link {
         let number = {
             let mut state = lock(&self.state);
             state.connections += 1;
             state.connections
         };
-        let [forward, back] = self.channels(from, node);
+        let [forward, back] = self.channels(from, node, port);
         Arc::new(Connection {
             number,
             server: node,
             from,
+            port,
             peer,
             registry: self.clone(),
             forward,
@@ -205,23 +213,26 @@ impl Registry {
         })
     }
 
-    fn channels(&self, from: Endpoint, node: NodeId) -> [Channel; 2] {
-        self.fabric.connect(from, Endpoint::Host(node), Port::Postgres)
+    fn channels(&self, from: Endpoint, node: NodeId, port: Port) -> [Channel; 2] {
+        self.fabric.connect(from, Endpoint::Host(node), port)
     }
 
-    fn is_refused(&self, from: Endpoint, node: NodeId) -> bool {
-        self.fabric.refuses(from, Endpoint::Host(node), Port::Postgres)
+    fn is_refused(&self, from: Endpoint, node: NodeId, port: Port) -> bool {
+        let forwards = |host| self.server(host).is_some_and(|it| it.core().has_working_node());
+        let is_forwarded = matches!(from, Endpoint::Host(own) if forwards(own) && forwards(node));
+        self.fabric.refuses(from, Endpoint::Host(node), port)
+            || (port == Port::Node && !is_forwarded)
     }
 
     /// Requests a copy of everything that the server of `node` has on its disk.
     pub(super) fn copy(
         &self,
         from: Endpoint,
-        node: NodeId,
+        (node, port): (NodeId, Port),
         primary_only: bool,
     ) -> oneshot::Receiver<Result<Directory, String>> {
         let (send, receive) = oneshot::channel();
-        let [forward, back] = self.channels(from, node);
+        let [forward, back] = self.channels(from, node, port);
         let registry = self.clone();
         let reply: CopyReply = Box::new(move |result| {
             back.send(move || {
@@ -230,7 +241,12 @@ impl Registry {
             });
         });
         forward.send(move || {
-            registry.deliver_request(from, node, Input::Copy(CopyRequest { primary_only, reply }));
+            registry.deliver_request(
+                from,
+                node,
+                port,
+                Input::Copy(CopyRequest { primary_only, reply }),
+            );
         });
         receive
     }
@@ -239,11 +255,11 @@ impl Registry {
     pub(super) async fn handshake(
         &self,
         from: Endpoint,
-        node: NodeId,
+        (node, port): (NodeId, Port),
         round_trips: u32,
         each: Duration,
     ) -> Result<(), String> {
-        let [forward, back] = self.channels(from, node);
+        let [forward, back] = self.channels(from, node, port);
         for _ in 0..round_trips {
             let (send, receive) = oneshot::channel();
             let (registry, back) = (self.clone(), back.clone());
@@ -253,7 +269,8 @@ impl Registry {
                     let _ = send.send(answer);
                 });
             });
-            forward.send(move || registry.deliver_request(from, node, Input::Handshake(reply)));
+            forward
+                .send(move || registry.deliver_request(from, node, port, Input::Handshake(reply)));
             match within(each, receive).await {
                 Some(Ok(answer)) => answer?,
                 Some(Err(_)) => return Err("the connection broke".to_owned()),
@@ -264,8 +281,8 @@ impl Registry {
     }
 
     /// Delivers what the opener of a connection has sent, unless a firewall refuses it.
-    fn deliver_request(&self, from: Endpoint, node: NodeId, input: Input) {
-        if self.is_refused(from, node) { input.refuse() } else { self.deliver(node, input) }
+    fn deliver_request(&self, from: Endpoint, node: NodeId, port: Port, input: Input) {
+        if self.is_refused(from, node, port) { input.refuse() } else { self.deliver(node, input) }
     }
 
     /// Delivers `input` to the process of `node`. If that process does not run, the sender's
@@ -286,13 +303,16 @@ impl Connection {
         let registry = self.registry.clone();
         let server = self.server;
         let from = self.from;
-        self.forward.send(move || registry.deliver_request(from, server, input));
+        let port = self.port;
+        self.forward.send(move || registry.deliver_request(from, server, port, input));
     }
 
     pub(super) fn send_to_standby(self: &Arc<Self>, message: ReplicationMessage) {
         let Peer::Standby(standby) = self.peer else { return };
         let link = self.clone();
         self.back.send(move || {
+            let is_broken = link.port == Port::Node && link.is_refused();
+            let message = if is_broken { ReplicationMessage::Reset } else { message };
             link.registry.clone().deliver(standby, Input::ReplicationMessage(link, message));
         });
     }
@@ -305,9 +325,16 @@ impl Connection {
 
     /// Whether the link is open in both directions.
     pub(super) fn is_open(&self) -> bool {
-        self.forward.delivers()
-            && self.back.delivers()
-            && !self.registry.is_refused(self.from, self.server)
+        self.forward.delivers() && self.back.delivers() && !self.is_refused()
+    }
+
+    fn is_refused(&self) -> bool {
+        self.registry.is_refused(self.from, self.server, self.port)
+    }
+
+    /// Whether the connection came through the PostgreSQL port from another host.
+    pub(super) fn is_remote(&self) -> bool {
+        self.from != Endpoint::Host(self.server)
     }
 }
 

@@ -69,9 +69,9 @@ pub(super) fn check_head(plan: &Plan) -> Result<(), Wrong> {
     must_be(are_within, "expect.silent", "spans within the run")?;
     let Some(violation) = &expect.violation else { return Ok(()) };
     let others = ["expect", "client", "health", "log", "panic", "R10"];
-    let is_known = (1..=13).any(|number| *violation == format!("I{number}"))
+    let is_known = (1..=14).any(|number| *violation == format!("I{number}"))
         || others.contains(&violation.as_str());
-    must_be(is_known, "expect.violation", &format!("one of I1 to I13, {}", others.join(", ")))?;
+    must_be(is_known, "expect.violation", &format!("one of I1 to I14, {}", others.join(", ")))?;
     let why = "`violation` is only allowed together with a [mutant]";
     require(plan.mutant.is_some(), "expect.violation", why)
 }

@@ -16,8 +16,9 @@ use pg_replica_protocol::postgres::{Process as ServerProcess, ServerRole};
 use pg_replica_protocol::rules::Rules;
 
 use crate::env::clock::{sleep, true_now};
+use crate::env::endpoint::Endpoint;
 use crate::env::engine;
-use crate::env::fabric::Fabric;
+use crate::env::fabric::{Fabric, Port};
 use crate::env::guard::SimGuard;
 use crate::env::host::{Host, ProcessKind};
 use crate::env::transport::Exchange;
@@ -509,6 +510,10 @@ impl World {
                 synchronous,
                 role: server.role().unwrap_or(ServerRole::Standby),
                 up: server.process() == ServerProcess::Up,
+                is_intact: server.is_intact_primary(),
+                is_reachable_primary: newest.elected.last_primary == Some(server.node())
+                    && server.has_working_node()
+                    && members.iter().all(|it| self.is_linked(server.node(), it.server.node())),
                 position,
                 streaming_from: primary.filter(|primary| self.gets_wal_of(server, *primary)),
                 lag_bytes: end.ahead_of(own),
@@ -516,6 +521,15 @@ impl World {
             }
         });
         WorldView { servers: servers.collect() }
+    }
+
+    /// Whether nothing blocks the connections between these two nodes.
+    fn is_linked(&self, one: NodeId, other: NodeId) -> bool {
+        let [one, other] = [one, other].map(Endpoint::Host);
+        [(one, other), (other, one)].into_iter().all(|(from, to)| {
+            !self.fabric.is_blocked(from, to, Port::Node)
+                && !self.fabric.refuses(from, to, Port::Node)
+        })
     }
 
     pub(super) fn report_violation(&self, invariant: &str, what: String) {

@@ -15,7 +15,9 @@ use pg_replica_protocol::ha::{Core, Forecast, Forecaster};
 use pg_replica_protocol::ids::Moment;
 
 use crate::invariants::WorldView;
-use crate::scenario::{ClusterRequest, Fault, Plan, PlanEvent, Ports, Process, Target};
+use crate::scenario::{
+    ClusterRequest, Fault, Plan, PlanEvent, Ports, PostgresFlaw, Process, Target,
+};
 
 /// How soon writes have to go on.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -99,6 +101,7 @@ fn is_visible(fault: &Fault) -> bool {
     matches!(
         fault,
         Fault::Partition { ports: Ports::Postgres, .. }
+            | Fault::Postgres { flaw: PostgresFlaw::WalsenderStuck, .. }
             | Fault::Request { request: ClusterRequest::SetMode { .. }, .. }
     )
 }

@@ -286,6 +286,7 @@ impl MemberObserver {
             | Action::Check { .. }
             | Action::ArmGuard { .. }
             | Action::DisarmGuard { .. }
+            | Action::StopCommits { .. }
             | Action::SendHeartbeat { .. }
             | Action::RequestReport { .. }
             | Action::ConfirmLeadership { .. }
@@ -329,6 +330,7 @@ fn action_has_line(action: &Action) -> bool {
     match action {
         Action::Postgres { .. }
         | Action::DisarmGuard { .. }
+        | Action::StopCommits { .. }
         | Action::Propose { .. }
         | Action::TransferLeadership { .. }
         | Action::ChangeVoters { .. }

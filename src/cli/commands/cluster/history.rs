@@ -56,7 +56,11 @@ pub(super) fn text(history: &Value, is_full: bool) -> String {
     let outages = part(&history["outages"], outages, |outage| {
         let next = outage["next_primary"].as_str().unwrap_or("none yet");
         let primaries = format!("{} -> {next}", cell(&outage["former_primary"]));
-        [time(&outage["began_at"]), span(&outage["ms"]), primaries, cell(&outage["reason"])]
+        let duration = match outage["accuracy"].as_str() {
+            Some("measured") | None => span(&outage["ms"]),
+            Some(bound) => format!("{bound} {}", span(&outage["ms"])),
+        };
+        [time(&outage["began_at"]), duration, primaries, cell(&outage["reason"])]
     });
     let requests =
         part(&history["requests"], ["REQUESTED AT (UTC)", "BY", "REQUEST", "OUTCOME"], |request| {

@@ -8,17 +8,27 @@ use super::instance::PostgresInstance;
 use super::names::{REPLICATION_ROLE, application_name};
 use super::tls::ServerTls;
 
-/// We use this connection option to store the member's registered host name. libpq ignores this
+/// We use this connection option to store the member's registered address. libpq ignores this
 /// option unless Kerberos is used.
-const HOST: &str = "krbsrvname";
+const ADDRESS: &str = "krbsrvname";
+
+/// The port in the name of the Unix socket on which the node forwards replication.
+pub(crate) const FORWARDING_PORT: u16 = 1;
 
 /// Builds `primary_conninfo` for this member. `wal_sender_timeout` is set per connection rather
 /// than globally, because subscribers and backup tools may need a longer timeout.
 pub(crate) fn primary_conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
     let name = application_name(instance.node, upstream.epoch);
+    let server = if upstream.is_forwarded {
+        let Upstream { node, address, .. } = upstream;
+        let directory = instance.socket_directory();
+        let directory = directory.display();
+        format!("host={directory} port={FORWARDING_PORT} {ADDRESS}={address} user={node}")
+    } else {
+        conninfo(instance, upstream)
+    };
     format!(
-        "{} application_name={name} options=-cwal_sender_timeout={}ms",
-        conninfo(instance, upstream),
+        "{server} application_name={name} options=-cwal_sender_timeout={}ms",
         WAL_SENDER_TIMEOUT.as_millis()
     )
 }
@@ -35,8 +45,9 @@ pub(crate) fn conninfo(instance: &PostgresInstance, upstream: &Upstream) -> Stri
     let [authority, own, _] = ServerTls::files(&instance.home);
     let authority = authority.display();
     let own = own.display();
+    let address = &upstream.address;
     format!(
-        "host={name} hostaddr={ip} port={port} {HOST}={host} user={REPLICATION_ROLE} \
+        "host={name} hostaddr={ip} port={port} {ADDRESS}={address} user={REPLICATION_ROLE} \
          connect_timeout=3 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 \
          tcp_user_timeout=5000 sslmode=verify-full sslrootcert={authority} sslcert={own} \
          sslkey={own} gssencmode=disable"
@@ -48,9 +59,14 @@ pub(crate) fn value_of<'a>(conninfo: &'a str, key: &str) -> Option<&'a str> {
     conninfo.split(' ').find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
 }
 
-/// The host and port in a connection string; `None` if it is empty.
+/// The host and port of the server in a connection string; `None` if the string is empty.
 pub(crate) fn address_in(conninfo: &str) -> Option<(&str, u16)> {
-    Some((value_of(conninfo, HOST)?, value_of(conninfo, "port")?.parse().ok()?))
+    host_and_port(value_of(conninfo, ADDRESS)?)
+}
+
+/// Whether the connection goes through the local node.
+pub(crate) fn is_forwarded(conninfo: &str) -> bool {
+    value_of(conninfo, "host").is_some_and(|host| host.starts_with('/'))
 }
 
 /// Splits `host:port`. An IPv6 address may be in brackets.

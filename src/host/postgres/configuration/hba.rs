@@ -31,7 +31,7 @@ const NODE_MAP: &str = "pg_replica_node";
 /// Writes both files. PostgreSQL reads them when it starts or reloads.
 pub(crate) fn write(instance: &PostgresInstance, accepts_clients: bool) -> io::Result<()> {
     let own = |role: &str| format!("{NODE_MAP} \"{}\" {role}\n", instance.user);
-    let mut maps = [NODE_ROLE, SPARE_ROLE].map(own).concat();
+    let mut maps = [NODE_ROLE, SPARE_ROLE, REPLICATION_ROLE].map(own).concat();
     let upgrade_login =
         fs::read_to_string(instance.upgrade_login_file()).map(|it| format!("\"{it}\""));
     maps.extend(upgrade_login.as_deref().map(own));
@@ -86,7 +86,8 @@ pub(crate) fn client_rules(instance: &PostgresInstance) -> io::Result<Vec<HbaRul
 }
 
 /// Builds `hba.conf`. Our roles need no passwords, because the node uses peer authentication and
-/// other members use certificates.
+/// other members use certificates. The node also logs in for the members whose replication it
+/// forwards.
 fn text(clients: &str, accepts_clients: bool) -> String {
     let databases = DATABASES[..2].join(",");
     let mut text = format!(
@@ -96,7 +97,8 @@ fn text(clients: &str, accepts_clients: bool) -> String {
          hostssl replication {REPLICATION_ROLE} all cert map={MEMBERS_MAP}\n\
          hostssl {databases} {REPLICATION_ROLE} all cert map={MEMBERS_MAP}\n\
          local all {REPLICATION_ROLE} reject\n\
-         local replication {NODE_ROLE},{SPARE_ROLE},{REPLICATION_ROLE} reject\n\
+         local replication {REPLICATION_ROLE} peer map={NODE_MAP}\n\
+         local replication {NODE_ROLE},{SPARE_ROLE} reject\n\
          host all {REPLICATION_ROLE} all reject\n\
          host replication {REPLICATION_ROLE} all reject\n\
          host all {NODE_ROLE},{SPARE_ROLE} all reject\n\
@@ -123,6 +125,7 @@ mod tests {
         assert!(!open.contains(CLIENTS_REJECTED) && open.ends_with("host all all all trust\n"));
         let admits_members =
             |line: &&str| line.contains(REPLICATION_ROLE) && !line.ends_with("reject");
-        assert!(open.lines().filter(admits_members).all(|line| line.starts_with("hostssl ")));
+        let is_verified = |line: &str| line.starts_with("hostssl ") || line.ends_with(NODE_MAP);
+        assert!(open.lines().filter(admits_members).all(is_verified));
     }
 }

@@ -17,6 +17,7 @@ use crate::account::SECRET_VARIABLES;
 use crate::mounts::Disks;
 use crate::postgres::files::{remove_file, replace_file};
 
+use super::conninfo::FORWARDING_PORT;
 use super::installation::Installation;
 use super::tls::ServerTls;
 use super::user_files;
@@ -97,6 +98,11 @@ impl PostgresInstance {
     /// The server's Unix socket.
     pub(crate) fn socket_file(&self) -> PathBuf {
         self.socket_directory().join(format!(".s.PGSQL.{}", self.port))
+    }
+
+    /// The Unix socket on which the node forwards replication to another member.
+    pub(crate) fn forwarding_socket(&self) -> PathBuf {
+        self.socket_directory().join(format!(".s.PGSQL.{FORWARDING_PORT}"))
     }
 
     /// The Unix socket through which the extension's SQL functions reach the node.

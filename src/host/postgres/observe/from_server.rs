@@ -11,7 +11,7 @@ use pg_replica_protocol::postgres::{
     WalReceiver,
 };
 
-use crate::postgres::configuration::conninfo::{address_in, value_of};
+use crate::postgres::configuration::conninfo::{address_in, is_forwarded, value_of};
 use crate::postgres::configuration::hba::accepts_clients;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::parse_application_name;
@@ -40,7 +40,7 @@ type Stream = (i32, Timeline);
 impl CurrentTimeline {
     pub(super) fn of(&self, data: &Path, state: &ServerState) -> Timeline {
         let standby = match &state.role {
-            ObservedRole::Primary { timeline, .. } => return *timeline,
+            ObservedRole::Primary(primary) => return primary.timeline,
             ObservedRole::Standby(standby) => standby,
         };
         let stream = standby.receiver_pid.zip(standby.stream().map(|stream| stream.timeline));
@@ -63,9 +63,10 @@ pub(super) fn interpret(
     at_end_of_wal: bool,
     settled: Option<SettledSync>,
 ) -> io::Result<Observation> {
+    let primary = state.primary();
     let standby = state.standby();
     let (role, flush_lsn) = match &state.role {
-        ObservedRole::Primary { flush_lsn, .. } => (ServerRole::Primary, Some(*flush_lsn)),
+        ObservedRole::Primary(primary) => (ServerRole::Primary, Some(primary.flush_lsn)),
         ObservedRole::Standby(standby) => (ServerRole::Standby, end_of_wal(standby, at_end_of_wal)),
     };
     let history = TimelineHistory::read(&instance.data, timeline)?;
@@ -87,10 +88,9 @@ pub(super) fn interpret(
         flush_lsn,
         replay_lsn: standby.map_or(flush_lsn, |standby| standby.replay_lsn),
         replay_hold: standby.and_then(ObservedStandby::replay_hold),
-        waits_for_wal_disk: matches!(
-            state.role,
-            ObservedRole::Primary { waits_for_wal_disk: true, .. }
-        ),
+        waits_for_wal_disk: primary.is_some_and(|primary| primary.waits_for_wal_disk),
+        client_commits: primary.map_or(0, |primary| primary.client_commits),
+        final_commit_lsn: primary.and_then(|primary| primary.final_commit_lsn),
         user_slots: state.user_slots(),
         receiver: standby.and_then(|standby| wal_receiver(standby, upstream)),
         attached_standbys: state.walsenders.iter().filter_map(attached_standby).collect(),
@@ -165,7 +165,8 @@ fn wal_receiver(standby: &ObservedStandby, upstream: &FollowedUpstream) -> Optio
         silent_for,
         upstream_end: stream.and_then(|it| it.upstream_lsn),
         is_stuck: stream.is_some_and(|it| it.is_stuck()),
-        is_cascading: upstream.ping.as_ref().is_some_and(|ping| ping.is_standby()),
+        upstream_is_read_only: upstream.ping.as_ref().is_some_and(|ping| ping.is_read_only()),
+        is_forwarded: is_forwarded(conninfo),
     })
 }
 

@@ -403,6 +403,12 @@ impl Postgres for OsPostgres {
         self.server().lease_file().extend(epoch, until).map_err(transient)
     }
 
+    fn stop_commits(&self, epoch: Epoch) {
+        if let Err(why) = self.server().lease_file().revoke(epoch) {
+            tracing::warn!("could not revoke the lease, so commits stop when it expires: {why}");
+        }
+    }
+
     async fn record_history(&self, history: &RecentHistory) -> Result<(), PostgresError> {
         record_history::write_history(self, history).await
     }

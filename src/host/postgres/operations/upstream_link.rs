@@ -75,7 +75,7 @@ impl UpstreamLink {
         followed.addresses.retain(|_, address| *address != upstream.address);
         followed.addresses.insert(upstream.node, upstream.address.clone());
         followed.log_from = Some(log_from);
-        let ping = UpstreamPing::start(instance, &upstream.address);
+        let ping = UpstreamPing::start(instance, upstream);
         followed.ping = Some(Arc::new(ping));
         Ok(())
     }

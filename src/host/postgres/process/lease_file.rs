@@ -36,9 +36,14 @@ const FORMAT: u64 = 1;
 /// The offset of the flag that says whether commits require standby confirmation.
 const NEEDS_STANDBYS_OFFSET: u64 = 32;
 
-/// The running server's lease file; empty until one is created or opened.
+/// The running server's lease file.
 #[derive(Debug, Default)]
-pub(crate) struct LeaseFile(Mutex<Option<OpenFile>>);
+pub(crate) struct LeaseFile {
+    /// `None` until a file is created or opened.
+    opened: Mutex<Option<OpenFile>>,
+    /// The epoch whose leases are no longer passed on, even if the server restarts.
+    revoked: Mutex<Option<Epoch>>,
+}
 
 #[derive(Debug)]
 struct OpenFile {
@@ -54,7 +59,7 @@ impl LeaseFile {
     /// Opens the lease file of a server started by a previous node process. Does nothing if a file
     /// is already open.
     pub(crate) fn open_of_running(&self, server: &Postmaster) -> io::Result<()> {
-        let mut opened = self.0.lock();
+        let mut opened = self.opened.lock();
         if opened.is_some() {
             return Ok(());
         }
@@ -80,7 +85,7 @@ impl LeaseFile {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.0.lock().is_some()
+        self.opened.lock().is_some()
     }
 
     /// Creates the lease file that the server will use when it next starts. It initially contains
@@ -99,15 +104,16 @@ impl LeaseFile {
         let opened = create().map_err(|why: io::Error| {
             io::Error::new(why.kind(), format!("could not create {}: {why}", path.display()))
         })?;
-        *self.0.lock() = Some(opened);
+        *self.opened.lock() = Some(opened);
         remove_unused();
         Ok(path)
     }
 
     /// Extends the lease. An older epoch or an earlier expiry time is ignored.
     pub(crate) fn extend(&self, epoch: Epoch, until: Moment) -> io::Result<()> {
-        match &mut *self.0.lock() {
-            Some(opened) if opened.lease < (epoch, until) => {
+        let revoked = self.revoked.lock();
+        match &mut *self.opened.lock() {
+            Some(opened) if opened.lease < (epoch, until) && *revoked != Some(epoch) => {
                 opened.lease = (epoch, until);
                 opened.write()
             }
@@ -115,16 +121,24 @@ impl LeaseFile {
         }
     }
 
+    /// Ends the lease now, and ignores all renewals for this epoch.
+    pub(crate) fn revoke(&self, epoch: Epoch) -> io::Result<()> {
+        *self.revoked.lock() = Some(epoch);
+        let Some(opened) = &mut *self.opened.lock() else { return Ok(()) };
+        opened.lease = (epoch, Moment::default());
+        opened.write()
+    }
+
     /// I3: while this flag is set, commits are not acknowledged if `synchronous_standby_names` is
     /// empty.
     pub(crate) fn set_needs_standbys(&self, needs_standbys: bool) -> io::Result<()> {
-        let Some(opened) = &*self.0.lock() else { return Ok(()) };
+        let Some(opened) = &*self.opened.lock() else { return Ok(()) };
         opened.file.write_all_at(&u64::from(needs_standbys).to_ne_bytes(), NEEDS_STANDBYS_OFFSET)
     }
 
     /// Records the epoch in which the server is about to be promoted.
     pub(crate) fn set_epoch(&self, epoch: Epoch) -> io::Result<()> {
-        let mut file = self.0.lock();
+        let mut file = self.opened.lock();
         let Some(opened) = &mut *file else { return Ok(()) };
         opened.epoch = Some(epoch);
         opened.write()

@@ -37,8 +37,17 @@ pub(crate) struct ServerState {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ObservedRole {
-    Primary { timeline: Timeline, flush_lsn: Lsn, waits_for_wal_disk: bool },
+    Primary(ObservedPrimary),
     Standby(ObservedStandby),
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ObservedPrimary {
+    pub(crate) timeline: Timeline,
+    pub(crate) flush_lsn: Lsn,
+    pub(crate) final_commit_lsn: Option<Lsn>,
+    pub(crate) client_commits: u64,
+    pub(crate) waits_for_wal_disk: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -101,11 +110,15 @@ pub(crate) struct SlotState {
 }
 
 impl ServerState {
+    pub(crate) fn primary(&self) -> Option<&ObservedPrimary> {
+        if let ObservedRole::Primary(primary) = &self.role { Some(primary) } else { None }
+    }
+
     /// `None` on a primary.
     pub(crate) fn standby(&self) -> Option<&ObservedStandby> {
         match &self.role {
             ObservedRole::Standby(standby) => Some(standby),
-            ObservedRole::Primary { .. } => None,
+            ObservedRole::Primary(_) => None,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Replication between the members: the upstream that a standby follows, synchronous standbys, and
 //! the slots that retain WAL for members and users.
 
+pub(super) mod forward;
 pub(super) mod slots;
 pub(super) mod sync_standbys;
 pub(super) mod upstream;

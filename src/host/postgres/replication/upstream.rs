@@ -189,7 +189,7 @@ async fn query(
     instance: PostgresInstance,
     upstream: Upstream,
 ) -> Result<UpstreamInfo, PostgresError> {
-    let client = connect_for_streaming(&instance, &upstream.address).await?;
+    let client = connect_for_streaming(&instance, &upstream).await?;
     // The queries are pipelined and run in this order. A server that is promoted in the meantime is
     // treated as still being in recovery.
     let (in_recovery, system, sync, ()) = try_join4(

@@ -8,27 +8,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pg_replica_protocol::postgres::KEEPALIVE;
+use pg_replica_protocol::postgres::{KEEPALIVE, Upstream};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::OsClock;
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::process::session::{REMOTE_TIMEOUT, check_streaming};
+use crate::postgres::process::session::{REMOTE_TIMEOUT, check_streaming, connect_for_streaming};
 
 /// If a response takes longer than this, the node reconnects.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The ping interval, which leaves a third of [`KEEPALIVE`] for the response.
 const INTERVAL: Duration = KEEPALIVE.saturating_sub(Duration::from_millis(100));
 /// This runs as a replication command, so it does not read any catalog that a client could lock.
-const IN_RECOVERY: &str = "SHOW in_hot_standby";
+const STATE: &str = "SHOW pg_replica.state";
 
 #[derive(Debug, Default)]
 struct PingResults {
     /// When the upstream last responded as a primary.
     primary_at: Option<Instant>,
-    /// Whether the last response on the current connection came from a standby.
-    is_standby: bool,
+    /// Whether the last response on the current connection came from a server that cannot commit.
+    is_read_only: bool,
 }
 
 /// Pings the upstream periodically until this value is dropped.
@@ -39,10 +39,10 @@ pub(crate) struct UpstreamPing {
 }
 
 impl UpstreamPing {
-    /// Connects to `address`, and reconnects whenever the connection is lost.
-    pub(crate) fn start(instance: &PostgresInstance, address: &str) -> Self {
+    /// Connects to `upstream`, and reconnects whenever the connection is lost.
+    pub(crate) fn start(instance: &PostgresInstance, upstream: &Upstream) -> Self {
         let results = Arc::new(Mutex::default());
-        let task = ping(instance.clone(), address.to_owned(), results.clone());
+        let task = ping(instance.clone(), upstream.clone(), results.clone());
         Self { results, task: tokio::spawn(task).abort_handle() }
     }
 
@@ -51,9 +51,9 @@ impl UpstreamPing {
         self.results.lock().primary_at.map(|at| at.elapsed())
     }
 
-    /// Whether the upstream is currently responding as a standby.
-    pub(crate) fn is_standby(&self) -> bool {
-        self.results.lock().is_standby
+    /// Whether the upstream is currently responding as a standby, or as a primary without a lease.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.results.lock().is_read_only
     }
 }
 
@@ -63,19 +63,25 @@ impl Drop for UpstreamPing {
     }
 }
 
-async fn ping(instance: PostgresInstance, address: String, results: Arc<Mutex<PingResults>>) {
+async fn ping(instance: PostgresInstance, upstream: Upstream, results: Arc<Mutex<PingResults>>) {
+    let connect = async || {
+        if upstream.is_forwarded {
+            connect_for_streaming(&instance, &upstream).await
+        } else {
+            check_streaming(&instance, &upstream.address).await
+        }
+    };
     loop {
-        if let Ok(Ok(session)) = timeout(REMOTE_TIMEOUT, check_streaming(&instance, &address)).await
-        {
-            while let Ok(row) = session.row(IN_RECOVERY, RESPONSE_TIMEOUT).await {
-                let is_primary = row.text(0) == Some("off");
-                results.lock().is_standby = !is_primary;
-                if is_primary {
+        if let Ok(Ok(session)) = timeout(REMOTE_TIMEOUT, connect()).await {
+            while let Ok(row) = session.row(STATE, RESPONSE_TIMEOUT).await {
+                let state = row.text(0);
+                results.lock().is_read_only = state != Some("primary");
+                if state != Some("standby") {
                     results.lock().primary_at = Some(Instant::now());
                 }
                 OsClock.tick(INTERVAL).await;
             }
-            results.lock().is_standby = false;
+            results.lock().is_read_only = false;
         }
         sleep(INTERVAL).await;
     }

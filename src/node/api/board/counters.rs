@@ -116,7 +116,6 @@ impl Counters {
             | Command::NoteKnownWal { .. }
             | Command::WritesStopped { .. }
             | Command::WritesResumed { .. }
-            | Command::CorrectOutage { .. }
             | Command::Operate { .. }
             | Command::AdvanceUpgrade { .. }
             | Command::CommitUpgrade { .. }

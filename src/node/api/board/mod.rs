@@ -278,6 +278,7 @@ impl StatusBoard {
                 | Action::Check { .. }
                 | Action::ArmGuard { .. }
                 | Action::DisarmGuard { .. }
+                | Action::StopCommits { .. }
                 | Action::SendHeartbeat { .. }
                 | Action::ConfirmLeadership { .. }
                 | Action::RequestReport { .. }

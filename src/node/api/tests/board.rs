@@ -12,7 +12,10 @@ use crate::api::fixtures::{TestNode, apply, at, cluster, primary, report, standb
 
 fn epoch_ends() -> Event {
     let mut control = cluster();
-    apply(&mut control, &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 });
+    apply(
+        &mut control,
+        &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down: Default::default() },
+    );
     Event::Control(Arc::new(control))
 }
 
@@ -84,7 +87,11 @@ fn an_outage_counts_from_its_beginning_until_clients_can_commit_again() {
 #[test]
 fn only_commands_with_an_effect_are_counted() {
     let node = TestNode::standby();
-    let end_epoch = Command::EndEpoch { epoch: Epoch(1), why: EndReason::CannotRenew, down_ms: 0 };
+    let end_epoch = Command::EndEpoch {
+        epoch: Epoch(1),
+        why: EndReason::CannotRenew,
+        down: Default::default(),
+    };
     node.board.applied(7, &end_epoch, &Applied::Done);
     node.board.applied(8, &end_epoch, &Applied::Refused("epoch 1 has ended".into()));
     node.board.installed(20);

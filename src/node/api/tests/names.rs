@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::{Method, Request};
 use pg_replica_events::Rows;
 use pg_replica_protocol::control::{
-    AccessRole, ClusterRequest, Command, ControlState, Credential, EndReason, Grant,
+    AccessRole, ClusterRequest, Command, ControlState, Credential, Downtime, EndReason, Grant,
 };
 use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::health::HealthCode;
@@ -127,7 +127,11 @@ fn stages() -> Vec<ControlState> {
         submit(&mut control, request, Credential::TokenOfHost);
         stages.push(control.clone());
     }
-    let failure = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 600 };
+    let failure = Command::EndEpoch {
+        epoch: Epoch(1),
+        why: EndReason::Silent,
+        down: Downtime::measured(600),
+    };
     apply(&mut control, &failure);
     stages.push(control.clone());
     let positions = [2, 3].map(|node| (NodeId(node), standby(900).position()));

@@ -411,7 +411,7 @@ async fn a_standby_is_ready_only_with_contact_in_both_directions_and_after_catch
     let has_old_address = |all: &mut [Report; 3]| {
         let check = Check::Login(NodeId(2), "10.0.0.2:5432".into());
         let failure = CheckFailure::Dead("no answer".into());
-        all[2].failed_checks.push(FailedCheck { check, failure, silent_ms: 0 });
+        all[2].failed_checks.push(FailedCheck { check, failure, silent_ms: 0, was_answered: true });
     };
     assert!(why_not(true, has_old_address).await.contains("no answer"));
 }

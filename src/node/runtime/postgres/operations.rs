@@ -373,6 +373,8 @@ mod tests {
         async fn accept_clients(&self) -> Result<(), PostgresError> {
             Ok(())
         }
+        fn stop_commits(&self, _: Epoch) {}
+
         async fn extend_lease(&self, _: Epoch, _: Moment) -> Result<(), PostgresError> {
             Ok(())
         }

@@ -122,7 +122,7 @@ pub(super) fn promote(control: &mut ControlState) {
 
 pub(super) fn end_epoch(control: &mut ControlState, why: EndReason) {
     let epoch = control.elected.epoch;
-    assert_done(control, &Command::EndEpoch { epoch, why, down_ms: 0 });
+    assert_done(control, &Command::EndEpoch { epoch, why, down: Default::default() });
 }
 
 /// A request that tags a member `no_failover` and sets its priority.

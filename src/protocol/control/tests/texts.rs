@@ -90,9 +90,9 @@ fn a_command_is_described_in_plain_words() {
         EndReason::Operator,
     ];
     let mut commands = vec![bootstrap(&[(1, member(1)), (2, member(2))], Mode::Async), adopting];
-    commands.extend(reasons.map(|why| Command::EndEpoch { epoch, why, down_ms: 0 }));
+    commands.extend(reasons.map(|why| Command::EndEpoch { epoch, why, down: Default::default() }));
     commands.extend([
-        Command::StepDown { epoch, why: EndReason::Operator, down_ms: 0 },
+        Command::StepDown { epoch, why: EndReason::Operator, down: Default::default() },
         elect(&[], &asynchronous, FencingProof::LeaseExpired),
         elect(&[2, 3], &sync, FencingProof::StandbysDetached),
         elect(&[2, 3], &sync, FencingProof::LeaseExpired),

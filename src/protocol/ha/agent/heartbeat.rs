@@ -125,6 +125,8 @@ impl Agent {
         if reply.heard {
             leader.unheard_since = None;
         }
+        let served_at = reply.served_ms.map(|ms| sent.before(Duration::from_millis(ms)));
+        leader.served_at = leader.served_at.max(served_at);
         if reply.renewed.is_some() || (reply.heard && !needs_renewal) {
             leader.note_working_route(from, cx);
         }
@@ -136,6 +138,9 @@ impl Agent {
             let (sent, duration) = leader.promises.add(sent, promise)?;
             Some((epoch, sent, duration))
         });
+        if let Some(why) = reply.step_down.filter(|_| reply.renewed == Some(cx.epoch())) {
+            self.begin_step_down(why, cx);
+        }
         let renewed = reply.renewed.map(|it| (it, sent, Duration::from_millis(reply.lease_ms)));
         let Some((epoch, sent, duration)) = renewed.or(promised) else {
             if self.wants_lease(cx) {

@@ -23,6 +23,8 @@ pub(in crate::ha) struct LeaderContact {
     /// When this member last received a report showing that the primary was running with a lease.
     /// While there is no leader, the primary reports to every voter.
     pub(in crate::ha) primary_leased_at: Option<Moment>,
+    /// The last time at which a Raft leader knew the primary to be serving.
+    pub(in crate::ha) served_at: Option<Moment>,
     /// Since when the heartbeats sent directly to the leader have had no effect.
     unanswered_since: Option<Moment>,
     /// The member that has relayed a heartbeat successfully since the last one was sent.
@@ -73,17 +75,6 @@ impl LeaderContact {
         } else {
             self.working_relay = Some(node);
         }
-    }
-
-    /// When the primary last appeared to hold a lease. Returns `None` while this member is in
-    /// contact with a leader. A reply from the leader is only weak evidence, because the leader
-    /// takes a while to notice that the primary has failed.
-    pub(in crate::ha) fn last_sign_of_lease(&self, cx: &Context) -> Option<Moment> {
-        let answered = self.unheard_since?;
-        let suspect = Duration::from_millis(cx.timing().suspect_ms);
-        let patience = cx.control.longest_lease_wait() + suspect + cx.heartbeat_interval() * 2;
-        let reported = self.primary_leased_at.filter(|at| *at + patience >= answered);
-        reported.or(Some(answered))
     }
 
     /// Whether the local control state was recently confirmed as current.

@@ -8,7 +8,6 @@ use crate::control::{Refusal, refuse};
 use crate::ha::action::Operation;
 use crate::ha::context::Context;
 use crate::ha::event::MemberRequest;
-use crate::postgres::CheckFailure;
 
 impl Agent {
     /// Returns what will be done, or why the request is refused.
@@ -52,15 +51,6 @@ impl Agent {
         is_down && !matches!(self.operation(), Some(Operation::Start(_)))
     }
 
-    /// A primary can keep serving clients when a volume is full. After a restart, however, it could
-    /// not accept clients again, because that requires writing `hba.conf` and other files.
-    fn could_not_reopen(&self, cx: &Context) -> bool {
-        let failure = self.checks.disk_failure();
-        let is_unwritable =
-            matches!(failure, Some(CheckFailure::Refused(_) | CheckFailure::Full { .. }));
-        is_unwritable && cx.is_elected() && self.postgres.serves_clients()
-    }
-
     fn check_request(&self, request: MemberRequest, cx: &Context) -> Result<String, Refusal> {
         let me = cx.me;
         if !cx.control.keeps_data(me) {
@@ -92,11 +82,6 @@ impl Agent {
                 Some(_) if primary != Some(me) => refuse(format!("{me} is not the primary")),
                 Some(_) => Ok(format!("{me} is taking a backup")),
             },
-            MemberRequest::Restart if self.could_not_reopen(cx) => refuse(format!(
-                "the primary {me} might not come back from a restart, because one of its disks is \
-                 full or not writable; fix the disk problem shown by `pg_replica status`, or \
-                 switch over"
-            )),
             MemberRequest::Restart => Ok(format!("{me} is restarting PostgreSQL")),
             MemberRequest::Reload => Ok(format!("{me} is reloading the PostgreSQL configuration")),
             MemberRequest::Reinitialise if primary == Some(me) => {

@@ -92,9 +92,6 @@ pub(crate) struct Agent {
     disarmed_at: ActionId,
     /// Whether this member has taken part in an election since the node started.
     has_stood_for_election: bool,
-    /// In async mode, a primary can keep writing WAL after a missed lease renewal. This is the time
-    /// of the last such write. The Raft leader uses this to work out when the outage really began.
-    unheard_commit: Option<(Epoch, Moment)>,
 }
 
 impl Agent {
@@ -156,8 +153,10 @@ impl Agent {
             });
         let is_streaming = seen.and_then(|seen| seen.receiver).is_some_and(|receiver| {
             // A member that is cut off from Raft does not learn that the epoch has ended. When the
-            // former primary restarts as a standby, the WAL receiver simply reconnects to it.
-            let is_demoted = receiver.is_cascading && cx.rules.ignore_stream_from_standby();
+            // former primary restarts as a standby, the WAL receiver simply reconnects to it. A
+            // primary without a lease keeps streaming as well, until it is killed.
+            let is_demoted =
+                receiver.upstream_is_read_only && cx.rules.ignore_stream_from_standby();
             cx.control.elected.primary == Some(receiver.upstream)
                 && !is_demoted
                 && receiver.silent_for < SIGN_OF_PRIMARY_LASTS

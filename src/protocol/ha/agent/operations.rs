@@ -218,6 +218,7 @@ impl Agent {
             // The checkpoint is only an optimization, so go ahead with the shutdown.
             self.checkpoint_since = Some(cx.now);
         }
+        self.step_down_if_unable_to_open(why, cx);
         let is_permanent = !why.is_transient();
         if is_permanent && let Operation::SetParameters(parameters) = operation {
             let why = diagnostic!("PostgreSQL rejected a cluster parameter: {}", why);

@@ -45,6 +45,7 @@ impl Agent {
                 upstream: receiver.upstream,
                 epoch: receiver.epoch,
                 silent_ms: millis(receiver.silent_for),
+                is_forwarded: receiver.is_forwarded,
             });
         Report {
             node: cx.me,
@@ -76,7 +77,7 @@ impl Agent {
             accepts_clients: seen.is_some_and(|seen| seen.accepts_clients),
             down_ms: self.down_ms(now),
             unrecorded_outage: self.unrecorded_outage(cx),
-            unheard_commit: self.unheard_commit.map(|(epoch, at)| (epoch, millis(now.since(at)))),
+            idle_ms: millis(now.since(self.postgres.committed_at)),
             leased: self.has_lease(cx),
             findings: self.findings(cx),
             disks: BTreeMap::new(),

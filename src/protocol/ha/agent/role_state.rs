@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::ids::{Lsn, Moment, WalPosition, millis};
 use crate::postgres::{Observation, Process, ServerRole};
 
+use super::decide::step_down::GracefulStepDown;
 use super::knowledge::streaming::{StreamRefusal, StreamWatch};
 use crate::ha::context::Context;
 
@@ -38,6 +39,7 @@ pub(crate) struct PrimaryState {
     /// When PostgreSQL was last seen accepting clients under a valid lease.
     pub(super) last_served: Option<Moment>,
     pub(super) downtime_from_leader: Option<LeaderDowntime>,
+    pub(super) step_down: Option<GracefulStepDown>,
 }
 
 /// How long the primary has been out of service according to the Raft leader. A node that has

@@ -25,6 +25,10 @@ const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// writes would continue.
 pub(super) const DELAY_MAX: Duration = Duration::from_secs(3);
 
+/// A primary to which nobody can log in is assumed to be unreachable for clients as well, once none
+/// has committed for this long. `status` has to report an outage within 10 s (R10).
+const SHUT_OUT_AFTER: Duration = Duration::from_secs(7);
+
 /// The live members and their latest reports.
 #[derive(Debug)]
 pub(in crate::ha) struct Alive<'a> {
@@ -81,23 +85,28 @@ impl<'a> Alive<'a> {
     /// Returns evidence that this member cannot serve clients. If it has several problems, the
     /// oldest is returned.
     pub(super) fn trouble(&self, node: NodeId) -> Option<Trouble> {
-        let report = self.get(node).filter(|report| report.process == Process::Up)?;
-        let own = report.own_failures().filter(|failed| is_dead(failed)).map(|failed| Trouble {
-            why: diagnostic!("it {}", failed.failure.sentence(&failed.check)),
-            lasts: Duration::from_millis(failed.silent_ms),
-        });
-        own.chain(self.unreachable(node)).max_by_key(|trouble| trouble.lasts)
+        self.get(node).filter(|report| report.process == Process::Up)?;
+        self.own_trouble(node).into_iter().chain(self.unreachable(node)).max_by_key(|it| it.lasts)
     }
 
-    /// How long logins to this server have gone unanswered. If logins fail in both directions
-    /// between this member and the others, the fault may lie only in the links between them. In
-    /// that case, only local logins are considered.
-    pub(super) fn no_login_for(&self, node: NodeId) -> Duration {
-        let mut own = self.get(node).into_iter().flat_map(Report::own_failures);
-        let own = own.find(|failed| failed.check == Check::OwnLogin && is_dead(failed));
+    /// The oldest of this member's own checks that is going unanswered.
+    pub(super) fn own_trouble(&self, node: NodeId) -> Option<Trouble> {
+        let dead = self.get(node)?.own_failures().filter(|failed| is_dead(failed));
+        let oldest = dead.max_by_key(|failed| failed.silent_ms)?;
+        let why = diagnostic!("it {}", oldest.failure.sentence(&oldest.check));
+        Some(Trouble { why, lasts: Duration::from_millis(oldest.silent_ms) })
+    }
+
+    /// How long logins to the primary have gone unanswered without any client committing. Returns
+    /// `None` until that has lasted long enough to assume an outage.
+    pub(super) fn shut_out(&self, primary: NodeId) -> Option<Duration> {
+        let report = self.get(primary)?;
+        let own = report.own_failures().find(|it| it.check == Check::OwnLogin && is_dead(it));
         let own = own.map(|failed| Duration::from_millis(failed.silent_ms));
-        let others = if self.is_cut_off(node) { None } else { self.unreachable(node) };
-        own.max(others.map(|trouble| trouble.lasts)).unwrap_or_default()
+        let no_login = own.max(self.unreachable(primary).map(|trouble| trouble.lasts))?;
+        let lasts = no_login.min(Duration::from_millis(report.idle_ms));
+        let unresponsive = Duration::from_millis(self.control.settings.timing.unresponsive_ms);
+        (lasts >= SHUT_OUT_AFTER.min(unresponsive / 2)).then_some(lasts)
     }
 
     /// Whether this member has been failing its checks for at least `unresponsive_ms`. A primary
@@ -105,12 +114,6 @@ impl<'a> Alive<'a> {
     pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
         let limit = self.control.settings.timing.unresponsive_ms;
         self.trouble(node).is_some_and(|trouble| millis(trouble.lasts) >= limit)
-    }
-
-    /// Whether all of this member's logins to the other servers are going unanswered.
-    pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
-        let Some(report) = self.get(node) else { return true };
-        self.checkers_of(node).all(|other| failed_login(report, other.node).is_some_and(is_dead))
     }
 
     /// Whether this member passes its own checks, and another member can log in to it.
@@ -135,10 +138,11 @@ impl<'a> Alive<'a> {
 
     /// Returns `Some` if none of the other members can reach this server. A single broken link is
     /// not enough.
-    fn unreachable(&self, node: NodeId) -> Option<Trouble> {
+    pub(super) fn unreachable(&self, node: NodeId) -> Option<Trouble> {
         let dead = |other| failed_login(other, node).filter(|failed| is_dead(failed));
         let failures: Option<Vec<_>> = self.checkers_of(node).map(dead).collect();
-        let newest = failures?.into_iter().min_by_key(|failed| failed.silent_ms)?;
+        // A member that has just restarted cannot tell when the server last responded.
+        let newest = failures?.into_iter().min_by_key(|it| (!it.was_answered, it.silent_ms))?;
         let why = diagnostic!(
             "no other member can {}: {}",
             Diagnostic::public(&newest.check),

@@ -1,16 +1,39 @@
-//! Replaces a primary that is running but has been unable to serve clients for `unresponsive_ms`.
-//! The failover happens only if a standby is passing its own checks.
+//! Replaces a primary that is running, but cannot serve clients.
+//!
+//! The primary is replaced once a healthy standby could take over, and one of these symptoms has
+//! lasted for `unresponsive_ms` (15 s):
+//!
+//! 1. It cannot write to its disks, or log in to its own server.
+//! 2. No other member can log in to it. In `async` mode, a commit through the PostgreSQL port
+//!    restarts the clock if the standbys have lost their connections to that port, because the
+//!    fault then affects only the members.
+//! 3. It is not open to clients, or cannot acknowledge any commit (`commit_flow`).
+//!
+//! No acknowledged commit is lost (I14). In `quorum-sync` mode, the standbys have all of them. In
+//! `async` mode, the primary first stops committing and hands over the rest of its WAL
+//! (`agent::decide::step_down`). If its PostgreSQL port is blocked, the standbys stream through its
+//! node instead (`agent::decide::standby`).
+//!
+//! | mode | who cannot reach the PostgreSQL port | result |
+//! |---|---|---|
+//! | `async` | the standbys, while clients keep writing | The primary stays. |
+//! | `async` | the standbys, while clients are idle | It hands over after 15 s. |
+//! | `async` | everyone | It hands over after 15 s. Autovacuum is not a client. |
+//! | `quorum-sync` | the standbys, or everyone | It is replaced after 15 s. |
+//! | `quorum-sync` | the same, and a standby restarts | The same, once that one has caught up. |
+//!
+//! None of this depends on the outage history, which `outage` keeps.
 
 use std::time::Duration;
 
 use crate::control::{Command, EndReason, FencingProof, Mode, missing_evidence};
 use crate::diagnostic::Diagnostic;
-use crate::ids::{Lsn, Moment, NodeId, WalPosition, millis};
+use crate::ids::{Lsn, Moment, NodeId, WalPosition};
 use crate::rules::Rules;
 
 use super::alive::{Alive, Trouble, too_much_to_replay};
+use super::commit_flow::CommitBlocker;
 use super::election::excess_lag;
-use super::outage::OutageCause;
 use super::{Coordinator, note_since};
 use crate::ha::agent::CheckPace;
 use crate::ha::report::Report;
@@ -23,36 +46,111 @@ const PROVEN_AFTER: Duration = Duration::from_mins(10);
 pub(super) const DOUBLINGS_MAX: u32 = 6;
 
 impl Coordinator {
-    /// Ends the epoch if the primary has been failing for too long and a healthy standby can take
-    /// over.
+    /// Ends the epoch if the primary has to be replaced. If the primary may have commits that no
+    /// standby has, it is asked to end the epoch itself, in the response to its next heartbeat.
     pub(super) fn replace_primary(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
-        if Alive::new(&self.control, self.recent_reports(now)).is_cut_off(primary) {
-            self.current.cut_off_at = Some(now);
-        }
+        let why = self.why_replace(now, primary);
+        let must_step_down =
+            !self.control.sync.relies_on_standbys() && self.rules.hand_over_remaining_wal();
+        self.current.step_down = why.clone().filter(|_| must_step_down);
+        let why = why.filter(|_| !must_step_down)?;
+        let down = self.current.outages.unrecorded(now, &self.control);
+        Some(Command::EndEpoch { epoch: self.control.elected.epoch, why, down })
+    }
+
+    fn why_replace(&mut self, now: Moment, primary: NodeId) -> Option<EndReason> {
         let may_replace =
             !self.control.settings.paused && self.rules.replace_primary_that_cannot_serve();
-        let trouble = if may_replace { self.trouble_of_primary(now, primary) } else { None };
-        note_since(&mut self.current.replaceable_since, trouble.is_some(), now);
-        let (Trouble { why, lasts }, since) = trouble.zip(self.current.replaceable_since)?;
+        let symptom = if may_replace { self.oldest_symptom(now, primary) } else { None };
+        note_since(&mut self.current.replaceable_since, symptom.is_some(), now);
+        let Trouble { why, lasts } = symptom?;
         let (limit, earlier_failovers) = self.timeout_with_backoff(now.before(lasts));
         // A cluster-wide fault may have just cleared, and the standby may simply have rerun its
         // checks first. Give the primary time to repeat its own checks.
-        let is_certain =
-            now.since(since) >= CheckPace::of(&self.control.settings.timing).recovery();
-        // As long as commits complete and other members can log in, clients are not affected.
+        let is_certain = now.since(self.current.replaceable_since?)
+            >= CheckPace::of(&self.control.settings.timing).recovery();
+        (lasts >= limit && is_certain).then(|| EndReason::CannotServe {
+            why: why.to_string(),
+            in_a_row: earlier_failovers.saturating_add(1),
+            wal_end: None,
+        })
+    }
+
+    /// Returns `None` if the primary has no symptom, or if a failover would not help.
+    fn oldest_symptom(&self, now: Moment, primary: NodeId) -> Option<Trouble> {
         let alive = Alive::new(&self.control, self.recent_reports(now));
-        let noticed = if alive.failed_logins_to(primary).is_empty() {
-            lasts.min(now.since(self.current.outages.busy_at))
-        } else {
-            lasts
+        let passes_checks = |standby: &Report| alive.passes_checks(standby);
+        let has_successor = self.has_successor_that(passes_checks, &alive, |_| true);
+        let symptoms = [
+            self.blocked_commits(now, &alive).filter(|_| has_successor),
+            self.unreachable(now, primary, &alive),
+            alive.own_trouble(primary).filter(|_| has_successor),
+        ];
+        let Trouble { why, lasts } = symptoms.into_iter().flatten().max_by_key(|it| it.lasts)?;
+        // A new primary gets the full timeout, but a new Raft leader does not restart the clock.
+        let has_run_for = now.since(self.current.commits.runs_since?);
+        let saw_election = self.current.since > self.leads_since;
+        Some(Trouble { why, lasts: if saw_election { lasts.min(has_run_for) } else { lasts } })
+    }
+
+    /// Symptom 2. A firewall that blocks only new connections does so for clients as well, so their
+    /// commits prove nothing while a standby is still connected.
+    fn unreachable(&self, now: Moment, primary: NodeId, alive: &Alive<'_>) -> Option<Trouble> {
+        let Trouble { why, lasts } = alive.unreachable(primary)?;
+        let mut receivers = alive.reports().filter_map(|report| report.receiver);
+        let is_connected = receivers.any(|it| it.upstream == primary && !it.is_forwarded);
+        let may_serve_clients = !self.control.sync.relies_on_standbys()
+            && !is_connected
+            && self.rules.keep_primary_that_clients_reach();
+        let idle = Duration::from_millis(alive.get(primary)?.idle_ms);
+        let lasts = if may_serve_clients { lasts.min(idle) } else { lasts };
+        // If the members cannot reach each other's ports either, only the clients can tell whether
+        // a standby is reachable. It is worth finding out once, because no client is committing.
+        let (_, earlier_failovers) = self.timeout_with_backoff(now.before(lasts));
+        let is_worth_trying = may_serve_clients && earlier_failovers == 0;
+        let is_healthy = |standby: &Report| {
+            alive.passes_checks(standby) || (is_worth_trying && standby.own_failures().count() == 0)
         };
-        (lasts >= limit && is_certain).then(|| Command::EndEpoch {
-            epoch: self.control.elected.epoch,
-            why: EndReason::CannotServe {
-                why: why.to_string(),
-                in_a_row: earlier_failovers.saturating_add(1),
-            },
-            down_ms: millis(self.current.outages.down_for(noticed, now, &self.control)),
+        // This primary can still bring a restarted standby up to date. Without that, the election
+        // would have to choose the same primary again (L6).
+        self.has_successor_that(is_healthy, alive, |standby| standby.has_caught_up)
+            .then_some(Trouble { why, lasts })
+    }
+
+    /// Symptom 3. If too few standbys are healthy, the next primary's commits would wait as well.
+    fn blocked_commits(&self, now: Moment, alive: &Alive<'_>) -> Option<Trouble> {
+        let (blocker, since) = self.current.commits.blocked?;
+        let can_confirm =
+            |it: &&Report| alive.passes_checks(it) && too_much_to_replay(it).is_none();
+        let confirming = alive.reporting_standbys().filter(can_confirm).count();
+        (blocker == CommitBlocker::WaitsForDisk
+            || confirming >= self.control.confirmations() as usize)
+            .then(|| Trouble { why: Diagnostic::public(blocker), lasts: now.since(since) })
+    }
+
+    /// Whether a healthy standby could be elected with only the reports of the trusted standbys.
+    fn has_successor_that(
+        &self,
+        is_healthy: impl Fn(&Report) -> bool,
+        alive: &Alive<'_>,
+        is_trusted: fn(&Report) -> bool,
+    ) -> bool {
+        let control = &self.control;
+        let rules = Rules::ALL_KEPT;
+        alive.reporting_standbys().filter(|it| is_healthy(it)).any(|standby| {
+            // A standby that is streaming catches up during the graceful step-down. While the
+            // cluster is switching to quorum-sync mode, commits are already waiting for the lagging
+            // standbys, so restarting the primary cannot make matters worse.
+            let stays_behind = control.settings.mode == Mode::Async
+                && standby.receiver.is_none()
+                && excess_lag(control, self.current.primary_position, standby, rules).is_some();
+            // The final positions are not known yet, so assume that they are all the same.
+            let end = standby.position.map(|own| WalPosition { flush_lsn: Lsn(u64::MAX), ..own });
+            let trusted = alive.reporting_standbys().filter(|it| is_trusted(it));
+            let positions = trusted.map(|it| (it.node, end)).collect();
+            let proof = FencingProof::LeaseExpired;
+            !stays_behind
+                && missing_evidence(control, standby.node, &positions, &proof, rules).is_none()
         })
     }
 
@@ -67,68 +165,5 @@ impl Coordinator {
         let before = if is_proven { 0 } else { self.control.unserved_epochs };
         let limit_ms = self.control.settings.timing.unresponsive_ms << before.min(DOUBLINGS_MAX);
         (Duration::from_millis(limit_ms), before)
-    }
-
-    /// Returns evidence that the running primary cannot serve clients. Returns `None` if a failover
-    /// would not help.
-    fn trouble_of_primary(&self, now: Moment, primary: NodeId) -> Option<Trouble> {
-        let outages = &self.current.outages;
-        let mut longest = now.since(outages.runs_since?);
-        let alive = Alive::new(&self.control, self.recent_reports(now));
-        if self.was_recently_cut_off(now) {
-            // The fault may be limited to the links between members. If commits are still
-            // completing, clients can reach the primary, and a failover would lose their commits.
-            longest = longest.min(now.since(outages.advanced_at));
-        }
-        // A full disk is handled in `full_disk`. That module uses a switchover, so no commits are
-        // lost in either mode.
-        let outage = outages.ongoing().filter(|outage| outage.why != OutageCause::DiskFull);
-        let stalled = outage.filter(|outage| {
-            // If too few standbys are healthy, commits would stall on the next primary as well.
-            // A standby can confirm commits even if it could not be elected itself.
-            let healthy = (alive.reporting_standbys()).filter(|report| {
-                alive.passes_checks(report) && too_much_to_replay(report).is_none()
-            });
-            outage.why == OutageCause::WaitsForDisk
-                || healthy.count() >= self.control.confirmations() as usize
-        });
-        let lasts = now.since(outages.unblocked_at);
-        let stalled = stalled.map(|outage| Trouble { why: Diagnostic::public(outage.why), lasts });
-        // Prefer a failed check, which identifies the cause. Stalled commits are only a symptom.
-        let Trouble { why, lasts } = alive.trouble(primary).or(stalled)?;
-        let has_successor = alive.reporting_standbys().any(|it| self.could_succeed(it, &alive));
-        has_successor.then(|| Trouble { why, lasts: lasts.min(longest) })
-    }
-
-    /// Whether the primary is cut off from the other servers, or was until a moment ago.
-    ///
-    /// When a partition heals, the primary's logins may succeed a few seconds before the standbys
-    /// have retried theirs. In between, it looks as if only the primary's port had been blocked.
-    fn was_recently_cut_off(&self, now: Moment) -> bool {
-        let grace = if self.rules.wait_for_checks_after_partition() {
-            // Doubled to leave time for the logins to complete and be reported.
-            2 * CheckPace::of(&self.control.settings.timing).recovery()
-        } else {
-            Duration::ZERO
-        };
-        self.current.cut_off_at.is_some_and(|at| now.since(at) <= grace)
-    }
-
-    /// Whether this standby is healthy and could be elected without a report from the primary.
-    fn could_succeed(&self, standby: &Report, alive: &Alive<'_>) -> bool {
-        let control = &self.control;
-        let rules = Rules::ALL_KEPT;
-        // Ignore lag while the cluster is switching to quorum-sync mode. Commits are already
-        // waiting for the lagging standbys, so ending the epoch cannot make matters worse. It may
-        // even help, because the primary could be causing the lag and will be restarted.
-        let lags = control.settings.mode == Mode::Async
-            && excess_lag(control, self.current.primary_position, standby, rules).is_some();
-        // The standbys' final positions are not known yet, so assume that every standby is fully
-        // caught up.
-        let end = standby.position.map(|own| WalPosition { flush_lsn: Lsn(u64::MAX), ..own });
-        let positions = alive.reporting_standbys().map(|it| (it.node, end)).collect();
-        let proof = FencingProof::LeaseExpired;
-        let missing = missing_evidence(control, standby.node, &positions, &proof, rules);
-        alive.passes_checks(standby) && !lags && missing.is_none()
     }
 }

@@ -46,12 +46,10 @@ impl Coordinator {
     pub(super) fn end_epoch_if_confirmed(&self, now: Moment, primary: NodeId) -> Option<Command> {
         let why = self.why_end_epoch(self.confirmed_until(now), primary)?;
         let control = &self.control;
-        let outages = &self.current.outages;
         let no_lease =
             if why == EndReason::CannotRenew { self.current.no_lease_since } else { None };
-        let served = no_lease.unwrap_or(outages.served_until(control));
-        let down_ms = millis(outages.down_since(served, now, control));
-        Some(Command::EndEpoch { epoch: control.elected.epoch, why, down_ms })
+        let down = self.current.outages.of_silent_primary(no_lease, now, control);
+        Some(Command::EndEpoch { epoch: control.elected.epoch, why, down })
     }
 
     /// How far the timeouts may advance. They stop shortly after the last reports from a majority.

@@ -16,8 +16,8 @@ use crate::postgres::Process;
 use crate::rules::Rules;
 
 use super::alive::{Alive, DELAY_MAX, cannot_report, replay_time, time_for, too_much_to_replay};
+use super::commit_flow::why_closed;
 use super::election::{Election, ElectionBlocker, excess_lag};
-use super::outage::why_closed;
 use crate::ha::report::{LinkState, Report};
 
 /// The typical time needed to elect and promote a primary and reconnect the standbys.
@@ -195,7 +195,7 @@ impl<'a> Forecaster<'a> {
         let rules = Rules::ALL_KEPT;
         let epoch = control.elected.epoch;
         let primary = control.elected.primary;
-        let end = Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 };
+        let end = Command::EndEpoch { epoch, why: EndReason::Silent, down: Default::default() };
         control.apply(&end, UnixTime::default(), rules);
         // The recorded positions may be newer than the reports, which would make the standbys
         // appear to have lost WAL.
@@ -445,13 +445,8 @@ impl<'a> Forecaster<'a> {
         if let Some(cause) = why_closed(primary, self.control) {
             return Some(cause.to_string());
         }
-        // As long as WAL is being written, the login failures may affect only the links between
-        // members.
-        let is_writing = primary.receive_speed.is_some_and(|speed| speed > 0);
-        let is_shut_out = !is_writing && !self.alive.no_login_for(primary.node).is_zero();
-        is_shut_out.then(|| {
-            self.why_unresponsive(primary.node).unwrap_or("logins are failing".into()).to_string()
-        })
+        self.alive.shut_out(primary.node)?;
+        self.why_unresponsive(primary.node).map(|why| why.to_string())
     }
 
     fn may_have_most_wal(&self, report: &Report) -> bool {

@@ -81,7 +81,7 @@ impl Coordinator {
         // Let any promotion finish first. If the intended leader has just died, the transfer would
         // trigger a Raft election.
         let is_settled = control.primary_is_promoted()
-            && (self.current.outages.accepts_since).is_some_and(|at| now.since(at) >= SETTLED_FOR);
+            && (self.current.commits.accepts_since).is_some_and(|at| now.since(at) >= SETTLED_FOR);
         let may_move = should_move && is_settled && control.switchover.is_none();
         ((may_move || is_removed) && self.rules.move_raft_leader_off_primary()).then_some(best)
     }

@@ -12,6 +12,7 @@
 mod alive;
 mod cannot_serve;
 mod cascades;
+mod commit_flow;
 mod election;
 mod failure_detection;
 mod forecast;
@@ -29,11 +30,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::control::{Command, ControlState};
+use crate::control::{Command, ControlState, EndReason};
 use crate::ids::{ActionId, CommandId, Epoch, Moment, NodeId, Term, WalPosition};
 use crate::rules::Rules;
 
 use self::cascades::Cascades;
+use self::commit_flow::CommitFlow;
 use self::failure_detection::RefusedConnections;
 use self::outage::OutageMeter;
 use self::reports::LastReport;
@@ -113,6 +115,7 @@ struct CurrentEpoch {
     replayed: Option<WalPosition>,
     /// When the elected primary last made progress towards promotion.
     progressed_at: Moment,
+    commits: CommitFlow,
     outages: OutageMeter,
     /// The user-created replication slots that the primary had when it was last up.
     user_slots: BTreeSet<String>,
@@ -125,8 +128,8 @@ struct CurrentEpoch {
     /// When the coordinator first saw that the primary could not serve clients and that a standby
     /// could take over.
     replaceable_since: Option<Moment>,
-    /// The last time that the primary was unable to log in to any other server.
-    cut_off_at: Option<Moment>,
+    /// Set while the primary is being asked to hand over to a standby.
+    step_down: Option<EndReason>,
     /// When the coordinator first saw that the primary's disk was full and that a standby could
     /// take over.
     full_disk_since: Option<Moment>,
@@ -222,7 +225,6 @@ impl Coordinator {
             .or_else(|| self.change_sync_standbys(now, primary))
             // An outage has started or ended (`outage`).
             .or_else(|| self.record_outage(now))
-            .or_else(|| self.correct_outage(now))
             // The primary is out of disk space, but a standby is not (`full_disk`).
             .or_else(|| self.leave_full_disk(now, primary))
             // Record WAL positions for the next election (`election::known_wal`).
@@ -335,7 +337,6 @@ impl Coordinator {
         for (node, last) in &self.last_reports {
             assert!(control.members.contains_key(node) && last.report.node == *node);
         }
-        current.outages.assert_consistent();
     }
 }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use itertools::Itertools;
 
-use crate::ids::{Epoch, Moment, NodeId, Term, millis};
+use crate::ids::{Epoch, Moment, NodeId, Term};
 use crate::postgres::Process;
 
 use super::election::CrashRecovery;
-use super::{Alive, Coordinator, note_since};
+use super::{Alive, Coordinator, CurrentEpoch, note_since};
 use crate::ha::action::Action;
 use crate::ha::event::{Ask, HeartbeatReply, RequestId};
 use crate::ha::report::{Report, report_limit};
@@ -50,12 +50,8 @@ impl Coordinator {
         let node = report.node;
         self.on_report(report, now);
         if ask == Ask::Nothing {
-            // If the primary has failed, this leader may be unable to record the outage. Leave the
-            // report unacknowledged in that case, so that the next leader can work out when the
-            // outage began.
-            let failed = self.control.elected.primary.and_then(|it| self.why_end_epoch(now, it));
-            let heard = failed.is_none();
-            let answer = HeartbeatReply { heard, down_ms: self.down_ms(now), ..nothing };
+            let mut answer = HeartbeatReply { heard: true, ..nothing };
+            self.describe_outage(&mut answer, now);
             return Action::AnswerHeartbeat { request, answer };
         }
         self.unconfirmed.insert(request, (node, ask));
@@ -73,7 +69,7 @@ impl Coordinator {
         answer: &mut HeartbeatReply,
         now: Moment,
     ) {
-        answer.down_ms = self.down_ms(now);
+        self.describe_outage(answer, now);
         let Some((node, ask)) = self.unconfirmed.remove(&request) else { return };
         if term != Some(self.term) {
             return;
@@ -86,15 +82,16 @@ impl Coordinator {
         if is_current || !self.rules.renew_only_current_primary() {
             answer.renewed = Some(epoch);
             answer.lease_ms = self.control.lease_ms();
+            answer.step_down.clone_from(&self.current.step_down);
             let wait = self.control.settings.timing.lease_wait(answer.lease_ms);
             self.leases.note_renewal(now + wait);
         }
     }
 
-    /// The duration of the ongoing outage. Returns zero if there is no outage, or if it has already
-    /// been recorded.
-    pub(in crate::ha) fn down_ms(&self, now: Moment) -> u64 {
-        millis(self.current.outages.unrecorded_for(now, &self.control))
+    /// Shares what this leader knows, because it may fail before it can record an outage.
+    pub(in crate::ha) fn describe_outage(&self, answer: &mut HeartbeatReply, now: Moment) {
+        answer.down_ms = self.current.outages.unrecorded(now, &self.control).ms;
+        answer.served_ms = self.current.outages.served_ms(now, &self.control);
     }
 
     /// Stores a member's report unless it is outdated. A member's applied version never decreases,
@@ -112,8 +109,11 @@ impl Coordinator {
         if self.control.elected.primary == Some(node) {
             self.note_progress(&report, now);
             note_since(&mut self.current.no_lease_since, !report.leased, now);
-            let no_login = Alive::new(&self.control, self.recent_reports(now)).no_login_for(node);
-            self.current.outages.on_report(&report, no_login, &self.control, now);
+            let others = self.recent_reports(now).filter(|other| other.node != node);
+            let shut_out = Alive::new(&self.control, others.chain([&report])).shut_out(node);
+            let CurrentEpoch { commits, outages, .. } = &mut self.current;
+            commits.on_report(&report, &self.control, now);
+            outages.on_report(&report, (commits, shut_out), &self.control, now);
             if report.process == Process::Up {
                 self.current.user_slots.clone_from(&report.user_slots);
             }

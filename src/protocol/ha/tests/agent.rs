@@ -574,8 +574,11 @@ fn a_promoted_standby_is_fenced_even_if_no_observation_shows_it() {
         bench.sees(25, standby(100));
         assert!(matches!(bench.operations()[..], [Operation::Promote(_)]));
         finish_as(&mut bench, 300, outcome);
-        let end_epoch =
-            Command::EndEpoch { epoch: Epoch(2), why: EndReason::NotPromoted, down_ms: 0 };
+        let end_epoch = Command::EndEpoch {
+            epoch: Epoch(2),
+            why: EndReason::NotPromoted,
+            down: Default::default(),
+        };
         do_it(&mut control, &end_epoch);
         bench.step(310, Event::Control(Arc::new(control)));
         assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
@@ -596,7 +599,11 @@ fn a_standby_that_may_still_be_promoted_does_not_report_itself_detached() {
     bench.answer_observation(310, standby(100));
     do_it(
         &mut control,
-        &Command::EndEpoch { epoch: Epoch(2), why: EndReason::NotPromoted, down_ms: 0 },
+        &Command::EndEpoch {
+            epoch: Epoch(2),
+            why: EndReason::NotPromoted,
+            down: Default::default(),
+        },
     );
     bench.actions.clear();
     bench.step(320, Event::Control(Arc::new(control)));

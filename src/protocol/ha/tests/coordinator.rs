@@ -1,7 +1,7 @@
 //! Tests of the coordinator's failure detection and lease handling.
 
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, Mode};
+use crate::control::{Accuracy, Command, ControlState, Downtime, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
 use crate::ha::lease::GrantedLeases;
 use crate::ha::{RaftView, ReceiverReport, Report};
@@ -10,7 +10,8 @@ use crate::rules::Rules;
 use std::time::Duration;
 
 fn standby_of_first(node: u64, silent_ms: u64) -> Report {
-    let receiver = ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms };
+    let receiver =
+        ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms, is_forwarded: false };
     Report { detached: None, receiver: Some(receiver), ..detached(node, 100) }
 }
 
@@ -174,7 +175,9 @@ fn a_primary_that_cannot_renew_its_lease_is_replaced() {
         assert!(!matches!(heard(&mut coordinator, ms, false), Some(Command::EndEpoch { .. })));
     }
     let why = EndReason::CannotRenew;
-    let end_epoch = Command::EndEpoch { epoch: Epoch(1), why, down_ms: 1_700 };
+    // No report has shown this leader a writable primary, so the outage may have begun earlier.
+    let down = Downtime { ms: 1_700, accuracy: Accuracy::AtLeast };
+    let end_epoch = Command::EndEpoch { epoch: Epoch(1), why, down };
     assert_eq!(heard(&mut coordinator, 2_900, false), Some(end_epoch));
 }
 
@@ -214,7 +217,11 @@ fn a_first_primary_that_creates_no_database_is_replaced() {
         next_command(&mut coordinator, ms)
     };
     assert_eq!(next(&control, 19_000), None, "initdb can be slow");
-    let end_epoch = Command::EndEpoch { epoch: Epoch(1), why: EndReason::NotPromoted, down_ms: 0 };
+    let end_epoch = Command::EndEpoch {
+        epoch: Epoch(1),
+        why: EndReason::NotPromoted,
+        down: Downtime { ms: 0, accuracy: Accuracy::AtLeast },
+    };
     assert_eq!(next(&control, 20_100), Some(end_epoch.clone()));
     do_it(&mut control, &end_epoch);
     let elected = next(&control, 20_200);

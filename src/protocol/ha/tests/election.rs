@@ -298,7 +298,11 @@ fn a_switchover_waits_for_a_member_that_could_take_over() {
         do_it(&mut control, &Command::Operate { id: CommandId(1), request, by: None });
         do_it(
             &mut control,
-            &Command::StepDown { epoch: Epoch(1), why: EndReason::Operator, down_ms: 0 },
+            &Command::StepDown {
+                epoch: Epoch(1),
+                why: EndReason::Operator,
+                down: Default::default(),
+            },
         );
         let mut given = Given::after_a_failure(3, Mode::Async, vec![detached(1, 100)]);
         given.control = control;

@@ -8,7 +8,7 @@ use super::agent::{
     second_elected,
 };
 use super::fixtures::*;
-use crate::control::{ClusterRequest, Command, ControlState, EndReason, Mode};
+use crate::control::{ClusterRequest, Command, ControlState, Downtime, EndReason, Mode};
 use crate::diagnostic;
 use crate::ha::{
     Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, MemberRequest, Operation,
@@ -68,10 +68,14 @@ fn after_shutdown(mode: Mode, clean: bool) -> Vec<Command> {
 
 #[test]
 fn a_switchover_goes_on_after_a_clean_shutdown_only() {
-    let release = Command::StepDown { epoch: Epoch(1), why: EndReason::Operator, down_ms: 1_310 };
+    let release = Command::StepDown {
+        epoch: Epoch(1),
+        why: EndReason::Operator,
+        down: Downtime::measured(1_310),
+    };
     assert_eq!(after_shutdown(Mode::Async, true), std::slice::from_ref(&release));
     let why = EndReason::PostgresStopped;
-    let crashed = Command::StepDown { epoch: Epoch(1), why, down_ms: 1_310 };
+    let crashed = Command::StepDown { epoch: Epoch(1), why, down: Downtime::measured(1_310) };
     assert_eq!(after_shutdown(Mode::Async, false), [crashed]);
     // In quorum-sync the standbys have every acknowledged commit.
     assert_eq!(after_shutdown(Mode::QuorumSync, false), [release]);

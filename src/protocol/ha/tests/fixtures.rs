@@ -108,7 +108,7 @@ pub(super) fn elect(control: &mut ControlState, node: u64, reports: &[(u64, u64)
 /// Ends the current epoch as if the primary had stopped responding.
 pub(super) fn end_epoch(control: &mut ControlState) {
     let epoch = control.elected.epoch;
-    do_it(control, &Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 });
+    do_it(control, &Command::EndEpoch { epoch, why: EndReason::Silent, down: Default::default() });
 }
 
 /// A cluster in epoch 1, with n1 as the primary and the other members as standbys.
@@ -148,7 +148,8 @@ pub(super) fn streaming_from(upstream: u64, epoch: u64, flush_lsn: u64) -> Obser
         epoch: Epoch(epoch),
         silent_for: Duration::ZERO,
         upstream_end: Some(Lsn(0)),
-        is_cascading: false,
+        upstream_is_read_only: false,
+        is_forwarded: false,
     };
     Observation { receiver: Some(receiver), ..standby(flush_lsn) }
 }
@@ -199,7 +200,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         has_caught_up: true,
         is_replay_stalled: false,
         unrecorded_outage: None,
-        unheard_commit: None,
+        idle_ms: 0,
         receive_speed: None,
         replay_speed: None,
         disks: [].into(),

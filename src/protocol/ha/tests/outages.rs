@@ -5,7 +5,7 @@ use super::fixtures::*;
 use super::service::{cut, dead, healthy, login, outage_times, run};
 use crate::control::{ClusterEvent, ClusterRequest, Command, ControlState, Credential, Mode};
 use crate::ha::{FailedCheck, ReceiverReport, Report};
-use crate::ids::{CommandId, Epoch, Lsn, NodeId, UnixTime};
+use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
 use crate::postgres::{Check, CheckFailure};
 use crate::rules::Rules;
 
@@ -13,15 +13,20 @@ use crate::rules::Rules;
 fn full(members: &[usize]) -> impl Fn(u64, &mut [Report]) {
     move |ms, reports| {
         for standby in &mut reports[1..] {
-            standby.receiver =
-                Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 });
+            standby.receiver = Some(ReceiverReport {
+                upstream: NodeId(1),
+                epoch: Epoch(1),
+                silent_ms: 0,
+                is_forwarded: false,
+            });
         }
         if ms < 10_000 {
             return;
         }
         for member in members {
             let failure = CheckFailure::Full { directory: "/data".into(), is_tablespace: false };
-            let failed = FailedCheck { check: Check::Disk, failure, silent_ms: 0 };
+            let failed =
+                FailedCheck { check: Check::Disk, failure, silent_ms: 0, was_answered: true };
             reports[member - 1].failed_checks.push(failed);
         }
     }
@@ -55,7 +60,11 @@ fn the_second_switchover_for_a_full_disk_waits_four_times_as_long() {
 
 #[test]
 fn a_full_disk_is_an_outage_that_began_after_the_previous_check() {
-    assert_eq!(outage_times(run(with_primary(3, Mode::Async), full(&[1, 2, 3]))), [5_000]);
+    let change = |ms, reports: &mut [Report]| {
+        full(&[1, 2, 3])(ms, reports);
+        reports[0].idle_ms = ms;
+    };
+    assert_eq!(outage_times(run(with_primary(3, Mode::Async), change)), [5_000]);
 }
 
 fn without_failover() -> ControlState {
@@ -66,31 +75,14 @@ fn without_failover() -> ControlState {
 
 #[test]
 fn a_one_way_fault_is_no_outage_while_clients_commit_every_few_seconds() {
-    let slow_clients = |ms: u64, reports: &mut [Report]| {
-        cut(&[(2, 1), (3, 1)])(ms, reports);
-        reports[0].position.as_mut().unwrap().flush_lsn = Lsn(100 + ms / 4_000);
+    let outages = |interval_ms: u64| {
+        outage_times(run(without_failover(), |ms, reports| {
+            cut(&[(2, 1), (3, 1)])(ms, reports);
+            reports[0].idle_ms = ms % interval_ms;
+        }))
     };
-    assert!(outage_times(run(without_failover(), slow_clients)).is_empty());
-    assert_eq!(outage_times(run(without_failover(), cut(&[(2, 1), (3, 1)]))).len(), 1);
-}
-
-#[test]
-fn writing_an_outage_to_the_event_log_does_not_end_it() {
-    let blocked = cut(&[(2, 1), (3, 1)]);
-    let commands = run(without_failover(), &blocked);
-    let record = commands.iter().find(|(_, it)| matches!(it, Command::WritesStopped { .. }));
-    let recorded_ms = record.unwrap().0;
-    let ends_if_wal_advances_for = |span_ms: u64| {
-        let commands = run(without_failover(), |ms, reports| {
-            blocked(ms, reports);
-            let written = ms.saturating_sub(recorded_ms).min(span_ms);
-            reports[0].position.as_mut().unwrap().flush_lsn = Lsn(100 + written);
-        });
-        commands.iter().any(|(_, it)| matches!(it, Command::WritesResumed { .. }))
-    };
-
-    assert!(!ends_if_wal_advances_for(1_000));
-    assert!(ends_if_wal_advances_for(3_000), "only clients write for that long");
+    assert!(outages(4_000).is_empty());
+    assert_eq!(outages(u64::MAX), [1_200]);
 }
 
 fn resumed(absent: &[u64]) -> Command {
@@ -99,7 +91,11 @@ fn resumed(absent: &[u64]) -> Command {
 }
 
 fn stopped() -> Command {
-    Command::WritesStopped { epoch: Epoch(1), why: "PostgreSQL is down".into(), down_ms: 0 }
+    Command::WritesStopped {
+        epoch: Epoch(1),
+        why: "PostgreSQL is down".into(),
+        down: Default::default(),
+    }
 }
 
 #[test]
@@ -114,6 +110,7 @@ fn a_new_raft_leader_does_not_end_an_outage_while_logins_still_fail() {
             if report.node != NodeId(1) {
                 report.failed_checks.push(dead(login(1), 60_000));
             }
+            report.idle_ms = 60_000;
             coordinator.on_report(report, at(ms));
             let command = coordinator.decide(at(ms)).map(|decision| decision.command);
             assert!(!matches!(command, Some(Command::WritesResumed { .. })), "at {ms} ms");

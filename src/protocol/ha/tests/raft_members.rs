@@ -96,7 +96,10 @@ fn a_removed_leader_is_replaced_at_once() {
         do_it(&mut control, &Command::Operate { id: CommandId(id), request, by: None });
     }
     let epoch = control.elected.epoch;
-    do_it(&mut control, &Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 });
+    do_it(
+        &mut control,
+        &Command::EndEpoch { epoch, why: EndReason::Silent, down: Default::default() },
+    );
     let without_reports = || leading(&control);
     let raft = view(&[1, 2, 4, 5], &[]);
     let expected = Some(Action::TransferLeadership { to: NodeId(1) });

@@ -106,7 +106,10 @@ fn a_standby_that_is_gone_is_removed_although_no_change_settles() {
 #[test]
 fn the_end_of_the_epoch_refuses_every_pending_removal() {
     let mut control = removing(&[2, 3]);
-    do_it(&mut control, &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 });
+    do_it(
+        &mut control,
+        &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down: Default::default() },
+    );
     assert!(is_refused(&control, 2) && is_refused(&control, 3));
     assert_eq!(members(&control), [1, 2, 3, 4, 5]);
 }

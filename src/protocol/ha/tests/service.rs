@@ -6,9 +6,12 @@ use std::time::Duration;
 use itertools::Itertools;
 
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, Mode};
+use crate::control::{Accuracy, Command, ControlState, Downtime, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
-use crate::ha::{FailedCheck, Forecast, Forecaster, ReceiverReport, Report, ZoneLoss};
+use crate::ha::{
+    Ask, FailedCheck, Forecast, Forecaster, HeartbeatReply, ReceiverReport, Report, RequestId,
+    ZoneLoss,
+};
 use crate::ids::{Epoch, Lsn, NodeId, Term, UnixTime, WalPosition};
 use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, ServerRole};
 use crate::rules::Rules;
@@ -30,16 +33,26 @@ pub(super) fn login(to: u64) -> Check {
 }
 
 pub(super) fn dead(check: Check, silent_ms: u64) -> FailedCheck {
-    FailedCheck { check, failure: CheckFailure::Dead("no answer".into()), silent_ms }
+    FailedCheck {
+        check,
+        failure: CheckFailure::Dead("no answer".into()),
+        silent_ms,
+        was_answered: true,
+    }
 }
 
 fn unfit() -> FailedCheck {
     let failure = CheckFailure::Unfit("no free slot".into());
-    FailedCheck { check: Check::OwnLogin, failure, silent_ms: 0 }
+    FailedCheck { check: Check::OwnLogin, failure, silent_ms: 0, was_answered: true }
 }
 
 fn refused(check: Check) -> FailedCheck {
-    FailedCheck { check, failure: CheckFailure::Refused("too many clients".into()), silent_ms: 0 }
+    FailedCheck {
+        check,
+        failure: CheckFailure::Refused("too many clients".into()),
+        silent_ms: 0,
+        was_answered: true,
+    }
 }
 
 /// Runs a coordinator for 70 s or until the epoch ends, and returns its commands with their times.
@@ -68,19 +81,30 @@ pub(super) fn run(
     commands
 }
 
-fn replaced_at(control: ControlState, change: impl Fn(u64, &mut [Report])) -> Option<u64> {
-    run(control, change).into_iter().find_map(|(ms, command)| {
-        matches!(command, Command::EndEpoch { why: EndReason::CannotServe { .. }, .. })
-            .then_some(ms)
+/// When the coordinator ends the epoch, or asks the primary to hand over.
+fn replaced_at(mut control: ControlState, change: impl Fn(u64, &mut [Report])) -> Option<u64> {
+    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
+    let mut coordinator = leading(&control);
+    (0..70_000).step_by(200).find(|&ms| {
+        let mut reports = healthy(3);
+        change(ms, &mut reports);
+        let primary = reports.remove(0);
+        reports.into_iter().for_each(|report| coordinator.on_report(report, at(ms)));
+        let request = RequestId(ms);
+        let mut reply = HeartbeatReply::default();
+        coordinator.on_heartbeat((request, Ask::Renewal(Epoch(1))), primary, reply.clone(), at(ms));
+        let command = coordinator.decide(at(ms)).map(|decision| decision.command);
+        coordinator.on_confirmed(request, Some(coordinator.term), &mut reply, at(ms));
+        let is_ended = matches!(command, Some(Command::EndEpoch { .. }));
+        assert!(!is_ended || control.sync.relies_on_standbys(), "async commits would be lost");
+        is_ended || reply.step_down.is_some()
     })
 }
 
 /// The start and end times of the outages that these commands record.
 pub(super) fn outage_times(commands: Vec<(u64, Command)>) -> Vec<u64> {
     let times = commands.into_iter().filter_map(|(ms, command)| match command {
-        Command::WritesStopped { down_ms, .. } | Command::EndEpoch { down_ms, .. } => {
-            Some(ms - down_ms)
-        }
+        Command::WritesStopped { down, .. } | Command::EndEpoch { down, .. } => Some(ms - down.ms),
         Command::WritesResumed { up_ms, .. } => Some(ms - up_ms),
         _ => None,
     });
@@ -133,7 +157,10 @@ fn an_outage_that_only_the_previous_raft_leader_saw_is_recorded() {
     commands.retain(|(_, it)| {
         matches!(it, Command::WritesStopped { .. } | Command::WritesResumed { .. })
     });
-    assert!(matches!(commands[0].1, Command::WritesStopped { down_ms: 9_700, .. }), "{commands:?}");
+    assert!(
+        matches!(commands[0].1, Command::WritesStopped { down: Downtime { ms: 9_700, .. }, .. }),
+        "{commands:?}"
+    );
     assert_eq!(
         commands[1..],
         [(20_000, Command::WritesResumed { epoch: Epoch(1), up_ms: 700, absent: [].into() })]
@@ -222,26 +249,10 @@ fn the_silence_of_a_primary_is_an_outage_also_while_failover_is_paused() {
     assert_eq!(outage_times(commands), [9_800, 30_000]);
 }
 
-/// Clients commit continuously, except between 1 s and 30 s. At 15 s, PostgreSQL writes a record of
-/// its own.
+/// Clients commit continuously, except between 1 s and 30 s. Autovacuum writes WAL all the time.
 fn commit_with_a_gap(ms: u64, reports: &mut [Report]) {
-    let end = match ms {
-        1_000..15_000 => 1_000,
-        15_000..30_000 => 1_056,
-        _ => ms,
-    };
-    reports[0].position = Some(position(1, 100 + end));
-    reports[1].receiver =
-        Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 });
-}
-
-#[test]
-fn a_record_that_postgres_writes_by_itself_does_not_shorten_an_outage() {
-    let commands = run(with_primary(3, Mode::Async), |ms, reports| {
-        commit_with_a_gap(ms, reports);
-        reports[0].failed_checks.push(dead(Check::OwnLogin, ms));
-    });
-    assert_eq!(outage_times(commands), [1_000]);
+    reports[0].idle_ms = if (1_000..30_000).contains(&ms) { ms - 1_000 } else { 0 };
+    reports[0].position = Some(position(1, 100 + ms));
 }
 
 #[test]
@@ -254,30 +265,62 @@ fn a_primary_without_logins_and_commits_has_an_outage_even_if_it_is_not_replaced
             cut(links)(ms, reports);
         }))
     };
-    assert_eq!(outage(&[(2, 1), (3, 1)]), [1_200, 30_200]);
+    assert_eq!(outage(&[(2, 1), (3, 1)]), [1_200, 30_000]);
+    assert_eq!(outage(&[(1, 2), (1, 3), (2, 1), (3, 1)]), [1_200, 30_000]);
     assert_eq!(outage(&[(2, 1)]), [0; 0], "one broken link");
-    assert_eq!(outage(&[(1, 2), (1, 3), (2, 1), (3, 1)]), [0; 0], "clients may just be idle");
 }
 
 #[test]
-fn commits_that_only_the_primarys_own_host_can_make_do_not_shorten_an_outage() {
-    let began = |port_answers_until: u64| {
-        let commands = run(with_primary(3, Mode::Async), |ms, reports| {
+fn an_unreachable_async_primary_stays_only_while_clients_can_reach_its_port() {
+    let replaced = |has_clients: bool, is_forwarded: bool| {
+        replaced_at(with_primary(3, Mode::Async), move |ms, reports| {
             cut(&[(2, 1), (3, 1)])(ms, reports);
-            reports[0].position = Some(position(1, 100 + ms));
-            let silent_ms = ms.saturating_sub(port_answers_until);
+            if !has_clients {
+                commit_with_a_gap(ms, reports);
+            }
+            let upstream = NodeId(1);
             reports[1].receiver =
-                Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms });
-        });
-        outage_times(commands)
+                Some(ReceiverReport { upstream, epoch: Epoch(1), silent_ms: 0, is_forwarded });
+        })
     };
-    assert_eq!(began(4_000), [4_000]);
-    assert_eq!(began(u64::MAX), [6_000], "only existing sessions kept working");
+    assert_eq!(replaced(true, true), None);
+    assert_eq!(replaced(false, true), Some(16_000), "autovacuum is not a client");
+    assert_eq!(replaced(true, false), Some(16_000), "only existing connections still work");
+}
+
+#[test]
+fn an_idle_async_primary_hands_over_once_if_no_member_can_reach_any_other() {
+    let replaced = |unserved_epochs| {
+        let control = ControlState { unserved_epochs, ..with_primary(3, Mode::Async) };
+        replaced_at(control, |ms, reports| {
+            cut(&[(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)])(ms, reports);
+            reports[0].idle_ms = ms;
+        })
+    };
+    assert_eq!([0, 1].map(replaced), [Some(16_000), None]);
+}
+
+#[test]
+fn an_unreachable_primary_first_brings_a_restarted_standby_up_to_date() {
+    let change = |ms, reports: &mut [Report]| {
+        cut(&[(2, 1), (3, 1)])(ms, reports);
+        reports[2].has_caught_up = ms >= 20_000;
+    };
+    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), Some(24_800));
+}
+
+#[test]
+fn a_primary_that_cannot_open_is_replaced_although_it_writes_wal() {
+    let change = |ms, reports: &mut [Report]| {
+        reports[0].accepts_clients = false;
+        reports[0].position = Some(position(1, 100 + ms));
+    };
+    assert_eq!(replaced_at(with_primary(3, Mode::Async), change), Some(15_000));
 }
 
 #[test]
 fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
-    let recorded = |report: Option<Report>| {
+    let recorded = |report: Option<Report>, served_ms: Option<u64>| {
         let mut control = with_primary(3, Mode::QuorumSync);
         do_it(
             &mut control,
@@ -285,23 +328,28 @@ fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
         );
         let mut coordinator =
             Coordinator::new(Term(2), at(60_000), control.into(), Rules::ALL_KEPT);
-        coordinator.after_time_without_leader(at(10_000), at(0));
+        if let Some(ms) = served_ms {
+            coordinator.recall_service(at(ms), at(0));
+        }
         (60_000..65_000).step_by(200).find_map(|ms| {
             for report in report.iter().cloned().chain(healthy(3).split_off(1)) {
                 coordinator.on_report(report, at(ms));
             }
             match coordinator.decide(at(ms))?.command {
-                Command::EndEpoch { down_ms, .. } | Command::WritesStopped { down_ms, .. } => {
-                    Some(ms - down_ms)
+                Command::EndEpoch { down, .. } | Command::WritesStopped { down, .. } => {
+                    Some((ms - down.ms, down.accuracy))
                 }
                 _ => None,
             }
         })
     };
     let primary = healthy(3).remove(0);
-    assert_eq!(recorded(None), Some(10_000));
-    assert_eq!(recorded(Some(Report { leased: false, ..primary.clone() })), Some(10_000));
-    assert_eq!(recorded(Some(primary)), None, "only this member was cut off");
+    let without_lease = Some(Report { leased: false, ..primary.clone() });
+    for report in [None, without_lease] {
+        assert_eq!(recorded(report.clone(), Some(10_000)), Some((10_000, Accuracy::Measured)));
+        assert_eq!(recorded(report, None), Some((60_000, Accuracy::AtLeast)), "after a restart");
+    }
+    assert_eq!(recorded(Some(primary), Some(10_000)), None, "only this member was cut off");
 }
 
 #[test]
@@ -314,7 +362,9 @@ fn commits_wait_for_the_new_synchronous_standbys_once_the_primary_has_them() {
         let mut coordinator = leading(&control);
         let report = Report { sync: in_force, ..healthy(3).remove(0) };
         coordinator.on_report(report, at(0));
-        coordinator.down_ms(at(3_000)) / 1_000
+        let mut reply = HeartbeatReply::default();
+        coordinator.describe_outage(&mut reply, at(3_000));
+        reply.down_ms / 1_000
     };
     assert_eq!([closed_for(Default::default()), closed_for(absent)], [0, 3]);
 }
@@ -465,12 +515,20 @@ fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_sile
     let mut reports = healthy(3);
     coordinator.on_report(reports.remove(0), at(1_000));
     for mut report in reports {
-        report.receiver =
-            Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 700 });
+        report.receiver = Some(ReceiverReport {
+            upstream: NodeId(1),
+            epoch: Epoch(1),
+            silent_ms: 700,
+            is_forwarded: false,
+        });
         coordinator.on_report(report, at(3_500));
     }
     let decision = coordinator.decide(at(3_500)).expect("a decision");
-    let ended = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 700 };
+    let ended = Command::EndEpoch {
+        epoch: Epoch(1),
+        why: EndReason::Silent,
+        down: Downtime::measured(700),
+    };
     assert_eq!(decision.command, ended);
 }
 
@@ -481,7 +539,12 @@ fn a_primary_that_shuts_down_prefers_the_ready_standby_that_was_started_last() {
         let mut reports = healthy(3);
         control.members.get_mut(&NodeId(3)).unwrap().priority += priority_of_n3;
         for (report, started_at) in reports[1..].iter_mut().zip([20, 10]) {
-            let receiver = ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 };
+            let receiver = ReceiverReport {
+                upstream: NodeId(1),
+                epoch: Epoch(1),
+                silent_ms: 0,
+                is_forwarded: false,
+            };
             report.receiver = Some(receiver);
             report.started_at = UnixTime(started_at);
         }
@@ -496,8 +559,12 @@ fn a_primary_that_shuts_down_prefers_the_ready_standby_that_was_started_last() {
 }
 
 fn all_streaming(nodes: u64) -> Vec<Report> {
-    let receiver =
-        crate::ha::report::ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 };
+    let receiver = crate::ha::report::ReceiverReport {
+        upstream: NodeId(1),
+        epoch: Epoch(1),
+        silent_ms: 0,
+        is_forwarded: false,
+    };
     let mut reports = healthy(nodes);
     reports[1..].iter_mut().for_each(|report| report.receiver = Some(receiver));
     reports

@@ -114,7 +114,10 @@ fn an_upstream_that_may_be_configured_is_removed_before_a_promotion() {
     let mut bench = Bench::new(2, control.clone());
     follow(&mut bench);
     finish_as(&mut bench, 20, Outcome::Unknown);
-    do_it(&mut control, &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 });
+    do_it(
+        &mut control,
+        &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down: Default::default() },
+    );
     elect_second(&mut control);
     let target = control.sync.target().cloned().expect("a target");
     bench.step(100, Event::Control(Arc::new(control)));

@@ -28,7 +28,12 @@ async fn status_with(fault: Fault) -> Status {
 }
 
 fn fail_disk(report: &mut Report, failure: CheckFailure) {
-    report.failed_checks.push(FailedCheck { check: Check::Disk, failure, silent_ms: 0 });
+    report.failed_checks.push(FailedCheck {
+        check: Check::Disk,
+        failure,
+        silent_ms: 0,
+        was_answered: true,
+    });
 }
 
 fn report_on_third(reports: &mut [Report], code: HealthCode, detail: &str) {

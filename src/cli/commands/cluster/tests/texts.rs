@@ -82,7 +82,10 @@ async fn members_without_the_same_extension() {
 async fn election_in_progress() {
     let mut node = healthy();
     let mut control = cluster();
-    apply(&mut control, &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 });
+    apply(
+        &mut control,
+        &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down: Default::default() },
+    );
     node.step(3_000, Event::Control(Arc::new(control)));
     node.hears(3_050, vec![report(3, &Observation { receiver: None, ..standby(1_000) })]);
     node.observes(3_100, standby(900));

@@ -10,6 +10,8 @@ use pg_replica_node::event_log;
 use pg_replica_node::net::host_names;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::postgres::Upstream;
 use rustix::net::sockopt::{
     set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl,
     set_tcp_user_timeout,
@@ -177,10 +179,23 @@ async fn connect_to_member(
 /// delay the failover.
 pub(crate) async fn connect_for_streaming(
     instance: &PostgresInstance,
-    address: &str,
+    upstream: &Upstream,
 ) -> Result<Session, SessionError> {
-    let address = parse_address(address)?;
+    if upstream.is_forwarded {
+        return within(REMOTE_TIMEOUT, connect_through_node(instance, upstream.node)).await;
+    }
+    let address = parse_address(&upstream.address)?;
     within(REMOTE_TIMEOUT, async { dial_member(instance, address, NO_DATABASE).await?.await }).await
+}
+
+/// Logs in through this node's own forwarder, which expects the member's ID as the user name.
+async fn connect_through_node(
+    instance: &PostgresInstance,
+    upstream: NodeId,
+) -> Result<Session, SessionError> {
+    let mut config = config(instance, &upstream.to_string(), READ_WRITE);
+    config.application_name(format!("pg_replica {}", instance.node));
+    open(config, NO_DATABASE, unix_stream(&instance.forwarding_socket()).await?, NoTls).await
 }
 
 /// Like [`connect_for_streaming`], but waits for a [`Turn`] so that periodic checks cannot pile up.

@@ -19,6 +19,7 @@ mod rejoin;
 mod remedies;
 mod standby;
 mod standing;
+pub(super) mod step_down;
 pub(super) mod stop;
 mod switchover;
 mod upgrade;

@@ -1,7 +1,7 @@
 //! Chooses the next step for the elected primary. From any initial state, the member eventually
 //! either accepts clients or steps down.
 
-use crate::control::{Command, EndReason, UpgradeStep};
+use crate::control::{Accuracy, Command, Downtime, EndReason, UpgradeStep};
 use crate::diagnostic::Audience;
 use crate::ids::CommandId;
 use crate::postgres::{CheckFailure, Process, ServerRole, StartMode, StopMode, SyncStandbys};
@@ -296,7 +296,11 @@ impl Agent {
     }
 
     pub(super) fn end_epoch(&self, why: EndReason, cx: &Context) -> Command {
-        Command::StepDown { epoch: cx.epoch(), why, down_ms: self.down_ms(cx.now) }
+        let last_served = self.state.primary().and_then(|primary| primary.last_served);
+        let knows_start = last_served.or(self.leader.served_at).is_some();
+        let accuracy = if knows_start { Accuracy::Measured } else { Accuracy::AtLeast };
+        let down = Downtime { ms: self.down_ms(cx.now), accuracy };
+        Command::StepDown { epoch: cx.epoch(), why, down }
     }
 }
 

@@ -70,6 +70,7 @@ impl Situation<'_> {
     /// I3: the standby must detach first. Otherwise it could still receive WAL from the former
     /// primary, and would report the resulting position to the new primary.
     fn before_promotion(&self, upstream: Upstream) -> NextStep {
+        let upstream = self.by_working_route(upstream);
         if self.is_configured(&upstream) {
             return NextStep::Nothing;
         }
@@ -105,12 +106,24 @@ impl Situation<'_> {
     }
 
     fn follow(&self, upstream: Upstream) -> NextStep {
+        let upstream = self.by_working_route(upstream);
         match self.seen.process {
             Process::Down { .. } => self.start_standby(upstream),
             Process::Starting | Process::Stopping | Process::Hung => OBSERVE_LATER,
             Process::Up if self.is_configured(&upstream) => NextStep::Nothing,
             Process::Up => NextStep::Run(Operation::Follow(upstream)),
         }
+    }
+
+    /// I14: a standby that cannot reach its upstream's PostgreSQL port streams through the
+    /// upstream's node instead. It goes back to the direct route once logins work again.
+    fn by_working_route(&self, upstream: Upstream) -> Upstream {
+        let is_connected = (self.seen.running_receiver())
+            .is_some_and(|it| it.upstream == upstream.node && !it.is_forwarded);
+        let is_forwarded = self.agent.checks.cannot_reach(&upstream)
+            && !is_connected
+            && self.cx.rules.forward_replication();
+        Upstream { is_forwarded, ..upstream }
     }
 
     fn is_configured(&self, wanted: &Upstream) -> bool {
@@ -183,5 +196,6 @@ pub(super) fn base_backup(primary: Upstream, cx: &Context) -> Operation {
 pub(super) fn upstream(node: NodeId, cx: &Context) -> Option<Upstream> {
     let uses_old_epoch = !cx.rules.attach_under_current_epoch() && cx.epoch() > Epoch(1);
     let epoch = if uses_old_epoch { Epoch(cx.epoch().0 - 1) } else { cx.epoch() };
-    Some(Upstream { node, address: cx.control.members.get(&node)?.postgres.clone(), epoch })
+    let address = cx.control.members.get(&node)?.postgres.clone();
+    Some(Upstream { node, address, epoch, is_forwarded: false })
 }

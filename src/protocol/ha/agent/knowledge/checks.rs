@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::control::Timing;
 use crate::diagnostic::Audience;
 use crate::ids::{Moment, millis};
-use crate::postgres::{Check, CheckFailure, Process};
+use crate::postgres::{Check, CheckFailure, Process, Upstream};
 
 use crate::ha::action::Action;
 use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
@@ -35,12 +35,6 @@ impl CheckPace {
         Self { interval: span / 3, retry: span / 15, limit: span / 4 }
     }
 
-    /// Returns a lower bound on how long a check has been failing. `silence` is the time since the
-    /// last response.
-    pub(crate) fn failing_for(self, silence: Duration) -> Duration {
-        silence.saturating_sub(self.interval)
-    }
-
     /// Once a fault has cleared, the checks should pass again within this time.
     pub(crate) fn recovery(self) -> Duration {
         self.limit + self.retry
@@ -56,6 +50,7 @@ struct CheckState {
     due: Option<Moment>,
     /// When the check last got a response. Initially, this is the time of the first attempt.
     alive_at: Moment,
+    was_answered: bool,
     /// Why the last attempt failed; `None` if it succeeded.
     failure: Option<CheckFailure>,
 }
@@ -78,12 +73,23 @@ impl Checks {
         Some((state.alive_at, why.text(Audience::Public)))
     }
 
+    /// Whether logins to this server's PostgreSQL port are going unanswered.
+    pub(crate) fn cannot_reach(&self, upstream: &Upstream) -> bool {
+        let state = self.0.get(&Check::Login(upstream.node, upstream.address.clone()));
+        state.is_some_and(|state| matches!(state.failure, Some(CheckFailure::Dead(_))))
+    }
+
     /// The checks whose latest attempt failed.
     pub(crate) fn failed(&self, now: Moment) -> Vec<FailedCheck> {
         let failed = self.0.iter().filter_map(|(check, state)| {
             let failure = state.failure.clone()?;
             let silent_ms = millis(now.since(state.alive_at));
-            Some(FailedCheck { check: check.clone(), failure, silent_ms })
+            Some(FailedCheck {
+                check: check.clone(),
+                failure,
+                silent_ms,
+                was_answered: state.was_answered,
+            })
         });
         failed.collect()
     }
@@ -100,7 +106,8 @@ impl Agent {
         let checks = &mut self.checks.0;
         checks.retain(|check, _| wanted.contains(check));
         for check in wanted {
-            let first = CheckState { due: Some(now), alive_at: now, failure: None };
+            let first =
+                CheckState { due: Some(now), alive_at: now, was_answered: false, failure: None };
             let state = checks.entry(check.clone()).or_insert(first);
             if state.due.take_if(|due| *due + postponed <= now).is_some() {
                 cx.actions.push(Action::Check { check, limit });
@@ -140,6 +147,7 @@ impl Agent {
             matches!(state.failure, Some(CheckFailure::Refused(_) | CheckFailure::Unfit(_)));
         if !is_dead {
             state.alive_at = cx.now;
+            state.was_answered = true;
         }
         // Most rejections come from a server that is starting up, so the first retry is quick. A
         // full disk is always rechecked quickly, because the outage ends when space is freed.

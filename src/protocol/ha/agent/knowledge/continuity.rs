@@ -153,7 +153,8 @@ mod tests {
             epoch: Epoch(1),
             silent_for: Duration::ZERO,
             upstream_end: Some(Lsn(upstream_end)),
-            is_cascading: false,
+            upstream_is_read_only: false,
+            is_forwarded: false,
         };
         Observation { receiver: Some(receiver), ..standby(flush) }
     }

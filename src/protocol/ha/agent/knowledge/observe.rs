@@ -110,6 +110,7 @@ impl Agent {
             self.disarm_guard(cx);
         }
         self.note_detached(cx);
+        self.continue_step_down(cx);
     }
 
     fn remember(&mut self, observation: Observation, requested: Moment, cx: &Context) {
@@ -133,7 +134,6 @@ impl Agent {
         if let Some(receiver) = observation.receiver {
             self.leader.stream_heard_at = requested.before(receiver.silent_for);
         }
-        self.note_commit(&observation, cx);
         let is_starting = matches!(self.operation(), Some(Operation::Start(_)));
         self.continuity.update(&observation, is_starting, cx.now);
         self.postgres.update(observation, requested, cx.now);
@@ -142,21 +142,10 @@ impl Agent {
         if self.postgres.serves_clients()
             && self.has_lease(cx)
             && let RoleState::Primary(primary) = &mut self.state
+            && primary.step_down.is_none()
         {
             primary.last_served = Some(requested);
         }
-    }
-
-    /// In async mode, an isolated primary keeps committing until its lease expires.
-    fn note_commit(&mut self, seen: &Observation, cx: &Context) {
-        let has_written = self.postgres.last().is_some_and(|last| last.flush_lsn < seen.flush_lsn);
-        let commits = has_written && self.postgres.serves_clients() && seen.sync.confirmations == 0;
-        let Some(lease) = self.lease.filter(|lease| commits && cx.now < lease.until) else {
-            return;
-        };
-        let age = cx.timing().lease().saturating_sub(lease.until.since(cx.now));
-        let is_unheard = age > Duration::from_millis(cx.timing().heartbeat_ms * 2);
-        self.unheard_commit = is_unheard.then_some((lease.epoch, cx.now));
     }
 
     /// Called when PostgreSQL is neither writable nor about to become writable. There is then no

@@ -38,6 +38,8 @@ pub(crate) struct PostgresView {
     process_since: Moment,
     /// When a base backup, startup or shutdown was last seen making progress.
     pub(crate) progressed_at: Moment,
+    /// When the number of client commits was last seen to change, or was first observed.
+    pub(crate) committed_at: Moment,
     /// When replay was last seen advancing or idle.
     replayed_at: Moment,
     pub(crate) receiving: WalSpeed,
@@ -129,6 +131,9 @@ impl PostgresView {
         let last_progress = self.last().and_then(|last| last.progress);
         if observation.progress.is_some() && observation.progress != last_progress {
             self.progressed_at = now;
+        }
+        if self.last().is_none_or(|last| last.client_commits != observation.client_commits) {
+            self.committed_at = now;
         }
         let has_replayed = self.last().is_none_or(|last| last.replay_lsn != observation.replay_lsn);
         if has_replayed || has_nothing_to_replay(&observation) {

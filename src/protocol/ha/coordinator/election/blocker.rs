@@ -29,9 +29,15 @@ pub enum ElectionBlocker {
          to unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
     )]
     AwaitingLastPrimary(NodeId),
-    /// The old primary has not reported since a switchover in async mode.
+    /// This many primaries in a row have failed straight after their election.
     #[display(
-        "waiting for {_0} to recover from the switchover, because it may have commits that no \
+        "the last {_0} primaries failed within seconds, so the next election is delayed; check the \
+         members' disks and PostgreSQL's log"
+    )]
+    Backoff(u32),
+    /// The old primary has not reported since a switchover or graceful step-down in async mode.
+    #[display(
+        "waiting for the former primary, {_0}, to recover, because it may have commits that no \
          standby has; to continue without those commits, run `pg_replica failover`"
     )]
     AwaitingOldPrimary(NodeId),

@@ -8,7 +8,7 @@
 //! 2. Only live members that have detached take part, because only their WAL positions are final
 //!    (`Alive::detached`).
 //! 3. A member that would probably fail as primary is left out, provided that the others do not
-//!    need its WAL (`Election::is_left_out`).
+//!    need its WAL (`Election::is_likely_to_fail`).
 //! 4. A candidate must have a database. Members tagged `no_failover` or `no_vote` are excluded,
 //!    except for the last primary. A forced failover to a named member considers only that member.
 //! 5. The candidate with the highest `Rank` is chosen. WAL position is compared first (`rank`).
@@ -16,6 +16,7 @@
 //!    * the former primary may still acknowledge commits, or the reports do not prove that the
 //!      candidate has every confirmed commit (`control::evidence`);
 //!    * failover is paused;
+//!    * it lacks WAL that the former primary has handed over (`lag`);
 //!    * more than `max_lag_bytes` of WAL would be lost (`lag`); or
 //!    * the proof relies on a restarted member while other members may still report (`waits`).
 //!
@@ -99,11 +100,16 @@ impl Election<'_> {
         self.await_other_reports()?;
         self.await_primary_of_switchover()?;
         self.await_last_primary()?;
-        let mut others = self.positions.clone();
-        others.retain(|node, _| !self.is_left_out(*node));
-        if others.len() < self.positions.len() {
-            // Try without the members that are likely to fail. If that election is blocked only by
-            // the old lease, wait for the lease to expire instead of falling back to those members.
+        self.back_off()?;
+        // Try without the members that are likely to fail, and then without those that have failed.
+        for is_avoided in [Self::is_likely_to_fail, Self::has_failed] {
+            let mut others = self.positions.clone();
+            others.retain(|node, _| !(is_avoided(self, *node) && self.may_leave_out(*node)));
+            if others.len() == self.positions.len() {
+                break;
+            }
+            // If that election is blocked only by the old lease, wait for the lease to expire
+            // instead of falling back to those members.
             let elected = self.choose(others);
             if matches!(elected, Ok(_) | Err(ElectionBlocker::LeaseUntil(_))) {
                 return elected;
@@ -119,26 +125,31 @@ impl Election<'_> {
         let primary = self.best(&positions)?;
         let proof = self.fencing_proof(primary, &positions)?;
         self.check_pause(primary)?;
+        self.check_step_down(primary)?;
         self.check_lag(primary)?;
         let not_gathered = self.gather(primary)?;
         let reason = Some(self.explain(primary, &positions, &proof));
         Ok(Decision { command: self.elect(primary, positions, proof, not_gathered), reason })
     }
 
-    /// Whether to avoid this member because its promotion recently failed or it cannot serve
-    /// clients.
-    fn is_left_out(&self, node: NodeId) -> bool {
-        // After a forced quorum, the evidence check is skipped. Excluding a member could then lose
-        // commits that exist nowhere else.
+    /// After a forced quorum, the evidence check is skipped. Leaving a member out could then lose
+    /// commits that exist nowhere else.
+    fn may_leave_out(&self, node: NodeId) -> bool {
         let ranks_all =
             self.control.is_forcing_quorum() && self.rules.rank_all_after_forced_quorum();
-        let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
+        !ranks_all && self.requested() != Some(node)
+    }
+
+    /// Whether this member recently could not be promoted, or could not serve clients.
+    fn has_failed(&self, node: NodeId) -> bool {
+        self.failed.get(&node).is_some_and(|lost| lost.would_fail_again)
+    }
+
+    fn is_likely_to_fail(&self, node: NodeId) -> bool {
         // Failed logins do not count against an async primary that was shut down or is restarting.
         // It was not deposed because of them, and it may have commits that no standby has received.
         let exempt = [self.primary_of_async_switchover(), self.restarting_async_primary()];
-        let is_unresponsive = self.alive.is_unresponsive(node) && !exempt.contains(&Some(node));
-        let would_fail = has_failed || is_unresponsive;
-        would_fail && !ranks_all && self.requested() != Some(node)
+        self.has_failed(node) || (self.alive.is_unresponsive(node) && !exempt.contains(&Some(node)))
     }
 
     /// L4, L5: finds a proof that the former primary can no longer acknowledge commits.

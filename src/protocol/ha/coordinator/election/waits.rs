@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::control::holds_without;
+use crate::control::{EndReason, holds_without};
 use crate::ids::NodeId;
 
 use super::switchover::SUCCESSOR_GRACE;
@@ -12,6 +12,11 @@ use super::{Election, ElectionBlocker};
 /// How long an election waits for live members that have not detached yet, since one of them may be
 /// the best candidate.
 const REPORT_GRACE: Duration = Duration::from_millis(600);
+
+/// Elections are delayed once this many primaries in a row have failed straight away.
+const QUICK_ELECTIONS: u32 = 3;
+/// The longest such delay. It adds to the outage once the cause has been fixed.
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// Why a member may have commits that the best candidate is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +115,26 @@ impl Election<'_> {
             && self.now.since(self.electing_since) <= limit
             && self.rules.await_primary_before_unfit_standby();
         if are_unfit && may_wait { Err(ElectionBlocker::AwaitingLastPrimary(last)) } else { Ok(()) }
+    }
+
+    /// If every new primary fails straight away, the cause is probably on all members, such as full
+    /// WAL disks. Each attempt uses up a timeline and fills the history, so the delay doubles.
+    pub(super) fn back_off(&self) -> Result<(), ElectionBlocker> {
+        let control = self.control;
+        let has_failed = matches!(
+            control.elected.end_reason,
+            Some(EndReason::PostgresStopped | EndReason::PostgresFailed(_))
+        );
+        if !has_failed || control.switchover.is_some() {
+            return Ok(());
+        }
+        let failures = control.short_epochs();
+        let Some(doublings) = failures.checked_sub(QUICK_ELECTIONS) else { return Ok(()) };
+        let delay = Duration::from_secs(2u64.saturating_pow(doublings)).min(BACKOFF_MAX);
+        if self.now.since(self.electing_since) < delay {
+            return Err(ElectionBlocker::Backoff(failures));
+        }
+        Ok(())
     }
 
     pub(super) fn await_other_reports(&self) -> Result<(), ElectionBlocker> {

@@ -1,0 +1,95 @@
+//! I14: a graceful step-down, by which an `async` primary that cannot serve clients is replaced.
+//!
+//! The primary stops committing, and waits until a standby has the last commit before it ends the
+//! epoch. Unlike a switchover, this needs no checkpoint, no shutdown and no write to disk, any of
+//! which may be what has failed. The request arrives with a lease renewal for the same reason.
+
+use std::time::Duration;
+
+use crate::control::EndReason;
+use crate::ids::{Lsn, Moment, WalPosition};
+use crate::postgres::{CheckFailure, Observation, PostgresError};
+
+use crate::ha::action::Action;
+use crate::ha::agent::Agent;
+use crate::ha::agent::role_state::RoleState;
+use crate::ha::context::Context;
+
+/// The primary steps down anyway if no standby has received anything for this long. The election
+/// then waits for it to recover, because it is the only member with all commits.
+const STALL_LIMIT: Duration = Duration::from_secs(2);
+/// With the usual backoff, these attempts take about a second.
+const OPEN_ATTEMPTS: u32 = 4;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A graceful step-down cannot be cancelled, because a delayed proposal could still end the epoch.
+#[derive(Debug)]
+pub(crate) struct GracefulStepDown {
+    why: EndReason,
+    /// The end of the last acknowledged commit; `None` until commits are known to have stopped.
+    wal_end: Option<WalPosition>,
+    /// How much WAL the most advanced candidate has.
+    received: Option<Lsn>,
+    progressed_at: Moment,
+}
+
+impl Agent {
+    /// Stops commits for the rest of the epoch.
+    pub(crate) fn begin_step_down(&mut self, why: EndReason, cx: &mut Context) {
+        let RoleState::Primary(primary) = &mut self.state else { return };
+        if primary.step_down.is_some() {
+            return;
+        }
+        cx.warn(format!("refusing commits in order to hand over to a standby: {why}"));
+        primary.step_down =
+            Some(GracefulStepDown { why, wal_end: None, received: None, progressed_at: cx.now });
+        cx.actions.push(Action::StopCommits { epoch: cx.epoch() });
+        self.observe_again(cx);
+    }
+
+    /// Called when an operation has failed. If that keeps the primary from opening to clients, it
+    /// does not wait for `unresponsive_ms`, unless its predecessor could not serve clients either.
+    pub(crate) fn step_down_if_unable_to_open(&mut self, why: &PostgresError, cx: &mut Context) {
+        let control = &cx.control;
+        let is_closed = |seen: &&Observation| seen.may_write() && !seen.accepts_clients;
+        let Some(seen) = self.postgres.last().filter(is_closed) else { return };
+        let has_successor = seen.attached_standbys.iter().any(|it| control.is_candidate(it.node));
+        let is_definite = self.retry.failures >= OPEN_ATTEMPTS && !why.outcome_unknown();
+        let is_allowed = control.primary_is_promoted() && !control.settings.paused;
+        if is_definite && has_successor && is_allowed && control.unserved_epochs == 0 {
+            let why = "PostgreSQL could not be opened to clients".into();
+            self.begin_step_down(EndReason::CannotServe { why, in_a_row: 1, wal_end: None }, cx);
+        }
+    }
+
+    /// Called after each observation. Steps down once there is nothing more to wait for.
+    pub(crate) fn continue_step_down(&mut self, cx: &mut Context) {
+        let RoleState::Primary(primary) = &mut self.state else { return };
+        let Some(step_down) = &mut primary.step_down else { return };
+        cx.review_agent_at(cx.now + POLL_INTERVAL);
+        let Some(seen) = self.postgres.current() else { return };
+        let Some((position, flush_lsn)) = seen.position().zip(seen.final_commit_lsn) else {
+            return;
+        };
+        let end = *step_down.wal_end.get_or_insert(WalPosition { flush_lsn, ..position });
+        let standbys = seen.attached_standbys.iter();
+        let candidates =
+            standbys.filter(|it| it.epoch == cx.epoch() && cx.control.is_candidate(it.node));
+        let received = candidates.map(|standby| standby.flush_lsn).max();
+        if received > step_down.received {
+            step_down.received = received;
+            step_down.progressed_at = cx.now;
+        }
+        let is_complete = received >= Some(end.flush_lsn);
+        if !is_complete && cx.now.since(step_down.progressed_at) < STALL_LIMIT {
+            return;
+        }
+        // If a broken disk is holding back the rest, this member would not recover either.
+        let is_unreadable = matches!(self.checks.disk_failure(), Some(CheckFailure::Dead(_)));
+        let mut why = step_down.why.clone();
+        if let EndReason::CannotServe { wal_end, .. } = &mut why {
+            *wal_end = (is_complete || !is_unreadable).then_some(end);
+        }
+        self.propose(self.end_epoch(why, cx), cx);
+    }
+}
