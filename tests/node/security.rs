@@ -254,12 +254,12 @@ fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &SecureCluster) {
 fn only_data_members_get_replication_through_the_members_port(cluster: &SecureCluster) {
     // A startup message for the node's superuser, a query, and a Terminate message.
     let parameters = format!("user\0{NODE_ROLE}\0database\0postgres\0\0");
-    let length = u32::try_from(parameters.len() + 8).unwrap().to_be_bytes();
+    let length = u32::try_from(parameters.len() + 8).expect("it is short").to_be_bytes();
     let messages =
         [&length, &b"\0\x03\0\0"[..], parameters.as_bytes(), b"Q\0\0\0\x0dselect 1\0X\0\0\0\x04"];
     let response_to = |from| {
         cluster.as_member(from, 1, async |network, peer| {
-            let mut tunnel = network.open_tunnel(&peer).await.unwrap();
+            let mut tunnel = network.open_tunnel(&peer).await.expect("n1 is running");
             let mut response = Vec::new();
             // Either call fails if the node closes the connection first.
             let _ = tunnel.write_all(&messages.concat()).await;

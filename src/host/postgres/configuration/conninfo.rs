@@ -12,8 +12,8 @@ use super::tls::ServerTls;
 /// option unless Kerberos is used.
 const ADDRESS: &str = "krbsrvname";
 
-/// The port in the name of the Unix socket on which the node forwards replication.
-pub(crate) const FORWARDING_PORT: u16 = 1;
+/// The port in the name of the Unix socket on which the node forwards replication. A drill uses 1.
+pub(crate) const FORWARDING_PORT: u16 = 2;
 
 /// Builds `primary_conninfo` for this member. `wal_sender_timeout` is set per connection rather
 /// than globally, because subscribers and backup tools may need a longer timeout.
