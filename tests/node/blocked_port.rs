@@ -37,6 +37,19 @@ fn an_async_primary_stays_while_clients_write_and_hands_over_when_they_stop() {
 
 #[test]
 #[ignore = "release check"]
+fn an_async_primary_that_is_stopped_soon_after_the_block_hands_over_first() {
+    let Some((mut cluster, ledger)) = with_blocked_primary(Mode::Async) else { return };
+    let former = cluster.primary();
+    sleep(Duration::from_secs(2));
+
+    assert!(cluster.stop(&[former]));
+
+    cluster.wait_for(Condition::PrimaryOtherThan(former));
+    ledger.finish().assert_stored(&cluster);
+}
+
+#[test]
+#[ignore = "release check"]
 fn standbys_stream_directly_again_once_the_port_is_open() {
     let Some((mut cluster, ledger)) = with_blocked_primary(Mode::Async) else { return };
     let primary = cluster.primary();
@@ -57,7 +70,7 @@ fn a_restarted_standby_catches_up_through_the_nodes_and_allows_the_failover() {
     let blocked = Instant::now();
     let former = cluster.primary();
     let standby = cluster.standbys()[0];
-    sleep(Duration::from_secs(4));
+    sleep(Duration::from_secs(10));
 
     cluster.kill(standby);
     cluster.start(&[standby]);

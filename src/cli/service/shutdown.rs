@@ -26,6 +26,9 @@ const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
 const SLOW_SYNC: Duration = Duration::from_secs(10);
 /// How long a shutdown step, such as a switchover, may stall before we give up on it.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
+/// How long an `async` primary waits for a standby to get its commits. This allows for standbys
+/// that first have to notice a blocked PostgreSQL port, and then stream through the node.
+const REPLICATION_LIMIT: Duration = Duration::from_secs(15);
 /// Polling interval for the waits in this module.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -101,22 +104,17 @@ pub(super) async fn prepare(
         }
         sleep(CHECK_INTERVAL).await;
     }
-    let control = board.snapshot().control.clone();
-    let reports = reports(board, backend).await;
-    let stays = |it: &&Report| !it.leaving && it.receiver.is_some();
-    let is_fit = |it: &Report| control.is_candidate(it.node) && it.unfitness().is_none();
-    if reports.iter().filter(stays).any(is_fit) {
-        let preferred = Forecaster::new(&control, &reports, None).successor_for_shutdown();
-        // If the preferred standby is rejected, retry and let the election choose the target.
-        for to in preferred.map(Some).into_iter().chain([None]) {
-            match switch_over(board, backend, to).await {
-                RequestEnd::Done(_) => return,
-                RequestEnd::Refused(_) if board.snapshot().role == Role::Primary => {}
-                RequestEnd::Refused(_)
-                | RequestEnd::NotAccepted(_)
-                | RequestEnd::InProgress
-                | RequestEnd::Unknown(_) => break,
-            }
+    if switch_to_standby(board, backend).await {
+        return;
+    }
+    if !board.snapshot().control.sync.relies_on_standbys() {
+        if timeout(REPLICATION_LIMIT, until_replicated(board, backend)).await.is_err() {
+            tracing::warn!(
+                member = %node,
+                "no standby has the latest commits; a failover will lose them"
+            );
+        } else if switch_to_standby(board, backend).await {
+            return;
         }
     }
     let Some(postgres) = postgres else { return };
@@ -140,6 +138,45 @@ pub(super) async fn prepare(
                 "the checkpoint has stalled; shutting down without waiting for it"
             );
         }
+    }
+}
+
+/// Returns whether a standby has taken over.
+async fn switch_to_standby(board: &StatusBoard, backend: &dyn Backend) -> bool {
+    let control = board.snapshot().control.clone();
+    let reports = reports(board, backend).await;
+    let stays = |it: &&Report| !it.leaving && it.receiver.is_some();
+    let is_fit = |it: &Report| control.is_candidate(it.node) && it.unfitness().is_none();
+    if !reports.iter().filter(stays).any(is_fit) {
+        return false;
+    }
+    let preferred = Forecaster::new(&control, &reports, None).successor_for_shutdown();
+    // If the preferred standby is rejected, retry and let the election choose the target.
+    for to in preferred.map(Some).into_iter().chain([None]) {
+        match switch_over(board, backend, to).await {
+            RequestEnd::Done(_) => return true,
+            RequestEnd::Refused(_) if board.snapshot().role == Role::Primary => {}
+            RequestEnd::Refused(_)
+            | RequestEnd::NotAccepted(_)
+            | RequestEnd::InProgress
+            | RequestEnd::Unknown(_) => break,
+        }
+    }
+    false
+}
+
+/// Waits until a standby has the WAL that this primary has now, unless no standby could take over.
+async fn until_replicated(board: &StatusBoard, backend: &dyn Backend) {
+    let end = board.snapshot().observed.as_ref().and_then(|(seen, _)| seen.position());
+    loop {
+        let reports = reports(board, backend).await;
+        let control = board.snapshot().control.clone();
+        let stays = |it: &&Report| !it.leaving && control.is_candidate(it.node);
+        let positions = reports.iter().filter(stays).filter_map(|it| it.position);
+        if positions.max().is_none_or(|best| Some(best) >= end) {
+            return;
+        }
+        sleep(CHECK_INTERVAL).await;
     }
 }
 

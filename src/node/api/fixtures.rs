@@ -203,6 +203,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         is_replay_stalled: false,
         unrecorded_outage: None,
         idle_ms: 0,
+        stepped_down: None,
         receive_speed: None,
         replay_speed: None,
         disks: [].into(),

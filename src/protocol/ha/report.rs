@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::{Release, Timing};
+use crate::control::{EndReason, Release, Timing};
 use crate::diagnostic;
 use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::health::{Finding, HealthCode};
@@ -190,6 +190,10 @@ pub struct Report {
     pub unrecorded_outage: Option<(u64, u64)>,
     /// Time since a client last committed through the PostgreSQL port, or since the node started.
     pub idle_ms: u64,
+    /// Set once this primary has finished a graceful step-down, and is waiting for its epoch to
+    /// end. Unlike a proposal, a report reaches the Raft leader even if their own link is broken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stepped_down: Option<(Epoch, EndReason)>,
     /// Whether the member holds a lease for the current epoch.
     pub leased: bool,
     /// Problems that the member has detected, usually about itself.

@@ -78,6 +78,7 @@ impl Agent {
             down_ms: self.down_ms(now),
             unrecorded_outage: self.unrecorded_outage(cx),
             idle_ms: millis(now.since(self.postgres.committed_at)),
+            stepped_down: self.stepped_down().map(|why| (cx.epoch(), why)),
             leased: self.has_lease(cx),
             findings: self.findings(cx),
             disks: BTreeMap::new(),

@@ -140,7 +140,14 @@ impl<'a> Alive<'a> {
     /// not enough.
     pub(super) fn unreachable(&self, node: NodeId) -> Option<Trouble> {
         let dead = |other| failed_login(other, node).filter(|failed| is_dead(failed));
-        let failures: Option<Vec<_>> = self.checkers_of(node).map(dead).collect();
+        // A member that has just restarted may still be waiting for its first login.
+        let is_undecided = |other: &&Report| {
+            !other.has_caught_up
+                && other.receiver.is_none_or(|it| it.is_forwarded)
+                && failed_login(other, node).is_none()
+        };
+        let checkers = self.checkers_of(node).filter(|other| !is_undecided(other));
+        let failures: Option<Vec<_>> = checkers.map(dead).collect();
         // A member that has just restarted cannot tell when the server last responded.
         let newest = failures?.into_iter().min_by_key(|it| (!it.was_answered, it.silent_ms))?;
         let why = diagnostic!(

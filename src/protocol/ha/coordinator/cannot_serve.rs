@@ -45,25 +45,40 @@ const PROVEN_AFTER: Duration = Duration::from_mins(10);
 /// maximum is 16 minutes.
 pub(super) const DOUBLINGS_MAX: u32 = 6;
 
+/// Whether a healthy standby could be elected now.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Successor {
+    NotYet,
+    Ready,
+}
+
 impl Coordinator {
     /// Ends the epoch if the primary has to be replaced. If the primary may have commits that no
-    /// standby has, it is asked to end the epoch itself, in the response to its next heartbeat.
+    /// standby has, it is first asked to step down, in the response to its next heartbeat.
     pub(super) fn replace_primary(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let why = self.why_replace(now, primary);
         let must_step_down =
             !self.control.sync.relies_on_standbys() && self.rules.hand_over_remaining_wal();
         self.current.step_down = why.clone().filter(|_| must_step_down);
-        let why = why.filter(|_| !must_step_down)?;
+        let epoch = self.control.elected.epoch;
+        let stepped_down = self.recent_report(primary, now)?.stepped_down.clone();
+        let stepped_down = stepped_down.filter(|(of, _)| *of == epoch).map(|(_, why)| why);
+        let why = stepped_down.or(why.filter(|_| !must_step_down))?;
         let down = self.current.outages.unrecorded(now, &self.control);
-        Some(Command::EndEpoch { epoch: self.control.elected.epoch, why, down })
+        Some(Command::EndEpoch { epoch, why, down })
     }
 
     fn why_replace(&mut self, now: Moment, primary: NodeId) -> Option<EndReason> {
         let may_replace =
             !self.control.settings.paused && self.rules.replace_primary_that_cannot_serve();
-        let symptom = if may_replace { self.oldest_symptom(now, primary) } else { None };
-        note_since(&mut self.current.replaceable_since, symptom.is_some(), now);
-        let Trouble { why, lasts } = symptom?;
+        let symptoms = if may_replace { self.symptoms(now, primary) } else { Vec::new() };
+        note_since(&mut self.current.replaceable_since, !symptoms.is_empty(), now);
+        let curable = symptoms.into_iter().filter(|(_, successor)| *successor == Successor::Ready);
+        let (Trouble { why, mut lasts }, _) = curable.max_by_key(|(trouble, _)| trouble.lasts)?;
+        // A new primary gets the full timeout, but a new Raft leader does not restart the clock.
+        if self.current.since > self.leads_since {
+            lasts = lasts.min(now.since(self.current.commits.runs_since?));
+        }
         let (limit, earlier_failovers) = self.timeout_with_backoff(now.before(lasts));
         // A cluster-wide fault may have just cleared, and the standby may simply have rerun its
         // checks first. Give the primary time to repeat its own checks.
@@ -76,26 +91,27 @@ impl Coordinator {
         })
     }
 
-    /// Returns `None` if the primary has no symptom, or if a failover would not help.
-    fn oldest_symptom(&self, now: Moment, primary: NodeId) -> Option<Trouble> {
+    /// The symptoms of a running primary that a healthy standby does not share.
+    fn symptoms(&self, now: Moment, primary: NodeId) -> Vec<(Trouble, Successor)> {
         let alive = Alive::new(&self.control, self.recent_reports(now));
-        let passes_checks = |standby: &Report| alive.passes_checks(standby);
-        let has_successor = self.has_successor_that(passes_checks, &alive, |_| true);
+        let successor = self.successor(|standby| alive.passes_checks(standby), &alive, |_| true);
         let symptoms = [
-            self.blocked_commits(now, &alive).filter(|_| has_successor),
+            self.blocked_commits(now, &alive).zip(successor),
             self.unreachable(now, primary, &alive),
-            alive.own_trouble(primary).filter(|_| has_successor),
+            alive.own_trouble(primary).zip(successor),
         ];
-        let Trouble { why, lasts } = symptoms.into_iter().flatten().max_by_key(|it| it.lasts)?;
-        // A new primary gets the full timeout, but a new Raft leader does not restart the clock.
-        let has_run_for = now.since(self.current.commits.runs_since?);
-        let saw_election = self.current.since > self.leads_since;
-        Some(Trouble { why, lasts: if saw_election { lasts.min(has_run_for) } else { lasts } })
+        let is_running = self.current.commits.runs_since.is_some();
+        symptoms.into_iter().flatten().filter(|_| is_running).collect()
     }
 
     /// Symptom 2. A firewall that blocks only new connections does so for clients as well, so their
     /// commits prove nothing while a standby is still connected.
-    fn unreachable(&self, now: Moment, primary: NodeId, alive: &Alive<'_>) -> Option<Trouble> {
+    fn unreachable(
+        &self,
+        now: Moment,
+        primary: NodeId,
+        alive: &Alive<'_>,
+    ) -> Option<(Trouble, Successor)> {
         let Trouble { why, lasts } = alive.unreachable(primary)?;
         let mut receivers = alive.reports().filter_map(|report| report.receiver);
         let is_connected = receivers.any(|it| it.upstream == primary && !it.is_forwarded);
@@ -113,8 +129,8 @@ impl Coordinator {
         };
         // This primary can still bring a restarted standby up to date. Without that, the election
         // would have to choose the same primary again (L6).
-        self.has_successor_that(is_healthy, alive, |standby| standby.has_caught_up)
-            .then_some(Trouble { why, lasts })
+        let successor = self.successor(is_healthy, alive, |standby| standby.has_caught_up)?;
+        Some((Trouble { why, lasts }, successor))
     }
 
     /// Symptom 3. If too few standbys are healthy, the next primary's commits would wait as well.
@@ -129,15 +145,16 @@ impl Coordinator {
     }
 
     /// Whether a healthy standby could be elected with only the reports of the trusted standbys.
-    fn has_successor_that(
+    /// Returns `None` if no standby is healthy.
+    fn successor(
         &self,
         is_healthy: impl Fn(&Report) -> bool,
         alive: &Alive<'_>,
         is_trusted: fn(&Report) -> bool,
-    ) -> bool {
+    ) -> Option<Successor> {
         let control = &self.control;
         let rules = Rules::ALL_KEPT;
-        alive.reporting_standbys().filter(|it| is_healthy(it)).any(|standby| {
+        let successors = alive.reporting_standbys().filter(|it| is_healthy(it)).map(|standby| {
             // A standby that is streaming catches up during the graceful step-down. While the
             // cluster is switching to quorum-sync mode, commits are already waiting for the lagging
             // standbys, so restarting the primary cannot make matters worse.
@@ -149,9 +166,10 @@ impl Coordinator {
             let trusted = alive.reporting_standbys().filter(|it| is_trusted(it));
             let positions = trusted.map(|it| (it.node, end)).collect();
             let proof = FencingProof::LeaseExpired;
-            !stays_behind
-                && missing_evidence(control, standby.node, &positions, &proof, rules).is_none()
-        })
+            let missing = missing_evidence(control, standby.node, &positions, &proof, rules);
+            if stays_behind || missing.is_some() { Successor::NotYet } else { Successor::Ready }
+        });
+        successors.max()
     }
 
     /// Returns the failover timeout for a problem that started at `began`. Also returns how many

@@ -126,7 +126,7 @@ struct CurrentEpoch {
     /// Set while the primary's node is refusing Raft connections.
     refusal: Option<RefusedConnections>,
     /// When the coordinator first saw that the primary could not serve clients and that a standby
-    /// could take over.
+    /// was healthy.
     replaceable_since: Option<Moment>,
     /// Set while the primary is being asked to hand over to a standby.
     step_down: Option<EndReason>,

@@ -201,6 +201,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         is_replay_stalled: false,
         unrecorded_outage: None,
         idle_ms: 0,
+        stepped_down: None,
         receive_speed: None,
         replay_speed: None,
         disks: [].into(),

@@ -306,7 +306,7 @@ fn an_unreachable_primary_first_brings_a_restarted_standby_up_to_date() {
         cut(&[(2, 1), (3, 1)])(ms, reports);
         reports[2].has_caught_up = ms >= 20_000;
     };
-    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), Some(24_800));
+    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), Some(20_000));
 }
 
 #[test]

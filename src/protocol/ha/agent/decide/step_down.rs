@@ -22,7 +22,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(2);
 const OPEN_ATTEMPTS: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A graceful step-down cannot be cancelled, because a delayed proposal could still end the epoch.
+/// A graceful step-down cannot be cancelled, because a delayed report could still end the epoch.
 #[derive(Debug)]
 pub(crate) struct GracefulStepDown {
     why: EndReason,
@@ -31,6 +31,7 @@ pub(crate) struct GracefulStepDown {
     /// How much WAL the most advanced candidate has.
     received: Option<Lsn>,
     progressed_at: Moment,
+    is_finished: bool,
 }
 
 impl Agent {
@@ -41,8 +42,13 @@ impl Agent {
             return;
         }
         cx.warn(format!("refusing commits in order to hand over to a standby: {why}"));
-        primary.step_down =
-            Some(GracefulStepDown { why, wal_end: None, received: None, progressed_at: cx.now });
+        primary.step_down = Some(GracefulStepDown {
+            why,
+            wal_end: None,
+            received: None,
+            progressed_at: cx.now,
+            is_finished: false,
+        });
         cx.actions.push(Action::StopCommits { epoch: cx.epoch() });
         self.observe_again(cx);
     }
@@ -65,7 +71,9 @@ impl Agent {
     /// Called after each observation. Steps down once there is nothing more to wait for.
     pub(crate) fn continue_step_down(&mut self, cx: &mut Context) {
         let RoleState::Primary(primary) = &mut self.state else { return };
-        let Some(step_down) = &mut primary.step_down else { return };
+        let Some(step_down) = primary.step_down.as_mut().filter(|it| !it.is_finished) else {
+            return;
+        };
         cx.review_agent_at(cx.now + POLL_INTERVAL);
         let Some(seen) = self.postgres.current() else { return };
         let Some((position, flush_lsn)) = seen.position().zip(seen.final_commit_lsn) else {
@@ -86,10 +94,16 @@ impl Agent {
         }
         // If a broken disk is holding back the rest, this member would not recover either.
         let is_unreadable = matches!(self.checks.disk_failure(), Some(CheckFailure::Dead(_)));
-        let mut why = step_down.why.clone();
-        if let EndReason::CannotServe { wal_end, .. } = &mut why {
+        if let EndReason::CannotServe { wal_end, .. } = &mut step_down.why {
             *wal_end = (is_complete || !is_unreadable).then_some(end);
         }
-        self.propose(self.end_epoch(why, cx), cx);
+        step_down.is_finished = true;
+        self.send_heartbeat(cx);
+    }
+
+    /// Why the Raft leader should end the epoch, once the graceful step-down has finished.
+    pub(crate) fn stepped_down(&self) -> Option<EndReason> {
+        let step_down = self.state.primary()?.step_down.as_ref()?;
+        step_down.is_finished.then(|| step_down.why.clone())
     }
 }
