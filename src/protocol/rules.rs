@@ -262,6 +262,8 @@ rules! {
     hand_over_remaining_wal: AbandonRemainingWal,
     /// A standby that cannot reach its upstream's PostgreSQL port streams through the node.
     forward_replication: StreamOnlyDirectly,
+    /// A failure on a full or failing disk does not count against the data directory.
+    check_disk_after_failure: BlameDirectoryForFullDisk,
     /// A restarted async primary takes part in the election even if no standby can log in to it.
     reelect_restarted_async_primary: PassOverRestartedPrimary,
     /// A primary that is out of disk space switches over to a standby that has free space.

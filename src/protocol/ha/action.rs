@@ -227,6 +227,12 @@ impl Operation {
         matches!(self, Self::BaseBackup(_) | Self::Rewind(_))
     }
 
+    /// Whether a permanent failure of this operation suggests that only a base backup can help.
+    #[must_use]
+    pub fn tests_directory(&self) -> bool {
+        matches!(self, Self::Rewind(_) | Self::Start(StartMode::Standby { .. }))
+    }
+
     /// Whether the operation fetches data or WAL from another server.
     pub(super) fn connects(&self) -> bool {
         self.replaces_data() || (self.changes_upstream() && *self != Self::Detach)

@@ -95,6 +95,9 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
     let observer = view.observer;
     let member = finding.member.unwrap_or(observer);
     let is_standby = view.control.elected.primary != Some(member);
+    let has_room = !all.iter().any(|other| {
+        other.member == Some(member) && matches!(other.code, Code::DiskFull | Code::DiskLow)
+    });
     let hint: &str = match finding.code {
         Code::NoQuorum => &format!(
             "Start the other hosts or repair the network. Either writes have stopped, or \
@@ -152,7 +155,7 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
             "Correct the parameter named in the log, or fix the problem on the host and run \
              `pg_replica reload {member}`. Until then, {member} is unfit to be the primary."
         ),
-        Code::RepairFailing if is_standby && view.has_sound_primary() => &format!(
+        Code::RepairFailing if is_standby && view.has_sound_primary() && has_room => &format!(
             "Fix the underlying problem. If the data directory is damaged, rebuild the standby \
              with `pg_replica reinit {member}`."
         ),

@@ -4,6 +4,7 @@
 //! The operations themselves are defined by the `Postgres` trait in `src/node/env/postgres.rs`.
 
 mod details;
+mod error;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,6 +20,7 @@ use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
 
 pub use details::{ArchiveState, ClientLimit, Details};
+pub use error::PostgresError;
 
 /// How long `observe` waits for the server before reporting [`Process::Hung`]. For all other
 /// operations, the agent enforces the timeout by stopping the server (`ha::agent::decide::limits`).
@@ -47,51 +49,6 @@ pub enum Outcome<T> {
     /// The operation may have taken effect, fully or partially. The core observes the server before
     /// deciding what to do next.
     Unknown,
-}
-
-/// Why an operation failed.
-///
-/// The `Display` output is unredacted, and is meant for the log and for commands that run locally.
-/// Convert the error to a [`Diagnostic`] before sending it anywhere else.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PostgresError {
-    /// A retry may succeed, for example once the other server is reachable again.
-    #[error("{}", .0.reveal())]
-    Transient(Diagnostic),
-    /// `pg_basebackup` ran and failed. The error is transient, but each attempt forces a checkpoint
-    /// on the primary, so repeated failures get a longer backoff.
-    #[error("{}", .0.reveal())]
-    CopyFailed(Diagnostic),
-    /// Retrying is pointless: the two histories have no common ancestor, the required WAL has been
-    /// removed, or the directory belongs to another cluster.
-    #[error("{}", .0.reveal())]
-    Permanent(Diagnostic),
-    /// The operation may or may not have taken effect, for example because it timed out.
-    #[error("outcome unknown: {}", .0.reveal())]
-    Unknown(Diagnostic),
-}
-
-impl ToDiagnostic for PostgresError {
-    fn to_diagnostic(&self) -> Diagnostic {
-        match self {
-            Self::Transient(why) | Self::CopyFailed(why) | Self::Permanent(why) => why.clone(),
-            Self::Unknown(why) => diagnostic!("outcome unknown: {}", why),
-        }
-    }
-}
-
-impl PostgresError {
-    /// Whether a retry may succeed.
-    #[must_use]
-    pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Transient(_) | Self::CopyFailed(_) | Self::Unknown(_))
-    }
-
-    /// Whether the operation may have taken effect despite the error.
-    #[must_use]
-    pub fn outcome_unknown(&self) -> bool {
-        matches!(self, Self::Unknown(_))
-    }
 }
 
 /// The state of the server process.

@@ -188,6 +188,10 @@ impl State {
                 "the data directory belongs to a standby; start it as a standby and promote it",
             );
         }
+        if self.flaws.has_full_disk() && directory.standby_signal {
+            // PostgreSQL reports this with the SQLSTATE class that it also uses for corruption.
+            return permanent("could not write init file");
+        }
         if self.flaws.has_full_disk() {
             return Err(PostgresError::Transient("no space left on device".into()));
         }

@@ -113,17 +113,17 @@ impl Attempts {
         let data = instance.data.clone();
         let instance = instance.clone();
         let next = if !retained::list(&instance)?.is_empty() {
-            format!("enlarge the disk, or delete retained data with `pg_replica purge {node}`")
+            format!("free up space, or delete retained data with `pg_replica purge {node}`")
         } else if free + blocking(move || retained::size_of(&data)).await? < needed {
-            "enlarge the disk".into()
+            "free up space or enlarge the disk".into()
         } else if take_recent(&mut self.0.lock().purge_requested) {
             blocking(move || retained::delete_data(&instance)).await?;
             "the old data directory has been deleted as requested".into()
         } else {
             self.0.lock().purge_offered = Some(Instant::now());
             format!(
-                "enlarge the disk, or run `pg_replica purge {node}` to delete this member's old \
-                 data directory first"
+                "free up space or enlarge the disk; as a last resort, `pg_replica purge {node}` \
+                 deletes this member's old data directory first"
             )
         };
         let directory = directory.display();

@@ -20,6 +20,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::parse_slot_name;
+use crate::postgres::process::postmaster::is_running;
 use crate::postgres::process::progress;
 use crate::postgres::process::session::{
     LOCAL_TIMEOUT, Session, SessionError, check_streaming, connect_for_check, greet, greet_member,
@@ -228,6 +229,10 @@ fn check_volumes(data: &Path, home: &Path) -> Result<(), CheckFailure> {
     let mut volumes = vec![(data.to_owned(), VolumeUse::Data)];
     volumes.extend(tablespaces.map(|entry| (entry.path(), VolumeUse::Tablespace)));
     volumes.push((data.join("pg_wal"), VolumeUse::Wal));
+    if !is_running(data) {
+        // A missing directory is a fault of the database, which a base backup can repair.
+        volumes.retain(|(directory, _)| directory.try_exists().unwrap_or(true));
+    }
     let mut devices = BTreeSet::new();
     volumes
         .retain(|(directory, _)| devices.insert(fs::metadata(directory).map(|it| it.dev()).ok()));

@@ -16,9 +16,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ha::{Operation, OperationResult};
 use pg_replica_protocol::ids::{ActionId, Epoch};
-use pg_replica_protocol::postgres::{Outcome, PostgresError};
+use pg_replica_protocol::postgres::{Check, Outcome, PostgresError};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::mpsc;
 
@@ -28,6 +29,7 @@ use crate::env::Postgres;
 /// stop, so a full queue means that PostgreSQL is hung. Operations that do not fit in the queue
 /// fail.
 pub(crate) const QUEUED_OPERATIONS_MAX: usize = 32;
+const DISK_CHECK_LIMIT: Duration = Duration::from_secs(4);
 /// Used only by the `sync-after-promote` mutant. This is how long a new primary accepts writes
 /// without synchronous standbys.
 const UNSAFE_WRITES_FOR: Duration = Duration::from_millis(500);
@@ -205,6 +207,27 @@ async fn perform<Rt: AsyncRuntime>(
         let is_stop = matches!(operation, Operation::Stop(_));
         return if is_stop { Ok(OperationResult::Plain) } else { Err(no_postgres()) };
     };
+    let result = call::<Rt>(&postgres, rules, epoch, operation, is_interrupted).await;
+    let Err(why) = &result else { return result };
+    if !operation.tests_directory() || !rules.check_disk_after_failure() {
+        return result;
+    }
+    // PostgreSQL reports some consequences of a full disk as internal errors, just like corruption.
+    let trouble = match Rt::timeout(DISK_CHECK_LIMIT, postgres.check(&Check::Disk)).await {
+        Ok(Ok(())) => return result,
+        Ok(Err(failure)) => failure.sentence(&Check::Disk),
+        Err(_) => "the disk is not responding".into(),
+    };
+    Err(PostgresError::Disk(diagnostic!("{} ({})", trouble, why)))
+}
+
+async fn call<Rt: AsyncRuntime>(
+    postgres: &impl Postgres,
+    rules: Rules,
+    epoch: Epoch,
+    operation: &Operation,
+    is_interrupted: impl Fn() -> bool,
+) -> Result<OperationResult, PostgresError> {
     match operation {
         Operation::Initdb(cluster) => _ = postgres.initdb(*cluster, epoch).await?,
         Operation::BaseBackup(sources) => postgres.base_backup(sources).await?,

@@ -152,7 +152,6 @@ impl Agent {
         }
         match &ended.operation {
             Operation::BaseBackup(_) => {
-                self.directory.needs_base_backup = false;
                 if let RoleState::Standby(standby) = &mut self.state {
                     standby.stream.note_base_backup();
                 }
@@ -231,11 +230,13 @@ impl Agent {
         {
             primary.refused_promotion = Some(why.to_diagnostic().to_string());
         }
-        let is_standby =
-            matches!(operation, Operation::Rewind(_) | Operation::Start(StartMode::Standby { .. }));
-        if is_permanent && is_standby {
+        if is_permanent && operation.tests_directory() {
             // This happens, for example, if the WAL needed to reach consistency has been removed.
-            self.directory.needs_base_backup = true;
+            self.directory.note_permanent_failure(cx.now);
+        }
+        if matches!(why, PostgresError::Disk(_)) {
+            self.directory.acquit();
+            self.state.forget_stall();
         }
         if is_permanent && let Operation::Upgrade(UpgradeWork::Relink(_, new)) = operation {
             self.directory.cannot_relink = Some(*new);

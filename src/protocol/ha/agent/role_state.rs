@@ -111,6 +111,13 @@ impl RoleState {
         }
     }
 
+    /// Gives a standby the full time to start streaming again.
+    pub(super) fn forget_stall(&mut self) {
+        if let Self::Standby(standby) = self {
+            standby.stream.stall = None;
+        }
+    }
+
     pub(super) fn note_restart(&mut self) {
         match self {
             Self::Primary(_) => {}

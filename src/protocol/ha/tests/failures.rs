@@ -372,6 +372,25 @@ fn diverged() -> (Bench, Observation) {
     (Bench::new(1, control), standby(160))
 }
 
+#[test]
+fn a_directory_is_given_up_only_while_the_evidence_against_it_holds() {
+    let (mut bench, seen) = diverged();
+    let mut fails_with = |ms, why: fn(_) -> PostgresError| {
+        bench.actions.clear();
+        bench.sees(ms, down(true, seen.clone())).confirmed(ms + 2);
+        let is_base_backup = matches!(bench.operations()[..], [Operation::BaseBackup(_)]);
+        finish_as(&mut bench, ms + 10, Outcome::Failed(why("an error".into())));
+        is_base_backup
+    };
+    assert!(!fails_with(10, PostgresError::Permanent));
+    assert!(!fails_with(4_000, PostgresError::Disk));
+    assert!(!fails_with(8_000, PostgresError::Permanent), "the disk may explain the first error");
+    assert!(!fails_with(12_000, PostgresError::Permanent));
+    assert!(fails_with(16_000, PostgresError::Transient));
+    assert!(!fails_with(80_000, PostgresError::Permanent), "the cause may be gone");
+    assert!(fails_with(84_000, PostgresError::Transient));
+}
+
 /// I7.
 #[test]
 fn diverged_wal_is_announced_before_a_base_backup() {
@@ -381,7 +400,11 @@ fn diverged_wal_is_announced_before_a_base_backup() {
     bench.sees(30, down(true, seen.clone()));
     assert!(matches!(bench.operations()[..], [Operation::Stop(_), Operation::Rewind(_)]));
     let outcome = Outcome::Failed(PostgresError::Permanent("no common ancestor".into()));
-    finish_as(&mut bench, 40, outcome);
+    finish_as(&mut bench, 40, outcome.clone());
+    bench.actions.clear();
+    bench.sees(300, down(true, seen.clone()));
+    assert!(matches!(bench.operations()[..], [Operation::Rewind(_)]), "it has to fail again");
+    finish_as(&mut bench, 310, outcome);
     bench.actions.clear();
     bench.sees(1_000, down(true, seen));
     let said = bench.actions.iter().any(|action| match action {

@@ -301,7 +301,8 @@ impl Agent {
             }
             Remedy::BaseBackup => {
                 cx.warn("PostgreSQL is still not streaming after a restart");
-                self.directory.needs_base_backup = true;
+                self.directory.condemn(cx.now);
+                self.state.forget_stall();
             }
             Remedy::StepDown(why) => {
                 let why = format!("{}: {}", why.symptom, why.details.unwrap_or_default());

@@ -36,7 +36,7 @@ impl Situation<'_> {
         // here indicates a failed bootstrap.
         let needs_base_backup = agent.has_other_system_id(cx)
             || seen.damage().is_some()
-            || agent.directory.needs_base_backup
+            || agent.directory.needs_base_backup(cx.now)
             || agent.is_requested(MemberRequest::Reinitialise)
             || agent.is_unmanaged();
         // If the server hung during its last shutdown and was killed, we rewind without knowing

@@ -1,9 +1,26 @@
 //! Facts about the data directory that are kept from one observation to the next. They help decide
 //! whether the directory can follow the primary or has to be replaced.
 
+use std::time::Duration;
+
 use crate::ha::action::Action;
-use crate::ids::{Lsn, SystemId};
+use crate::ids::{Lsn, Moment, SystemId};
 use crate::postgres::Observation;
+
+/// If no base backup has succeeded within this time, the old directory gets another chance, because
+/// the cause of its failure may be gone.
+const CONDEMNED_FOR: Duration = Duration::from_mins(1);
+
+/// The evidence that only a base backup can help. Failures count only while the disks are healthy.
+#[derive(Clone, Copy, Debug, Default)]
+enum Suspicion {
+    #[default]
+    None,
+    /// Starting or rewinding has failed in a way that is known to recur.
+    FailedOnce,
+    /// It has failed again, or the server still did not stream after a restart.
+    Condemned(Moment),
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct DataDirectory {
@@ -13,8 +30,7 @@ pub(crate) struct DataDirectory {
     /// The server was killed while it was shutting down, so only crash recovery can determine where
     /// the WAL ends.
     pub(crate) shutdown_interrupted: bool,
-    /// Rewinding, starting or streaming has failed permanently.
-    pub(crate) needs_base_backup: bool,
+    suspicion: Suspicion,
     /// Set if relinking this directory failed during an upgrade. The value is the upgraded
     /// database's system identifier.
     pub(crate) cannot_relink: Option<SystemId>,
@@ -26,7 +42,7 @@ pub(crate) struct DataDirectory {
 impl DataDirectory {
     pub(crate) fn update(&mut self, observation: &Observation) {
         if observation.receiver.is_some() {
-            self.needs_base_backup = false;
+            self.acquit();
         }
         if !observation.process.is_down() {
             self.announced = None;
@@ -34,7 +50,27 @@ impl DataDirectory {
         self.last_flush_lsn = observation.flush_lsn.or(self.last_flush_lsn);
     }
 
+    pub(crate) fn needs_base_backup(&self, now: Moment) -> bool {
+        matches!(self.suspicion, Suspicion::Condemned(at) if now.since(at) < CONDEMNED_FOR)
+    }
+
+    pub(crate) fn note_permanent_failure(&mut self, now: Moment) {
+        match self.suspicion {
+            Suspicion::None => self.suspicion = Suspicion::FailedOnce,
+            Suspicion::FailedOnce | Suspicion::Condemned(_) => self.condemn(now),
+        }
+    }
+
+    pub(crate) fn condemn(&mut self, now: Moment) {
+        self.suspicion = Suspicion::Condemned(now);
+    }
+
+    pub(crate) fn acquit(&mut self) {
+        self.suspicion = Suspicion::None;
+    }
+
     pub(crate) fn note_replaced(&mut self) {
+        self.acquit();
         self.announced = None;
         self.last_flush_lsn = None;
         self.shutdown_interrupted = false;
