@@ -2,11 +2,13 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
 use harness::{Cluster, Condition, LIMIT, assert_contains, eventually, give_to_nodes, within};
 use pg_replica_host::postgres::{KillReason, kill_server_blocking};
 use pg_replica_node::api::PostgresState;
 use pg_replica_protocol::control::Mode;
+use rustix::process::Signal;
 
 /// Three members, of which two stream. They are called db1 and so on, and have their WAL outside of
 /// the data directory.
@@ -32,6 +34,38 @@ fn a_cluster_comes_back_when_all_addresses_have_changed() {
     cluster.hosts.rotate_left(1);
     cluster.start(&[1, 2, 3]);
     cluster.wait_for(Condition::Streaming);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_removed_member_stops_logging_in() {
+    let Some(cluster) = Cluster::builder().members(5).start() else { return };
+    let removed = cluster.standbys()[1];
+    until_done(&cluster, &format!("members remove n{removed} --yes"));
+    await_end_of_logins(&cluster, removed);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_member_that_has_missed_its_removal_stops_logging_in() {
+    let Some(cluster) = Cluster::builder().members(5).start() else { return };
+    let removed = cluster.standbys()[1];
+    cluster.signal(removed, Signal::STOP);
+    until_done(&cluster, &format!("members remove n{removed} --yes"));
+    cluster.signal(removed, Signal::CONT);
+    await_end_of_logins(&cluster, removed);
+}
+
+fn await_end_of_logins(cluster: &Cluster, removed: usize) {
+    cluster.await_log(removed, "this member was removed from the cluster");
+    let log = cluster.path(cluster.primary(), "state/home/postgres.log");
+    let refusals =
+        || fs::read_to_string(&log).expect("the primary has a log").matches("FATAL").count();
+    within(LIMIT, "the logins have stopped", || {
+        let before = refusals();
+        std::thread::sleep(Duration::from_secs(6));
+        refusals() == before
+    });
 }
 
 #[test]

@@ -147,6 +147,9 @@ pub enum Response {
         first: Option<Box<ControlState>>,
         /// The cluster that the responder belongs to, according to its own control state.
         member_of: Option<ClusterId>,
+        /// Whether the requester has been removed from that cluster.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_removed: bool,
     },
     /// Accepts a `MemberRequest` or `ForceQuorum`, with a description of what will happen.
     Accepted(String),

@@ -63,6 +63,8 @@ pub enum Standing {
     /// This process is a clone, and another process is the real member. Carries a message for the
     /// operator.
     Copy(String),
+    /// The member was removed while it was out of contact.
+    Removed,
 }
 
 impl Default for Standing {
@@ -72,12 +74,19 @@ impl Default for Standing {
 }
 
 impl Standing {
+    /// Whether the cluster is known not to accept this process as the member.
+    #[must_use]
+    pub fn is_rejected(&self) -> bool {
+        matches!(self, Self::Copy(_) | Self::Removed)
+    }
+
     /// The message to show to the operator, if any.
     #[must_use]
     pub fn problem(&self) -> Option<&str> {
         match self {
             Self::Member | Self::Unproven(None) | Self::Recalling(None) => None,
             Self::Unproven(Some(why)) | Self::Recalling(Some(why)) | Self::Copy(why) => Some(why),
+            Self::Removed => Some("this member was removed from the cluster; stop pg_replica here"),
         }
     }
 }

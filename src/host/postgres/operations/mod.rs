@@ -428,6 +428,8 @@ impl Postgres for OsPostgres {
             }
             StopMode::Immediate => self.kill(KillReason::RequestedByAgent).await,
         }
+        // The server may never start again, for example on a member that has been removed.
+        self.0.upstream.forget().await;
         Ok(())
     }
 }

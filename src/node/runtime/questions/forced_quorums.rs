@@ -2,7 +2,8 @@
 //!
 //! Every node polls the other members to find out whether it has missed a forced quorum. If so, the
 //! node saves the new Raft group's initial control state and restarts from that state. A member
-//! that was declared lost learns of its removal in the same way.
+//! that was declared lost learns of its removal in the same way, and so does a member that has
+//! missed an ordinary removal.
 //!
 //! The state is always pulled from a data member's recorded address, never pushed. A certificate
 //! alone does not prove that a sender is trustworthy, because removed hosts and cloned hosts also
@@ -174,7 +175,7 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
     } else if answer.is_ok() {
         context.forced_quorums.untrusted.lock().remove(&node);
     }
-    let Ok(Response::LastForcedQuorum { first, member_of }) = answer else { return };
+    let Ok(Response::LastForcedQuorum { first, member_of, is_removed }) = answer else { return };
     let is_later = |first: &ControlState| first.forced_quorums() > control.forced_quorums();
     let own = context.config.node;
     if !is_trusted {
@@ -191,6 +192,8 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
         if !*is_saved {
             *is_saved = save(&context, &first).await.is_ok();
         }
+    } else if is_removed && member_of == Some(control.id) && !context.raft.has_live_leader() {
+        context.raft.process().note_removed();
     }
 }
 
@@ -220,7 +223,8 @@ pub(crate) fn last_forced_quorum<E: NodeEnv>(
         }
         Some(_) | None => None,
     };
-    Response::LastForcedQuorum { first, member_of: is_member.then_some(control.id) }
+    let is_removed = control.removed_members.contains(&from);
+    Response::LastForcedQuorum { first, member_of: is_member.then_some(control.id), is_removed }
 }
 
 /// Saves the new Raft group's initial state, and schedules a restart of the node.

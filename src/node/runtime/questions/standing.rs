@@ -102,7 +102,7 @@ fn standing(
     awaited: Option<AwaitedVoters>,
 ) -> Standing {
     let why = match stage {
-        _ if matches!(as_sender, Standing::Copy(_)) => return as_sender,
+        _ if as_sender.is_rejected() => return as_sender,
         RecallStage::LacksEntries | RecallStage::Complete => return as_sender,
         RecallStage::LacksEpoch => Some(LACKS_EPOCH.into()),
         RecallStage::Asking => awaited.map(|AwaitedVoters { silent, limit, .. }| {

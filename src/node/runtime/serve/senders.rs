@@ -156,6 +156,12 @@ impl OwnProcess {
         }
     }
 
+    /// Records that a member has reported this member's removal, which its own log will never show.
+    pub(crate) fn note_removed(&self) {
+        *self.standing.lock() = Standing::Removed;
+        self.changed.notify_one();
+    }
+
     fn note_doubt(&self, by: NodeId, doubt: Doubt, address: &str) -> String {
         let node = self.node;
         let why = match doubt {

@@ -35,12 +35,12 @@ impl Agent {
         is_member || !operation.connects()
     }
 
-    /// Whether PostgreSQL may be receiving WAL on a host that is known to be a clone. If the
-    /// identity check is still pending, streaming is allowed to continue, because the node has
+    /// Whether PostgreSQL may be receiving WAL on a host that is known to be a clone or removed. If
+    /// the identity check is still pending, streaming is allowed to continue, because the node has
     /// probably just restarted.
     pub(super) fn receives_as_clone(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.current() else { return false };
-        matches!(self.standing, Standing::Copy(_))
+        self.standing.is_rejected()
             && seen.role == ServerRole::Standby
             && self.may_receive(seen, cx)
             && !self.is_of_other_cluster(cx)
