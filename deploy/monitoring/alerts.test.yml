@@ -191,3 +191,46 @@ tests:
               runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#data_retained
               summary: main is failing the DATA_RETAINED check on n2.
               description: Run `pg_replica status` on any member for details and a suggested command.
+  - name: a disk fills up quickly, and is cleaned up
+    interval: 1m
+    input_series:
+      - series: pg_replica_disk_free_bytes{scope="main",name="n1"}
+        values: "10000x29 9000-900x9 1000x2 10000x60"
+    alert_rule_test:
+      - {eval_time: 44m, alertname: DiskFillsUp}
+      - {eval_time: 47m, alertname: DiskFillsUp}
+      - {eval_time: 50m, alertname: DiskFillsUp}
+  - name: automatic failover is paused for an hour
+    interval: 1m
+    input_series:
+      - series: pg_replica_health_check{scope="main",code="FAILOVER_PAUSED",severity="warning"}
+        values: "1x60"
+    alert_rule_test:
+      - {eval_time: 1h, alertname: Degraded}
+      - {eval_time: 1h, alertname: MaintenanceDue}
+  - name: one router is down, and another one is cut off
+    interval: 15s
+    input_series:
+      - series: up{job="pg_replica_router",instance="app1:8009"}
+        values: "1x4 0x20"
+      - series: pg_replica_router_cut_off{instance="app2:8009"}
+        values: "0x4 1x20"
+      - series: pg_replica_router_cut_off{instance="app3:8009"}
+        values: "0x17 1 0x6"
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RouterDown
+        exp_alerts:
+          - exp_labels: {job: pg_replica_router, instance: "app1:8009", severity: critical}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
+              summary: The router at app1:8009 is not responding.
+              description: Check the host, and run `journalctl -u pg_replica-router` on it.
+      - eval_time: 4m30s
+        alertname: RouterCutOff
+        exp_alerts:
+          - exp_labels: {instance: "app2:8009", severity: critical}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
+              summary: The router at app2:8009 cannot connect to the cluster.
+              description: Its log gives the reason, such as a firewall rule or an outdated CA certificate.

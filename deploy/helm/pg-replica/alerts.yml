@@ -115,8 +115,13 @@ groups:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
           summary: "{{ $labels.scope }} has not been backed up in the last 36 hours."
           description: "Run `pg_replica backup now` to take a backup or see why it fails."
+      # The second condition silences the alert as soon as the disk has been cleaned up or has stopped filling.
       - alert: DiskFillsUp
-        expr: min by (scope, name) (pg_replica_disk_free_bytes / (-deriv(pg_replica_disk_free_bytes[30m]) > 0)) < 4 * 3600
+        expr: >-
+          min by (scope, name) (
+          pg_replica_disk_free_bytes / (-deriv(pg_replica_disk_free_bytes[30m]) > 0) < 4 * 3600
+          and pg_replica_disk_free_bytes / ((pg_replica_disk_free_bytes offset 15m - pg_replica_disk_free_bytes) / 900 > 0) < 4 * 3600
+          )
         for: 15m
         labels:
           severity: critical
@@ -143,10 +148,37 @@ groups:
           description: >-
             A failover could lose these commits until a later one has succeeded. Increase the client timeouts.
       - alert: Failover
-        expr: sum by (scope) (increase(pg_replica_elections_total[10m])) > 0
+        expr: max by (scope) (pg_replica_last_failed_epoch) > min_over_time((max by (scope) (pg_replica_last_failed_epoch))[10m:])
         labels:
           severity: info
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: "{{ $labels.scope }} elected a new primary."
-          description: "Run `pg_replica history` to see why. If the change was unplanned, check the former primary's host."
+          summary: "The primary of {{ $labels.scope }} has failed."
+          description: "Run `pg_replica history` to see why, and check the former primary's host."
+      # A router can be cut off from a cluster that is healthy.
+      - alert: RouterDown
+        expr: up{job="pg_replica_router"} == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
+          summary: The router at {{ $labels.instance }} is not responding.
+          description: Check the host, and run `journalctl -u pg_replica-router` on it.
+      - alert: RouterCutOff
+        expr: pg_replica_router_cut_off == 1
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
+          summary: The router at {{ $labels.instance }} cannot connect to the cluster.
+          description: Its log gives the reason, such as a firewall rule or an outdated CA certificate.
+      - alert: CommitOutcomeUnknown
+        expr: increase(pg_replica_router_errors_total{sqlstate="08007"}[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
+          summary: The router at {{ $labels.instance }} could not tell a client whether its commit had succeeded.
+          description: Check whether the application has verified the transaction's effect before retrying it.

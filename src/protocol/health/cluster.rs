@@ -101,6 +101,7 @@ fn failover(view: &ClusterView<'_>) -> Vec<Finding> {
     }
     if view.running_primary().is_some()
         && let Forecast::Blockers(blockers) = view.forecaster().forecast(view.voters)
+        && blockers.iter().any(|it| it.code != HealthCode::FailoverPaused)
     {
         // The other blockers are already reported under their own codes.
         findings.extend(blockers.into_iter().filter(|it| it.code == HealthCode::FailoverNotReady));

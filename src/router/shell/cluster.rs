@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -21,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::route::{KnownMembers, Route, WAIT_LIMIT};
 use crate::session::{ClientSession, ServerStart};
 
-use super::tls::{CertificateFiles, Connectors};
-use super::{Shared, connection};
+use super::tls::{CertificateFiles, Connectors, is_untrusted, with_advice};
+use super::{Shared, connection, login};
 
 /// The period of the polling loop. While clients are waiting for a primary, all members are polled
 /// at this rate.
@@ -54,6 +55,8 @@ pub(super) struct Cluster {
     /// backoff has not expired.
     busy: Mutex<BTreeSet<String>>,
     last_error: Mutex<String>,
+    /// Set while the router cannot reach any member, or cannot connect to a primary that is open.
+    is_cut_off: AtomicBool,
     /// Identifies the server instance that accepted the most recent login, and holds its latest
     /// known WAL position.
     lsn: Mutex<(ServerStart, Lsn)>,
@@ -70,6 +73,7 @@ impl Cluster {
             known: KnownMembers::new(members).into(),
             busy: Mutex::default(),
             last_error: Mutex::default(),
+            is_cut_off: AtomicBool::default(),
             lsn: Mutex::default(),
         })
     }
@@ -103,8 +107,21 @@ impl Cluster {
 
     /// Marks the primary as unavailable. Other clients then wait until the primary reports that it
     /// is accepting connections again.
-    pub(super) fn note_failed_login(&self, used: &Route) {
-        self.route.send_if_modified(|it| it.continues(used) && std::mem::take(&mut it.is_open));
+    pub(super) fn note_failed_login(&self, used: &Route, why: &str) {
+        let close = |it: &mut Route| it.continues(used) && std::mem::take(&mut it.is_open);
+        if self.route.send_if_modified(close) {
+            self.note_cut_off(why);
+        }
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Relaxed)
+    }
+
+    fn note_cut_off(&self, why: &str) {
+        if !self.is_cut_off.swap(true, Relaxed) {
+            tracing::warn!("{}; retrying", with_advice(why));
+        }
     }
 
     pub(super) fn share_lsn(&self, session: &mut ClientSession) {
@@ -116,11 +133,12 @@ impl Cluster {
         self.known.lock().addresses(self.started.elapsed())
     }
 
-    async fn poll(&self, address: &str, path: &str) {
-        if let Err(why) = self.try_poll(address, path).await {
+    async fn poll(&self, address: &str, path: &str) -> Result<(), String> {
+        let polled = self.try_poll(address, path).await.map_err(|why| format!("{why:#}"));
+        polled.inspect_err(|why| {
             self.known.lock().miss(address);
-            *self.last_error.lock() = format!("{why:#}");
-        }
+            self.last_error.lock().clone_from(why);
+        })
     }
 
     async fn try_poll(&self, address: &str, path: &str) -> anyhow::Result<()> {
@@ -202,18 +220,23 @@ pub(super) async fn follow_primary(shared: Arc<Shared>) -> Infallible {
 
 async fn poll_and_back_off(shared: Arc<Shared>, address: String) {
     let begun = Instant::now();
-    shared.cluster.poll(&address, "/route").await;
+    let _ = shared.cluster.poll(&address, "/route").await;
     sleep((begun.elapsed() * BACKOFF_FACTOR).min(NORMAL_INTERVAL)).await;
     shared.cluster.busy.lock().remove(&address);
 }
 
 pub(super) async fn follow_members(shared: Arc<Shared>) {
     let cluster = &shared.cluster;
-    let mut has_warned = false;
     for turn in 0.. {
         let addresses = cluster.addresses();
         if let Some(address) = addresses.get(turn % addresses.len().max(1)) {
-            cluster.poll(address, "/route?apis").await;
+            // An established connection would hide a certificate that the router no longer trusts.
+            cluster.connectors().api.disconnect(address);
+            match cluster.poll(address, "/route?apis").await {
+                Err(why) if is_untrusted(&why) => cluster.note_cut_off(&why),
+                Ok(()) if cluster.is_cut_off() => check_recovery(&shared).await,
+                Ok(()) | Err(_) => {}
+            }
         }
         // Any member may become the primary during a DNS outage.
         cluster.known.lock().servers().for_each(|address| host_names::prefetch(address));
@@ -225,9 +248,18 @@ pub(super) async fn follow_members(shared: Arc<Shared>) {
             }
         }
         cluster.check_silent_primary().await;
-        let is_silent = cluster.is_silent_for(MEMBERS_INTERVAL);
-        if !std::mem::replace(&mut has_warned, is_silent) && is_silent {
-            tracing::warn!("{}; retrying", cluster.why_no_primary());
+        if cluster.is_silent_for(MEMBERS_INTERVAL) {
+            cluster.note_cut_off(&cluster.why_no_primary());
         }
+    }
+}
+
+/// Tries the primary's PostgreSQL port, because there may be no client that would.
+async fn check_recovery(shared: &Shared) {
+    let Some(primary) = shared.cluster.route.borrow().primary.clone() else { return };
+    let connected = timeout(RESPONSE_TIMEOUT, login::connect_with_tls(shared, &primary)).await;
+    if matches!(connected, Ok(Ok(_))) {
+        shared.cluster.is_cut_off.store(false, Relaxed);
+        tracing::info!("the router can connect to the cluster again");
     }
 }

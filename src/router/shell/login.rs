@@ -17,6 +17,7 @@ use crate::session::Greeting;
 
 use super::Shared;
 use super::connection::{self, CLIENT_LIMIT, Connection};
+use super::tls::{is_untrusted, with_advice};
 
 /// How often to attempt a login while the primary is not known to be accepting clients. PostgreSQL
 /// may be usable even if its node is down or the HTTP port is blocked.
@@ -94,8 +95,9 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
                 Ok(result) => return result,
                 Err(_) => "timed out".into(),
             };
-            last_failure = Some(format!("could not log in to {address}: {why}"));
-            shared.cluster.note_failed_login(&route);
+            let why = format!("could not log in to {address}: {why}");
+            shared.cluster.note_failed_login(&route, &why);
+            last_failure = Some(why);
             let is_repeated = route.is_open && route.continues(&failed);
             pause = if is_repeated { PAUSE_MAX.min(2 * pause) } else { RETRY_PAUSE };
             let _ = timeout(pause, routes.wait_for(|now| !now.continues(&route))).await;
@@ -106,6 +108,7 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
     let result = timeout(limit, attempts).await;
     result.unwrap_or_else(|_| {
         let why = last_failure.unwrap_or_else(|| shared.cluster.why_no_primary());
+        let why = with_advice(&why);
         let text = format!("no primary became available within {} s; {why}", limit.as_secs());
         Err(Failure::Router(Problem::new("57P03", text)))
     })
@@ -160,7 +163,16 @@ impl SavedLogin {
         to: &Server,
         mut client: Option<&mut Connection>,
     ) -> Result<LoggedIn, Failure> {
-        let mut server = connect_with_tls(shared, to).await?;
+        let mut server = match connect_with_tls(shared, to).await {
+            // A new client gets the reason at once. An existing session waits for the repair.
+            Err(why) if client.is_some() && is_untrusted(&why.to_string()) => {
+                let why = format!("could not log in to {}: {why}", to.address);
+                shared.cluster.note_failed_login(&route, &why);
+                let why = with_advice(&why);
+                return Err(Failure::Router(Problem::new("08001", why)));
+            }
+            connected => connected?,
+        };
         let key = random()?;
         let own = format!("pg_replica.router_key\0{key:x} {:x}\0\0", self.first_process_id);
         let mut startup = Vec::new();

@@ -22,6 +22,11 @@ impl MemberClient {
         Self { tls: Arc::new(tls).into(), idle: Mutex::default() }
     }
 
+    /// Makes the next request to this address open a new connection.
+    pub(super) fn disconnect(&self, address: &str) {
+        self.idle.lock().remove(address);
+    }
+
     pub(super) async fn get(
         &self,
         address: &str,

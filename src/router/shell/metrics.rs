@@ -90,6 +90,8 @@ fn collect(shared: &Shared) -> MetricSet {
     out.gauge("pg_replica_router_epoch", help, route.epoch.0);
     let help = "1 if the primary is accepting connections.";
     out.gauge("pg_replica_router_primary_open", help, route.is_open);
+    let help = "1 while the router cannot reach the members, or cannot connect to the primary.";
+    out.gauge("pg_replica_router_cut_off", help, shared.cluster.is_cut_off());
     let help = "Number of client sessions, including pinned sessions.";
     out.gauge("pg_replica_router_sessions", help, counts.sessions.get());
     let help = "Number of sessions that have not been moved to a new server yet.";

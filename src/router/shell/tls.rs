@@ -59,6 +59,16 @@ impl CertificateFiles {
     }
 }
 
+/// Whether this error message says that a server's certificate was rejected.
+pub(super) fn is_untrusted(why: &str) -> bool {
+    ["invalid peer certificate", "not signed by the cluster's CA"].iter().any(|it| why.contains(it))
+}
+
+pub(super) fn with_advice(why: &str) -> String {
+    let advice = "; if the cluster's CA or secret has been rotated, update the router's CA file";
+    format!("{why}{}", if is_untrusted(why) { advice } else { "" })
+}
+
 /// Creates a self-signed certificate for clients that require TLS. These clients are on the same
 /// host, so they do not need to authenticate the router.
 pub(super) fn self_signed() -> anyhow::Result<TlsAcceptor> {

@@ -45,9 +45,9 @@ fn promtool_accepts_the_alerts_and_their_tests() {
 
 #[test]
 #[ignore = "release check"]
-fn every_query_of_the_dashboard_has_data_and_a_switchover_fires_one_alert() {
+fn every_query_of_the_dashboard_has_data_and_only_a_failover_fires_an_alert() {
     let Some(()) = tools::debian(&["prometheus", "curl"]) else { return };
-    let Some(cluster) = Cluster::builder().with_app().start() else { return };
+    let Some(mut cluster) = Cluster::builder().with_app().start() else { return };
     let _ledger = harness::Ledger::start(&cluster);
     cluster.wait_for(Condition::Healthy);
     let config = format!(
@@ -86,6 +86,7 @@ fn every_query_of_the_dashboard_has_data_and_a_switchover_fires_one_alert() {
     // A counter needs samples from before the election to show an increase.
     await_series("count_over_time(pg_replica_epoch[1m]) >= 3", &|count| count == 3);
     cluster.admin("switchover --yes");
+    cluster.admin("status --check");
 
     let dashboard: Value = serde_json::from_str(&read("deploy/monitoring/dashboard.json")).unwrap();
     for panel in dashboard["panels"].as_array().unwrap() {
@@ -99,6 +100,14 @@ fn every_query_of_the_dashboard_has_data_and_a_switchover_fires_one_alert() {
         }
     }
     await_series("pg_replica_disk_free_bytes < pg_replica_disk_size_bytes", &|count| count == 9);
+
+    cluster.admin("pause");
+    await_series("ALERTS{alertname='MaintenanceDue', code='FAILOVER_PAUSED'}", &|count| count == 1);
+    await_series("ALERTS{alertname!='MaintenanceDue', severity!='info'}", &|count| count == 0);
+    cluster.admin("resume");
+    assert_eq!(query("last_over_time(ALERTS{alertstate='firing'}[1h])"), [Value::Null; 0]);
+
+    cluster.kill(cluster.primary());
     await_series("ALERTS{alertstate='firing', alertname='Failover'}", &|count| count == 1);
     let firing = query("ALERTS{alertstate='firing'}");
     assert_eq!(firing.len(), 1, "{firing:?}");

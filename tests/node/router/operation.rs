@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
-use harness::{Cluster, Condition, LIMIT, assert_contains, outcome};
+use harness::{Cluster, Condition, LIMIT, assert_contains, exits_with, outcome, program};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -26,6 +26,28 @@ async fn cluster() -> Option<RouterCluster> {
 fn kill(text: &str) {
     let pid = text.lines().next().and_then(|line| Pid::from_raw(line.parse().ok()?));
     kill_process(pid.expect("a process ID"), Signal::KILL).expect("it runs");
+}
+
+/// This is what a router sees when the cluster's secret is rotated without it.
+#[tokio::test]
+#[ignore = "release check"]
+async fn a_router_with_an_outdated_ca_says_so_at_once() {
+    let Some(cluster) = cluster().await else { return };
+    let (ca, other) = (cluster.directory.path("router-ca.crt"), cluster.directory.path("other"));
+    exits_with(0, &mut program(["certs", "--cluster", "c", "--members", "1", "--dir", &other]));
+    let current = std::fs::read(&ca).expect("the router has read it");
+
+    let replaced = Instant::now();
+    std::fs::copy(format!("{other}/ca.crt"), &ca).expect("it is writable");
+    cluster.await_log(0, "if the cluster's CA or secret has been rotated, update");
+    assert_contains(&get(cluster.hosts[0].api, "/metrics").await, "router_cut_off 1\n");
+    assert_begins(&describe(&connect(&cluster.login()).await.unwrap_err()), "08001");
+    assert!(replaced.elapsed() < SOON);
+
+    std::fs::write(&ca, current).expect("it is writable");
+    cluster.await_log(0, "can connect to the cluster again");
+    assert_contains(&get(cluster.hosts[0].api, "/metrics").await, "router_cut_off 0\n");
+    assert_eq!(ask(&cluster.session(&[]).await, "select 1").await, "1");
 }
 
 #[tokio::test]

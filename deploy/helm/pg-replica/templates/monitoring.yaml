@@ -18,6 +18,21 @@ spec:
         - {action: replace, targetLabel: job, replacement: pg_replica}
       metricRelabelings:
         - {action: replace, targetLabel: scope, replacement: {{ $scope }}}
+{{- if .Values.router.replicas }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name }}-router
+  labels: {{ toJson .Values.monitoring.labels }}
+spec:
+  selector:
+    matchLabels: {{- include "pg-replica.labels" (list $ "router") | nindent 6 }}
+  podMetricsEndpoints:
+    - port: http
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: pg_replica_router}
+{{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

@@ -9,12 +9,15 @@ use futures_util::future::{Either, select};
 use pg_replica_host::OsClock;
 use pg_replica_node::api::requests::{CancelSwitchover, Switchover};
 use pg_replica_node::env::Clock;
+use pg_replica_protocol::health::Verdict;
 
 use super::{confirm, warn_of_unlogged_tables};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_error;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+const SETTLE_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The arguments of `pg_replica switchover`.
 #[derive(Debug, Args)]
@@ -76,9 +79,26 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
         wait: None,
     });
     match select(pin!(request), pin!(show_progress(client))).await {
-        Either::Left((result, _)) => result,
+        Either::Left((result, _)) => result?,
         Either::Right((never, _)) => match never {},
     }
+    if args.at.is_none() && status.health.verdict == Verdict::Ok {
+        wait_until_ok(client).await;
+    }
+    Ok(())
+}
+
+/// The cluster cannot fail over until the former primary has restarted as a standby. Waiting for
+/// that keeps the operator's next command from finding a degraded cluster.
+async fn wait_until_ok(client: &ApiClient) {
+    let limit = OsClock.now() + SETTLE_LIMIT;
+    while OsClock.now() < limit {
+        OsClock.sleep_until(OsClock.now() + SETTLE_INTERVAL).await;
+        if client.status().await.is_ok_and(|status| status.health.verdict == Verdict::Ok) {
+            return;
+        }
+    }
+    print_error("The cluster is not ready for a failover yet; see `pg_replica status`.");
 }
 
 /// Prints what the members are doing during the switchover, such as writing a long checkpoint.

@@ -2,7 +2,7 @@
 //! are named `pg_replica_*`.
 
 use itertools::Itertools;
-use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::control::{ClusterEvent, Mode};
 use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::health::{Health, Verdict};
@@ -295,6 +295,11 @@ impl MetricsPage<'_> {
                 out.gauge_series(name, help, &[("member", &names.of(*node))], *entries);
             }
         }
+        let mut history = self.snapshot.control.history.iter().rev();
+        let failover =
+            history.find(|it| matches!(it.event, ClusterEvent::EpochEnded { planned: false, .. }));
+        let help = "The last epoch in the history that ended unplanned, or 0 if there is none.";
+        out.gauge("pg_replica_last_failed_epoch", help, failover.map_or(0, |it| it.epoch.0));
         let version = self.snapshot.control.version;
         out.gauge("pg_replica_control_version", "The version of the control state.", version);
         let version = self.snapshot.control.settings.version;
