@@ -49,7 +49,7 @@ fn a_file_is_applied_whole_or_not_at_all(cluster: &Cluster) {
         assert_contains(&apply(cluster, &text, "").expect_err(why), why);
     }
     let differences = apply(cluster, RULE, "--dry-run").expect("it is valid");
-    assert_contains(&differences, "parameters.work_mem: (hidden) -> (not set)");
+    assert_contains(&differences, "parameters.work_mem: \"7MB\" -> (not set)");
     assert_eq!(apply(cluster, RULE, "").expect("it is valid"), differences);
     (1..=3).for_each(|host| cluster.await_psql(host, "show work_mem", "4MB"));
     assert_contains(

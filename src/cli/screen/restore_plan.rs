@@ -7,7 +7,7 @@ use pg_replica_host::postgres::{
     AccessSource, ListedBackup, Purpose, RecoveryEnd, RestorePlan, SavedCluster,
 };
 use pg_replica_node::api::bytes_text;
-use pg_replica_protocol::control::{Member, MemberKind};
+use pg_replica_protocol::control::{Member, MemberKind, loggable_value};
 use pg_replica_protocol::diagnostic::HIDDEN;
 use pg_replica_protocol::ids::NodeId;
 
@@ -73,11 +73,7 @@ fn settings_lines(cluster: &SavedCluster) -> Vec<String> {
     let settings = &cluster.settings;
     let mut lines = vec![format!("mode = {}", settings.mode)];
     for (name, value) in &settings.parameters {
-        // The plan ends up in logs. Show a value only if it is a single word and the parameter is
-        // built in. Anything else might contain a password, for example as part of a command.
-        let is_word = value.chars().all(|it| it.is_alphanumeric() || "._-,".contains(it));
-        let is_shown = is_word && !name.contains('.');
-        lines.push(format!("parameters.{name} = {}", if is_shown { value } else { HIDDEN }));
+        lines.push(format!("parameters.{name} = {}", loggable_value(name, value)));
     }
     let repository = settings.backup.get("repository").map_or("(no backups)", String::as_str);
     lines.push(format!("backup.repository = {repository}"));

@@ -55,7 +55,8 @@ pub use members::check_bootstrap;
 pub use names::{MemberNameError, MemberNames, UnknownMemberName, check_name, default_name};
 pub use outage::{Accuracy, Downtime, Writes};
 pub use parameters::{
-    OWN_PARAMETERS, ParameterError, check_parameter, is_own_parameter, runs_programs,
+    OWN_PARAMETERS, ParameterError, check_parameter, is_own_parameter, loggable_value,
+    runs_programs,
 };
 pub use refusal::Refusal;
 pub(crate) use refusal::refuse;

@@ -73,6 +73,15 @@ pub fn runs_programs(name: &str) -> bool {
     ENDINGS.iter().any(|ending| name.ends_with(ending)) || LOG_PATH.contains(&name.as_str())
 }
 
+/// Returns the value for output that ends up in logs. Only a built-in parameter with a single word
+/// or a list of words is shown. Anything else might contain a password, for example in a command.
+#[must_use]
+pub fn loggable_value<'a>(name: &str, value: &'a str) -> &'a str {
+    let is_word =
+        |word: &str| word.trim().chars().all(|it| it.is_alphanumeric() || "._-/".contains(it));
+    if !name.contains('.') && value.split(',').all(is_word) { value } else { HIDDEN }
+}
+
 /// Directives that make PostgreSQL read another file, which could set any parameter.
 const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
 /// The extension parameters that operators are allowed to set.

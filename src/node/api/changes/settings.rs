@@ -9,6 +9,7 @@ use anyhow::{Context, anyhow, bail};
 use itertools::Itertools;
 use pg_replica_protocol::control::{
     ClusterRequest, Mode, Settings, SettingsChange, Timing, check_parameter, is_backup_secret,
+    loggable_value,
 };
 use pg_replica_protocol::diagnostic::{Audience, HIDDEN};
 use serde_json::{Map, Value, json};
@@ -95,10 +96,13 @@ pub(super) fn differences(
     current: &Settings,
     audience: Audience,
 ) -> Vec<String> {
-    let flatten = |settings, with_values| flatten_settings(&show(settings, with_values));
-    let mut changed = changed_entries(&flatten(wanted, true), &flatten(current, true));
+    let flatten = |settings: &Settings| flatten_settings(&show(settings, true));
+    let mut changed = changed_entries(&flatten(wanted), &flatten(current));
     changed.retain(|key, _| !["version", "pause", "longest_lease_ms"].contains(&key.as_str()));
-    let shown = [current, wanted].map(|settings| flatten(settings, audience == Audience::Admin));
+    let shown = [current, wanted].map(|settings| match audience {
+        Audience::Admin => flatten(settings),
+        Audience::Public => flatten(&for_logs(settings.clone())),
+    });
     let line = |key: &String| {
         let [old, new] = shown.each_ref().map(|all| match all.get(key) {
             None => "(not set)".into(),
@@ -108,6 +112,20 @@ pub(super) fn differences(
         format!("{key}: {old} -> {new}")
     };
     changed.keys().map(line).collect()
+}
+
+/// Hides whatever might be a password or name a role, and keeps the ordinary values.
+fn for_logs(mut settings: Settings) -> Settings {
+    for (name, value) in &mut settings.parameters {
+        *value = loggable_value(name, value).to_owned();
+    }
+    let is_plain = |rule: &str| {
+        rule.split_whitespace().skip(1).take(2).all(|it| it == "all") && !rule.contains(['=', '#'])
+    };
+    let rules = settings.hba.iter_mut().filter(|rule| !is_plain(rule));
+    let with_credentials = settings.backup.values_mut().filter(|value| value.contains('@'));
+    rules.chain(with_credentials).for_each(|value| HIDDEN.clone_into(value));
+    settings
 }
 
 fn changed_entries<T: Clone + PartialEq>(
