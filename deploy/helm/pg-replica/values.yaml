@@ -87,7 +87,8 @@ backupClaim: ""
 
 # A new cluster can be restored from the repository in `backup`.
 restore:
-  # `latest`, or a time such as "2026-12-24 03:00+01".
+  # `latest`, or a time such as "2026-12-24 03:00+01". Use `none` to create an empty cluster even though the repository
+  # has backups.
   time: ""
   # The stanza to restore, if the repository has backups of several clusters.
   stanza: ""

@@ -26,6 +26,10 @@ pub(super) struct RestoreArgs {
     /// changed, so the old cluster can keep running.
     #[arg(long, requires = "from")]
     check: bool,
+    /// List the repository's backups of clusters that have this cluster's name, without restoring.
+    /// Prints nothing if there are none.
+    #[arg(long, requires = "from", conflicts_with = "check")]
+    list: bool,
     /// Restore the backup as a standby of the running cluster, rather than as the initial database
     /// of a new cluster.
     #[arg(long, conflicts_with_all = ["target", "target_timeline", "no_backups", "config_members"])]
@@ -53,6 +57,11 @@ impl RestoreArgs {
             return Err(CliError::usage("this member is a witness, which has no database"));
         };
         let runtime = start_runtime(Builder::new_current_thread())?;
+        if self.list {
+            let lines = runtime.block_on(self.choice.existing(&loaded.config.cluster))?;
+            lines.iter().for_each(|line| print_line(line));
+            return Ok(());
+        }
         if self.choice.from.is_none() {
             runtime.block_on(self.recover_in_place(&instance))?;
             if !self.standby {

@@ -13,9 +13,11 @@ use pg_replica_host::priority;
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::net::Pem;
 use pg_replica_protocol::control::{Mode, Timing};
+use tokio::runtime::Builder;
 
 use crate::config::{API_PORT, ConfigFile, PEERS_PORT, POSTGRES_PORT};
-use crate::container::become_member::{BecomeMemberArgs, InContainer};
+use crate::container::become_member::{BecomeMemberArgs, CLUSTER, InContainer};
+use crate::error::start_runtime;
 use crate::service::restored::BackupChoice;
 
 use super::database::{self, DatabaseOptions, TemporaryServer};
@@ -40,6 +42,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
             FirstStart::FirstPrimary => {
                 in_container.restores = backup_choice(environment)?.map(Box::new);
                 if in_container.restores.is_none() {
+                    check_for_backups(volume, environment)?;
                     prepare_first_primary(server, volume, environment)?;
                 }
                 is_first_primary = true;
@@ -51,6 +54,9 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
                 replacement::begin(number, &state)?;
             }
         }
+    }
+    if !is_first_primary && node == 1 && backup_choice(environment)?.is_some() {
+        log("CLUSTER_RESTORE has no effect, because this cluster already exists");
     }
     replacement::finish(hosts, state, &secret)?;
     let postgres = server.installation.program("postgres");
@@ -89,15 +95,38 @@ pub(crate) fn access_by_secret() -> Option<(Vec<String>, [Pem; 3])> {
 }
 
 fn backup_choice(environment: &Environment) -> Result<Option<BackupChoice>, CliError> {
-    let Some(time) = environment.text("CLUSTER_RESTORE")? else { return Ok(None) };
+    let time = environment.text("CLUSTER_RESTORE")?;
+    let Some(time) = time.filter(|time| time != "none") else { return Ok(None) };
     Ok(Some(BackupChoice {
-        from: Some(environment.text_or("CLUSTER_RESTORE_FROM", "/var/lib/pgbackrest")?),
+        from: Some(repository(environment)?),
         target_time: Some(time).filter(|time| time != "latest"),
         stanza: environment.text("CLUSTER_RESTORE_STANZA")?,
         no_backups: environment.is_true("CLUSTER_RESTORE_NO_BACKUPS"),
         config_members: true,
         ..BackupChoice::default()
     }))
+}
+
+fn repository(environment: &Environment) -> Result<String, CliError> {
+    environment.text_or("CLUSTER_RESTORE_FROM", "/var/lib/pgbackrest")
+}
+
+/// Refuses to create an empty database next to the backups of an earlier cluster. After the loss of
+/// all volumes, applications would otherwise write to it as if nothing had happened.
+fn check_for_backups(volume: Volume, environment: &Environment) -> Result<(), CliError> {
+    const HINT: &str = "HINT: To restore a backup, set CLUSTER_RESTORE (in Helm, restore.time) to \
+        `latest` or to a time. To create an empty cluster, set it to `none`.";
+    if volume != Volume::Empty || environment.text("CLUSTER_RESTORE")?.is_some() {
+        return Ok(());
+    }
+    let choice = BackupChoice { from: Some(repository(environment)?), ..BackupChoice::default() };
+    let found = start_runtime(Builder::new_current_thread())?.block_on(choice.existing(CLUSTER));
+    let why = match found {
+        Ok(stanzas) if stanzas.is_empty() => return Ok(()),
+        Ok(stanzas) => format!("the repository already has backups\n  {}", stanzas.join("\n  ")),
+        Err(why) => format!("the repository could not be checked for backups: {why:#}"),
+    };
+    Err(CliError::usage(format!("refusing to create an empty cluster, because {why}\n{HINT}")))
 }
 
 fn lease_ms(environment: &Environment) -> Result<u64, CliError> {

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
 use pg_replica_host::postgres::{
     AccessSource, PostgresInstance, Purpose, RestorePlan, RestoreRequest, RestoreTarget,
-    SavedCluster, replace_file,
+    SavedCluster, backups_of, replace_file,
 };
 use pg_replica_node::api::read_settings;
 use pg_replica_node::runtime::{Addresses, NodeConfig};
@@ -82,6 +82,18 @@ impl BackupChoice {
             return read_settings(&file);
         }
         Ok(Settings { backup: [("repository".into(), from)].into(), ..Settings::default() })
+    }
+
+    /// Describes the backups of clusters with this name, in one line per stanza.
+    pub(crate) async fn existing(&self, cluster: &str) -> Result<Vec<String>> {
+        let settings = self.settings()?.backup;
+        let Some(repository) = settings.get("repository") else { return Ok(Vec::new()) };
+        // Do not require pgBackRest just to look into a directory that holds no repository.
+        let has_stanzas = Path::new(repository).join("backup").try_exists();
+        if repository.starts_with('/') && has_stanzas.is_ok_and(|exists| !exists) {
+            return Ok(Vec::new());
+        }
+        backups_of(cluster, &settings).await
     }
 
     /// Plans the restore, and adapts the restored settings and member list to the local

@@ -28,7 +28,7 @@ mod upgrade;
 mod wal;
 
 pub use backup::catalog::{BackupList, Integrity, ListedBackup};
-pub use backup::plan::{RecoveryEnd, RestorePlan, RestoreRequest, RestoreTarget};
+pub use backup::plan::{RecoveryEnd, RestorePlan, RestoreRequest, RestoreTarget, backups_of};
 pub use backup::repository::{Backup, Repository, pgbackrest_for_operator};
 pub use backup::saved_cluster::{AccessSource, SavedCluster};
 pub use configuration::installation::{Installation, InstallationError};

@@ -1,11 +1,16 @@
 {{- $labels := include "pg-replica.labels" (list $ "member") }}
-{{- if and .Values.restore.time (not .Values.backup.repository) }}
+{{- $restores := not (has .Values.restore.time (list "" "none")) }}
+{{- if and $restores (not .Values.backup.repository) }}
 {{- fail "restore.time needs a repository: set backup.repository" }}
 {{- end }}
 {{- if not (dig "requests" "cpu" "" (.Values.resources | default dict)) }}
 {{- fail "resources.requests.cpu is missing, so a busy pod on the same node could cause a failover: set it, for example to 1" }}
 {{- end }}
-{{- $before := dig "data" "hosts" "" (lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-members")) | splitList "," | len }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-members") }}
+{{- if and $installed $restores (ne .Values.restore.time (dig "data" "restored" "" $installed)) }}
+{{- fail "the cluster already exists, so restore.time would have no effect: unset it, or restore into a new release" }}
+{{- end }}
+{{- $before := dig "data" "hosts" "" $installed | splitList "," | len }}
 {{- if and (lt (int .Values.members) $before) (not .Values.membersWereRemoved) }}
 {{- fail (printf "the cluster has %d members, and deleted pods would still count towards its quorum: run `pg_replica members remove` for the highest-numbered members, then set membersWereRemoved=true" $before) }}
 {{- end }}
@@ -17,6 +22,7 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 data:
   hosts: {{ include "pg-replica.hosts" . }}
+  restored: {{ quote .Values.restore.time }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -60,7 +66,7 @@ spec:
             matchLabels: {{- $labels | nindent 14 }}
       containers:
         - name: postgres
-          {{- if and .Values.restore.time .Values.parameters.shared_buffers }}
+          {{- if and $restores .Values.parameters.shared_buffers }}
           # The backup may come from a larger pod.
           args: [postgres, "--shared_buffers={{ include "pg-replica.text" .Values.parameters.shared_buffers }}"]
           {{- end }}
@@ -113,9 +119,10 @@ spec:
             # Kubernetes updates a pod even if another member is down, so pg_replica delays its shutdown until that
             # member is back.
             - {name: PG_REPLICA_STOP_WAIT_MS, value: "840000"}
+            # Without restore.time, the first member refuses to create an empty cluster if this repository has backups.
+            - {name: CLUSTER_RESTORE_FROM, value: /run/settings/restore.json}
             {{- if .Values.restore.time }}
             - {name: CLUSTER_RESTORE, value: {{ quote .Values.restore.time }}}
-            - {name: CLUSTER_RESTORE_FROM, value: /run/settings/restore.json}
             - {name: CLUSTER_RESTORE_STANZA, value: {{ quote .Values.restore.stanza }}}
             - {name: CLUSTER_RESTORE_NO_BACKUPS, value: {{ quote .Values.restore.noBackups }}}
             {{- end }}

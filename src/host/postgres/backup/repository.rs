@@ -142,14 +142,28 @@ impl Repository {
         settings: &BTreeMap<String, String>,
         stanza: &str,
     ) -> Result<Self> {
-        let plan = BackupPlan::read(settings)?;
-        let plan = plan.context("backups are not configured; set backup.repository")?;
         // `restore --check` may run before the host has a state directory.
         let own = instance.socket_directory();
         let directory = if own.exists() { own } else { std::env::temp_dir() };
+        Self::open(settings, stanza, &directory, |plan| config_text(instance, plan, stanza))
+    }
+
+    /// Opens a stanza only to list its contents, which needs no database on this host.
+    pub(super) fn for_listing(settings: &BTreeMap<String, String>, stanza: &str) -> Result<Self> {
+        Self::open(settings, stanza, &std::env::temp_dir(), repository_config_text)
+    }
+
+    fn open(
+        settings: &BTreeMap<String, String>,
+        stanza: &str,
+        directory: &Path,
+        text: impl FnOnce(&BackupPlan) -> String,
+    ) -> Result<Self> {
+        let plan = BackupPlan::read(settings)?;
+        let plan = plan.context("backups are not configured; set backup.repository")?;
         let mut config =
             NamedTempFile::new_in(directory).context("could not configure pgBackRest")?;
-        let text = config_text(instance, &plan, stanza);
+        let text = text(&plan);
         config.write_all(text.as_bytes()).context("could not configure pgBackRest")?;
         let secrets = settings.iter().filter(|(name, _)| is_backup_secret(name));
         let secrets = secrets.map(|(_, value)| value.clone()).collect();
@@ -461,6 +475,21 @@ impl Backup {
 ///   was only frozen, it could wake up and overwrite the backup's files.
 /// - `expire-auto` would delete old backups before the new one has been verified.
 pub(super) fn config_text(instance: &PostgresInstance, plan: &BackupPlan, stanza: &str) -> String {
+    format!(
+        "{}start-fast=y\nresume=n\nexpire-auto=n\nlock-path={own}\nspool-path={own}\n\
+         [{stanza}]\npg1-path={}\npg1-socket-path={}\npg1-port={}\npg1-user={NODE_ROLE}\n\
+         pg1-database={}\n",
+        repository_config_text(plan),
+        instance.data.display(),
+        instance.socket_directory().display(),
+        instance.port,
+        event_log::DATABASE,
+        own = instance.home.join("pgbackrest").display(),
+    )
+}
+
+/// The start of the `[global]` section, which is enough to read the repository.
+fn repository_config_text(plan: &BackupPlan) -> String {
     let mut options = plan.options.clone();
     if std::env::var_os(PASSPHRASE_VARIABLE).is_some() {
         options.insert("repo1-cipher-type".into(), "aes-256-cbc".into());
@@ -468,14 +497,6 @@ pub(super) fn config_text(instance: &PostgresInstance, plan: &BackupPlan, stanza
     let options: String = options.iter().map(|(name, it)| format!("{name}={it}\n")).collect();
     format!(
         "# Written by pg_replica, which overwrites changes.\n[global]\n{options}\
-         start-fast=y\nresume=n\nexpire-auto=n\nlock-path={own}\nspool-path={own}\n\
-         log-level-console=off\nlog-level-file=off\nlog-level-stderr=warn\n\
-         [{stanza}]\npg1-path={}\npg1-socket-path={}\npg1-port={}\npg1-user={NODE_ROLE}\n\
-         pg1-database={}\n",
-        instance.data.display(),
-        instance.socket_directory().display(),
-        instance.port,
-        event_log::DATABASE,
-        own = instance.home.join("pgbackrest").display(),
+         log-level-console=off\nlog-level-file=off\nlog-level-stderr=warn\n"
     )
 }

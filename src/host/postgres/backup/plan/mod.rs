@@ -159,18 +159,8 @@ async fn choose_stanza(
     let mut lines = Vec::new();
     let mut candidates = Vec::new();
     for (index, repository) in all.iter().enumerate() {
-        let content = match repository.info().await {
-            Ok(Some(StanzaInfo { major, backups, .. })) => {
-                let Some((oldest, newest)) = backups.first().zip(backups.last()) else { continue };
-                format!(
-                    "PostgreSQL {major}, backups from {} to {}",
-                    oldest.ended_at, newest.ended_at
-                )
-            }
-            Ok(None) => continue,
-            Err(why) => format!("could not be read ({why:#})"),
-        };
-        lines.push(format!("  {}: {content}", repository.stanza));
+        let Some(line) = describe(repository).await else { continue };
+        lines.push(format!("  {line}"));
         candidates.push(index);
     }
     let problem = match (&request.stanza, &candidates[..]) {
@@ -180,6 +170,30 @@ async fn choose_stanza(
         (Some(name), _) => format!("stanza \"{name}\" does not exist in the repository"),
     };
     bail!("{problem}\n{}\nHINT: Choose one of these with --stanza.", lines.join("\n"))
+}
+
+/// Describes each stanza that holds backups of a cluster with this name, or cannot be read.
+pub async fn backups_of(cluster: &str, settings: &BTreeMap<String, String>) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for stanza in Repository::for_listing(settings, "none")?.names_in("backup").await? {
+        if stanza.rsplit_once('-').is_some_and(|(name, _)| name == cluster) {
+            lines.extend(describe(&Repository::for_listing(settings, &stanza)?).await);
+        }
+    }
+    Ok(lines)
+}
+
+/// Returns `None` if the stanza has no complete backup.
+async fn describe(repository: &Repository) -> Option<String> {
+    let content = match repository.info().await {
+        Ok(info) => {
+            let StanzaInfo { major, backups, .. } = info?;
+            let (oldest, newest) = backups.first().zip(backups.last())?;
+            format!("PostgreSQL {major}, backups from {} to {}", oldest.ended_at, newest.ended_at)
+        }
+        Err(why) => format!("could not be read ({why:#})"),
+    };
+    Some(format!("{}: {content}", repository.stanza))
 }
 
 fn with_passphrase_hint(error: anyhow::Error) -> anyhow::Error {
