@@ -46,6 +46,22 @@ run() {
     . "$work/commands" >>"$work/output" 2>&1 </dev/null
 }
 
+# Prints the names of the functions task_NAME in the order of this seed, each after its $prerequisite. Unlike $RANDOM, a
+# hash gives the same order in every version of Bash.
+shuffled_tasks() {
+    local task order=()
+    while true; do
+        task=$(for task in $(compgen -A function task_ | cut -d _ -f 2-); do
+            [[ " ${order[*]} " != *" $task "* ]] || continue
+            [[ ! -v prerequisite[$task] || " ${order[*]} " == *" ${prerequisite[$task]} "* ]] || continue
+            echo "$(md5sum <<<"$1 ${#order[@]} $task") $task"
+        done | LC_ALL=C sort | awk 'NR == 1 { print $NF }')
+        [[ -n $task ]] || break
+        order+=("$task")
+    done
+    echo "${order[*]}"
+}
+
 # Fails if more than 2 minutes have passed since $begun.
 expect_quick_start() {
     echo "   $((SECONDS - begun)) s from the artifacts to a cluster that has survived kill -9"

@@ -20,20 +20,6 @@ declare -A completed=()
 # Some of the manual's loops wait forever. A task normally takes well under a minute.
 task_limit_seconds=300
 
-# Prints the tasks in the order of this seed. Unlike $RANDOM, a hash gives the same order in every version of Bash.
-shuffled_tasks() {
-    local task order=()
-    while true; do
-        task=$(for task in $(compgen -A function task_ | cut -d _ -f 2-); do
-            [[ " ${order[*]} " != *" $task "* ]] || continue
-            [[ ! -v prerequisite[$task] || " ${order[*]} " == *" ${prerequisite[$task]} "* ]] || continue
-            echo "$(md5sum <<<"$1 ${#order[@]} $task") $task"
-        done | LC_ALL=C sort | awk 'NR == 1 { print $NF }')
-        [[ -n $task ]] || break
-        order+=("$task")
-    done
-    echo "${order[*]}"
-}
 
 tour() {
     local seed=${TOUR_SEED:-$SRANDOM} tasks task

@@ -185,6 +185,12 @@ impl SharedSecret {
         )
     }
 
+    /// The trusted CA certificates in PEM format.
+    fn authorities(&self, cluster: &str) -> Result<String, AuthorityError> {
+        let params = authority_params(cluster);
+        self.0.iter().map(|it| Ok(params.self_signed(&derived_key(it, cluster)?)?.pem())).collect()
+    }
+
     /// Issues an in-memory certificate for `name` and `hosts`, skipping any hosts that are invalid.
     pub fn issue(
         &self,
@@ -192,10 +198,8 @@ impl SharedSecret {
         name: &str,
         hosts: &[&str],
     ) -> Result<Certificates, AuthorityError> {
-        let params = authority_params(cluster);
-        let root = |word: &String| Ok(params.self_signed(&derived_key(word, cluster)?)?.pem());
-        let roots = self.0.iter().map(root).collect::<Result<String, AuthorityError>>()?;
-        let issuer = Issuer::new(params, derived_key(&self.0[0], cluster)?);
+        let roots = self.authorities(cluster)?;
+        let issuer = Issuer::new(authority_params(cluster), derived_key(&self.0[0], cluster)?);
         let hosts = hosts.iter().flat_map(|host| host_name(host)).collect();
         let (certificate, key) = issue(&issuer, name, hosts)?;
         let pem = |text: String| Pem { file: "the shared secret".into(), text: text.into() };
@@ -248,6 +252,11 @@ fn provide_authority(
         };
         Ok((params.self_signed(&key)?, key))
     })?;
+    if let Some(secret) = secret.filter(|_| !pair.kept) {
+        // During a rotation, both secrets have to be trusted.
+        fs::write(&pair.file, secret.authorities(&wanted.cluster)?)
+            .map_err(file_error(&pair.file))?;
+    }
     let key_file = pair.file.with_extension("key");
     let key = fs::read_to_string(&key_file).map_err(file_error(&key_file))?;
     let issuer = Issuer::new(params, KeyPair::from_pem(&key)?);
@@ -494,6 +503,17 @@ mod tests {
         let other = "Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf";
         assert_eq!(keys(one), keys(one));
         assert_ne!(keys(one), keys(other));
+    }
+
+    #[test]
+    fn a_witness_trusts_both_secrets_during_a_rotation() {
+        let both = "q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf";
+        let secret = SharedSecret::new(both).unwrap();
+        let directory = AuthorityDirectory::new("authority-rotation");
+        provide_with(&directory.wanted("main", &[1]), Some(&secret)).unwrap();
+        let [of_member, ..] = secret.issue("main", "n1", &[]).unwrap().pem();
+        let of_witness = Pem::read(&directory.0.join("ca.crt")).unwrap();
+        assert_eq!(of_witness.keys_of_authorities(), of_member.keys_of_authorities());
     }
 
     #[test]

@@ -14,7 +14,9 @@ pg_replica_extra_packages: []
 # Secret from which the members derive their certificates. The first run generates this file. Back it up and keep it
 # private.
 pg_replica_secret: "{{ lookup('password', playbook_dir ~ '/secrets/' ~ pg_replica_cluster ~ ' length=64 chars=ascii_letters,digits') }}"
-# Inventory group that contains the members.
+# Set to true for one run after you have changed the secret. With `prepare`, the run stops once both secrets are trusted.
+pg_replica_rotate_secret: false
+# Inventory group that contains the members and the routers.
 pg_replica_group: pg_replica
 # How long a member may take to become ready, for example while it copies the database.
 pg_replica_wait_seconds: 3600
@@ -38,6 +40,15 @@ pg_replica_settings: {}
 
 # This host's zone, such as the name of its data centre.
 pg_replica_zone: ""
+# Any keys of this host's configuration file, such as `log: {level: debug}`. See docs/reference/configuration.md.
+pg_replica_config: {}
+# Set to true to remove this host's member or router. The database directory is kept.
+pg_replica_absent: false
+
+# Set to true on an application host, which then runs a router instead of a member.
+pg_replica_router: false
+# Options of `pg_replica router`, such as `listen: localhost:15432`. By default, metrics are served on port 8009.
+pg_replica_router_options: {}
 
 # These apply only when a member is created.
 pg_replica_name: "{{ inventory_hostname_short }}"
@@ -48,7 +59,7 @@ pg_replica_witness: false
 pg_replica_read_replica: false
 
 # These apply only when the cluster is created. To restore from a backup, set the time to `latest` or to a timestamp
-# such as "2026-12-24 03:00+01".
+# such as "2026-12-24 03:00+01". To create an empty cluster even though it has backups, set the time to `none`.
 pg_replica_restore_time: ""
 # The stanza to restore, if the repository has backups of several clusters.
 pg_replica_restore_stanza: ""

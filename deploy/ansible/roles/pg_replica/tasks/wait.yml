@@ -1,7 +1,7 @@
 # Ansible shows no task output while retrying, so wait briefly and print the status before starting the long wait.
 - name: Wait up to 30 seconds for every member to become ready
   ansible.builtin.uri: &readiness
-    url: http://{{ pg_replica_member.host }}:8008/readiness
+    url: http://{{ pg_replica_host.address }}:{{ pg_replica_host.api_port }}/readiness
     use_proxy: false
   register: pg_replica_readiness
   until: pg_replica_readiness.status | default(0) == 200

@@ -1,0 +1,36 @@
+# Without a restore time, this only lists the backups. A database that an interrupted run has restored is kept.
+- name: Restore the backup, or look for backups of this cluster
+  ansible.builtin.shell:
+    cmd: |
+      set -e
+      settings=/etc/pg_replica/restore.json && trap 'rm -f $settings' EXIT
+      install -m 640 -g postgres /dev/stdin $settings
+      {% if pg_replica_restore_time == '' %}
+      pg_replica restore --list --from $settings
+      {% else %}
+      [ ! -e /var/lib/pg_replica/restored.json ] || [ ! -e {{ pg_replica_data_dir | quote }}/pg_replica.timelines ] || exit 0
+      pg_replica restore --yes --config-members --from $settings \
+        {{ '' if pg_replica_restore_time == 'latest' else '--target-time ' ~ pg_replica_restore_time | string | quote }} \
+        {{ '--stanza ' ~ pg_replica_restore_stanza | quote if pg_replica_restore_stanza else '' }} \
+        {{ '' if pg_replica_restore_from == pg_replica_backup else '--no-backups' }}
+      {% endif %}
+    stdin: "{{ {'backup': pg_replica_restore_from} | to_json }}"
+  register: pg_replica_restored
+  changed_when: pg_replica_restore_time != ''
+  failed_when: false
+  # The input contains the repository credentials. The output does not, so the next tasks can show it.
+  no_log: true
+
+- name: Refuse to create an empty cluster next to its backups
+  ansible.builtin.fail:
+    msg: >-
+      {{ 'The repository could not be checked for' if pg_replica_restored.rc else 'The repository already has' }}
+      backups of {{ pg_replica_cluster }} ({{ (pg_replica_restored.stdout_lines + pg_replica_restored.stderr_lines) | join('; ') }}).
+      To restore one, set pg_replica_restore_time to `latest` or to a time. To create an empty cluster, set it to `none`.
+  when: pg_replica_restore_time == '' and (pg_replica_restored.rc != 0 or pg_replica_restored.stdout != '')
+
+- name: Show the restore plan and its warnings
+  ansible.builtin.debug:
+    msg: "{{ pg_replica_restored.stdout_lines + pg_replica_restored.stderr_lines }}"
+  when: pg_replica_restore_time != ''
+  failed_when: pg_replica_restored.rc != 0
