@@ -135,7 +135,7 @@ ansible-playbook() {
     [[ $part == tour && -e ansible/secrets ]] || { command ansible-playbook "$@"; return; }
     before=$(state_of_hosts)
     running=$(processes)
-    timeout 200 "$(type -P ansible-playbook)" "$@" --check --diff 2>&1 | tee "$work/preview"
+    timeout 600  "$(type -P ansible-playbook)" "$@" --check --diff 2>&1 | tee "$work/preview"
     expect "changes made by the preview" "$(diff <(echo "$before") <(state_of_hosts) || true)" ""
     command ansible-playbook "$@"
     restarted=$(join <(echo "$running") <(processes))
@@ -203,6 +203,7 @@ task_update_and_rollback() {
 task_rotate_secret() {
     local old
     old=$(ssh "root@$router" 'cat /etc/pg_replica/tls/ca.crt')
+    expect "a weak secret" "$(fails_with 'too weak' -e pg_replica_rotate_secret=true -e "pg_replica_secret=$(printf 'ab%.0s' {1..20})")" yes
     follow tasks/certificates.md 'With Ansible'
     expect "the secret" "$(ssh root@10.0.0.2 'cat /etc/pg_replica/tls/secret')" "$(cat ansible/secrets/shop)"
     expect "the client's errors" "$(cat "$work/refused")" ""
@@ -249,6 +250,7 @@ task_restore() {
     fi
     follow tasks/restore.md 'With Ansible'
     expect "an empty cluster is refused" "$(fails_with 'already has backups of shop (shop-')" yes
+    expect "the service after a reboot" "$(ssh root@10.0.0.1 'systemctl is-enabled pg_replica')" disabled
     follow tasks/restore.md 'Run the playbook' 's/2026-12-24 03:00+01/latest/' '###'
     expect "the plan" "$(grep -c '"stanza  *shop-' "$work/output")" 1
     resume_client

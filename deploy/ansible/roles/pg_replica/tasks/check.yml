@@ -2,6 +2,7 @@
   ansible.builtin.set_fact:
     pg_replica_has_other_secret: "{{ pg_replica_old_secrets | reject('eq', pg_replica_new_secret | string) | list != [] }}"
     pg_replica_other_secrets: "{{ others | length }}"
+    pg_replica_has_valid_secret: "{{ new | string is match('\\S{32,128}$') }}"
     # A rotation takes three steps, and an interrupted one resumes. Each step is the content of the secret file.
     pg_replica_secret_steps: "{{ [new] if not others else prepare if pg_replica_rotate_secret == 'prepare' else prepare + switch }}"
   vars:
@@ -21,6 +22,7 @@
     label: "{{ item.about }}"
   vars:
     exists: "{{ pg_replica_started | length > 0 }}"
+    names: "{{ pg_replica_members | map('extract', hostvars, ['pg_replica_host', 'name']) | list }}"
     has_all_hosts: "{{ ansible_play_hosts | length == groups[pg_replica_group] | length }}"
     rotates: "{{ pg_replica_rotate_secret == 'prepare' or pg_replica_rotate_secret | bool }}"
   loop:
@@ -39,6 +41,9 @@
     - about: database
       holds: "{{ not pg_replica_packages or pg_replica_upgrade | bool or not pg_replica_host.member or not pg_replica_host.has_other_version }}"
       otherwise: The database's major version does not match pg_replica_postgres_version. Correct the variable, or see docs/tasks/major-upgrade.md.
+    - about: strength
+      holds: "{{ pg_replica_has_valid_secret }}"
+      otherwise: The secret is too weak. pg_replica_secret must consist of 32 to 128 random characters, without spaces.
     - about: secret
       holds: "{{ not pg_replica_has_other_secret or (rotates and pg_replica_other_secrets | int == 1) }}"
       otherwise: >-
@@ -46,7 +51,18 @@
         /etc/pg_replica/tls/secret, or see docs/tasks/certificates.md to rotate the secret.
     - about: rotation
       holds: "{{ not rotates or (has_all_hosts and pg_replica_other_secrets | int > 0) }}"
-      otherwise: A rotation needs a new value in pg_replica_secret, and must run on all hosts at once, without --limit.
+      otherwise: >-
+        A rotation needs a new value in pg_replica_secret, and must run on all hosts at once, without --limit. If all
+        members already have the new secret, finish the rotation with an ordinary run.
+    - about: duplicates
+      holds: "{{ not pg_replica_host.member or names | select('eq', pg_replica_host.name) | list | length == 1 }}"
+      otherwise: Several hosts have the same member name, so one would replace the other. Set pg_replica_name for each.
+    - about: removal
+      holds: "{{ not (pg_replica_host.absent and pg_replica_host.started and has_all_hosts) or pg_replica_host.read_replica or pg_replica_voters | length >= 3 }}"
+      otherwise: Fewer than three voters would remain. Add a replacement for this member.
+    - about: settings
+      holds: "{{ pg_replica_settings.keys() | intersect(['mode', 'hba', 'parameters', 'backup']) | length == 0 }}"
+      otherwise: Some keys in pg_replica_settings have their own variables. Use pg_replica_mode, pg_replica_hba, pg_replica_parameters and pg_replica_backup.
     - about: state
       holds: "{{ pg_replica_host.number != '' or not pg_replica_host.started }}"
       otherwise: This host has state in /var/lib/pg_replica, but its configuration file is missing. Restore the file, or rename the directory to replace the member.

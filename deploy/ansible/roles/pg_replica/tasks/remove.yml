@@ -6,7 +6,9 @@
     pg_replica can-stop {{ member | quote }} --wait 60 >/dev/null || true
     pg_replica members remove {{ member | quote }} --yes
   vars:
-    found: "{{ pg_replica_status.members | selectattr('number', 'eq', pg_replica_host.number | int) | map(attribute='member') | list }}"
+    # A restored cluster reuses numbers, so the name has to match as well.
+    pattern: "{{ pg_replica_host.name | regex_escape }}(\\.old-[0-9]+)?$"
+    found: "{{ pg_replica_status.members | selectattr('number', 'eq', pg_replica_host.number | int) | map(attribute='member') | select('match', pattern) | list }}"
     member: "{{ found | first }}"
   delegate_to: "{{ pg_replica_admin }}"
   when: found | length > 0

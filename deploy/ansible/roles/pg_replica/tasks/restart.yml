@@ -1,13 +1,3 @@
-# pg_replica writes last-good.toml at startup. Comparing against that file also catches changes from an interrupted run.
-- name: Find files that have changed since pg_replica started
-  ansible.builtin.shell: >-
-    find /usr/bin/pg_replica /etc/pg_replica/pg_replica.toml /usr/lib/postgresql /usr/pgsql-*
-    -cnewer /var/lib/pg_replica/last-good.toml '(' -name 'pg_replica*' -o -name postgres ')' -type f || true
-  register: pg_replica_newer
-  changed_when: false
-  check_mode: false
-  when: pg_replica_host.member
-
 - name: Show which members would be restarted
   ansible.builtin.debug:
     msg: Would restart {{ pg_replica_host.name }}{{ ', after a switchover' if pg_replica_status.primary | default('') == pg_replica_host.name else '' }}.
@@ -20,7 +10,8 @@
 - name: Restart the members one at a time
   ansible.builtin.include_tasks: restart_one.yml
   vars:
-    outdated: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, ['pg_replica_newer', 'stdout'])) | selectattr('1') | map('first') | list }}"
+    outdated: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, ['pg_replica_newer', 'stdout'])) | selectattr('1') | map('first') | reject('in', repaired) | list }}"
+    repaired: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, 'pg_replica_repaired')) | selectattr('1', 'changed') | map('first') | list }}"
     primary: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, ['pg_replica_readiness', 'json', 'role']) | map('default', '')) | selectattr('1', 'eq', 'primary') | map('first') | list }}"
   loop: "{{ [] if ansible_check_mode else outdated | reject('in', primary) | list + outdated | select('in', primary) | list }}"
   loop_control:

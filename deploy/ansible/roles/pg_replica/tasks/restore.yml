@@ -1,4 +1,4 @@
-# Without a restore time, this only lists the backups. A database that an interrupted run has restored is kept.
+# Without a restore time, this only lists the backups. If an interrupted run has already made the same restore, it is kept.
 - name: Restore the backup, or look for backups of this cluster
   ansible.builtin.shell:
     cmd: |
@@ -8,11 +8,15 @@
       {% if pg_replica_restore_time == '' %}
       pg_replica restore --list --from $settings
       {% else %}
-      [ ! -e /var/lib/pg_replica/restored.json ] || [ ! -e {{ pg_replica_data_dir | quote }}/pg_replica.timelines ] || exit 0
+      target={{ (pg_replica_restore_stanza ~ '@' ~ pg_replica_restore_time) | quote }}
+      if [ -e /var/lib/pg_replica/restored.json ] && [ -e {{ pg_replica_data_dir | quote }}/pg_replica.timelines ]; then
+        grep -qxF "$target" /etc/pg_replica/restored && exit
+      fi
       pg_replica restore --yes --config-members --from $settings \
         {{ '' if pg_replica_restore_time == 'latest' else '--target-time ' ~ pg_replica_restore_time | string | quote }} \
         {{ '--stanza ' ~ pg_replica_restore_stanza | quote if pg_replica_restore_stanza else '' }} \
         {{ '' if pg_replica_restore_from == pg_replica_backup else '--no-backups' }}
+      echo "$target" >/etc/pg_replica/restored
       {% endif %}
     stdin: "{{ {'backup': pg_replica_restore_from} | to_json }}"
   register: pg_replica_restored
@@ -31,6 +35,6 @@
 
 - name: Show the restore plan and its warnings
   ansible.builtin.debug:
-    msg: "{{ pg_replica_restored.stdout_lines + pg_replica_restored.stderr_lines }}"
+    msg: "{{ pg_replica_restored.stdout_lines + pg_replica_restored.stderr_lines | map('replace', '--stanza', 'pg_replica_restore_stanza') | list }}"
   when: pg_replica_restore_time != ''
   failed_when: pg_replica_restored.rc != 0

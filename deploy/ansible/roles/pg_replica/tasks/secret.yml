@@ -6,6 +6,8 @@
     owner: root
     group: postgres
     mode: "0640"
+    # No member could restart with a secret that pg_replica rejects.
+    validate: sh -c 'out=$(mktemp -d) && trap "rm -r $out" EXIT && pg_replica certs --cluster test --members 1 --dir $out --secret-file %s'
   diff: false
   when: pg_replica_host.member and not pg_replica_host.witness or pg_replica_old_secrets | length > 0
 

@@ -28,6 +28,14 @@
     highest: "{{ ansible_play_hosts | map('extract', hostvars, ['pg_replica_host', 'number']) | map('int') | max }}"
     later: "{{ [status.next_number, highest | int + 1] | max + before | int }}"
 
+# Otherwise a reboot would create an empty cluster before the backups have been checked or restored.
+- name: Disable the service until the new cluster may start
+  ansible.builtin.systemd:
+    name: pg_replica
+    enabled: false
+    state: stopped
+  when: pg_replica_host.member and not pg_replica_started
+
 - name: Distribute the secret and the certificates
   ansible.builtin.include_tasks: secret.yml
   loop: "{{ range(pg_replica_secret_steps | length) | list }}"
@@ -76,6 +84,9 @@
   until: "'is not responding at' not in pg_replica_joined.stderr | default('')"
   retries: 12
   delay: 5
+
+- name: Find the members that need a restart
+  ansible.builtin.import_tasks: outdated.yml
 
 - name: Wait for the members
   ansible.builtin.import_tasks: wait.yml
