@@ -1,6 +1,8 @@
 //! Chooses the next step for the elected primary. From any initial state, the member eventually
 //! either accepts clients or steps down.
 
+use std::time::Duration;
+
 use crate::control::{Accuracy, Command, Downtime, EndReason, UpgradeStep};
 use crate::diagnostic::Audience;
 use crate::ids::CommandId;
@@ -28,6 +30,9 @@ enum LastRun {
     /// The server ran as the primary, and may have lost WAL since.
     Crashed,
 }
+
+/// How long a member with a full disk serves its WAL as a standby before it is promoted.
+const HEAD_START_MAX: Duration = Duration::from_secs(2);
 
 impl Situation<'_> {
     /// I1, I5: every step towards a writable server requires a lease. Without a lease, the member
@@ -152,6 +157,14 @@ impl Situation<'_> {
         }
         if self.cx.control.primary_is_promoted() && self.cx.rules.elect_after_crash() {
             return self.step_down("its data directory predates its promotion");
+        }
+        // A promotion on a full disk may crash the server. This member was probably elected because
+        // it has more WAL than the others, so let them fetch that WAL first.
+        let head_start = Duration::from_millis(self.cx.timing().promote_ms / 2).min(HEAD_START_MAX);
+        if self.agent.checks.disk_failure().is_some()
+            && self.cx.now.since(self.agent.epoch_since) < head_start
+        {
+            return OBSERVE_SOON;
         }
         if self.must_prove_wal() {
             match self.seen.position() {
