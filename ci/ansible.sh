@@ -26,4 +26,5 @@ on_primary() { ssh "root@10.0.0.$(primary | cut -c 3-)" "$@"; }
 changes() { tail -n 8 "$work/output" | grep -o 'changed=[0-9]*' | sort -u | paste -sd ' '; }
 playbook='ansible-playbook --inventory inventory.yml ansible/cluster.yml'
 # fails_with PATTERN OPTION…: prints "yes" if the playbook fails with this text. Its output is in $work/log.
+# shellcheck disable=SC2086  # the command has several words
 fails_with() { ! timeout 300 $playbook "${@:2}" </dev/null >"$work/log" 2>&1 && grep -q "$1" "$work/log" && echo yes; }
