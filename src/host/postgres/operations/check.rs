@@ -229,10 +229,9 @@ fn check_volumes(data: &Path, home: &Path) -> Result<(), CheckFailure> {
     let mut volumes = vec![(data.to_owned(), VolumeUse::Data)];
     volumes.extend(tablespaces.map(|entry| (entry.path(), VolumeUse::Tablespace)));
     volumes.push((data.join("pg_wal"), VolumeUse::Wal));
-    if !is_running(data) {
-        // A missing directory is a fault of the database, which a base backup can repair.
-        volumes.retain(|(directory, _)| directory.try_exists().unwrap_or(true));
-    }
+    // If the server is down, a missing directory is a fault of the database, which a base backup
+    // can repair. `is_running` comes last because it scans all processes on the host.
+    volumes.retain(|(directory, _)| directory.try_exists().unwrap_or(true) || is_running(data));
     let mut devices = BTreeSet::new();
     volumes
         .retain(|(directory, _)| devices.insert(fs::metadata(directory).map(|it| it.dev()).ok()));
