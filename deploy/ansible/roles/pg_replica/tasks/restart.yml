@@ -7,11 +7,12 @@
   changed_when: true
 
 # Stopping the primary triggers a switchover. Restart it last, so that only one switchover is needed.
+# A preview skips new hosts, so they have no results.
 - name: Restart the members one at a time
   ansible.builtin.include_tasks: restart_one.yml
   vars:
-    outdated: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, ['pg_replica_newer', 'stdout'])) | selectattr('1') | map('first') | reject('in', repaired) | list }}"
-    repaired: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, 'pg_replica_repaired')) | selectattr('1', 'changed') | map('first') | list }}"
+    outdated: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, ['pg_replica_newer', 'stdout']) | map('default', '')) | selectattr('1') | map('first') | reject('in', repaired) | list }}"
+    repaired: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, 'pg_replica_repaired') | map('default', {})) | selectattr('1', 'changed') | map('first') | list }}"
     primary: "{{ pg_replica_members | zip(pg_replica_members | map('extract', hostvars, ['pg_replica_readiness', 'json', 'role']) | map('default', '')) | selectattr('1', 'eq', 'primary') | map('first') | list }}"
   loop: "{{ [] if ansible_check_mode else outdated | reject('in', primary) | list + outdated | select('in', primary) | list }}"
   loop_control:
