@@ -77,6 +77,9 @@ pub struct MajorUpgrade {
     /// privileges.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_functions: bool,
+    /// Upgrade even if text search indexes will have to be rebuilt afterwards.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reindex_later: bool,
 }
 
 /// Cancels the upgrade in progress and stays on the old version.

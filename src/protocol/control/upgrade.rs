@@ -52,6 +52,9 @@ pub struct UpgradePlan {
     /// superuser privileges.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_functions: bool,
+    /// Whether the operator will rebuild the indexes that the new version may read differently.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reindex_later: bool,
 }
 
 /// The steps of an upgrade, in order.

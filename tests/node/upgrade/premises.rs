@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use harness::{Cluster, Condition, LIMIT, Ledger, Postgres, assert_contains, within};
+use harness::{Cluster, Condition, LIMIT, Ledger, Postgres, assert_contains, exits_with, within};
 
 use super::{MEMBERS, UpgradeCluster, old_version};
 
@@ -189,6 +189,30 @@ fn functions_that_would_run_as_superuser_need_an_option() {
     }
 
     cluster.upgrade(&["--trust-functions"]);
+    cluster.verify_upgraded();
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_serializable_database_is_upgraded_and_its_text_search_indexes_are_named() {
+    let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
+    let primary = cluster.primary();
+    let index = "create table notes (body text); \
+                 create index words on notes using gin (to_tsvector('simple', body))";
+    cluster.sql(index);
+    cluster.admin("config set parameters.default_transaction_isolation=serializable");
+    assert_contains(&exits_with(0, &mut cluster.upgrade_command(&["--check"])), "release notes");
+    // ICU was added as a provider for databases in PostgreSQL 15.
+    if cluster.old.major() < 15 || cluster.old.major() >= 18 {
+        return;
+    }
+
+    let options = "template template0 locale_provider icu icu_locale 'de' locale 'C'";
+    cluster.psql(primary, &format!("create database icu {options}"));
+    cluster.try_psql_at(&cluster.superuser_url(primary, "icu"), index).unwrap();
+    cluster.assert_refused(&["--check"], "public.words in database \"icu\" (1 in total");
+    assert_contains(&exits_with(0, &mut cluster.upgrade_command(&["--reindex-later"])), "REINDEX");
+    cluster.admin("config set parameters.default_transaction_isolation=");
     cluster.verify_upgraded();
 }
 

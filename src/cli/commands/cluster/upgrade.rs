@@ -24,6 +24,8 @@ Next, as a superuser:
   vacuumdb --all --analyze-only --missing-stats-only
   ALTER EXTENSION … UPDATE, in each database that has extensions";
 
+const REINDEX: &str = "\n  REINDEX the text search indexes that are listed in the primary's log";
+
 /// The arguments of `pg_replica upgrade`.
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeArgs {
@@ -47,6 +49,9 @@ pub(crate) struct UpgradeArgs {
     /// privileges.
     #[arg(long)]
     trust_functions: bool,
+    /// Upgrade even if text search indexes will have to be rebuilt afterwards.
+    #[arg(long)]
+    reindex_later: bool,
     /// The `archive_command` to use with the new version, if you manage WAL archiving yourself.
     #[arg(long, value_name = "COMMAND")]
     archive_command: Option<String>,
@@ -82,14 +87,20 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         keep: args.keep.clone(),
         lose_slots: args.lose_slots,
         trust_functions: args.trust_functions,
+        reindex_later: args.reindex_later,
         archive_command: args.archive_command.clone(),
     });
     let response = match select(pin!(request), pin!(show_steps(client))).await {
         Either::Left((result, _)) => result?,
         Either::Right((never, _)) => match never {},
     };
+    let release_notes = format!(
+        "Read about incompatible changes in the release notes of each version up to {version}: \
+         https://www.postgresql.org/docs/{version}/release-{version}.html"
+    );
     if args.check {
         client.print_outcome(&response);
+        print_error(&release_notes);
         return Ok(());
     }
     let limit = OsClock.now() + ELECTION_LIMIT;
@@ -102,9 +113,13 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         }
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
     }
+    let reindex = if args.reindex_later { REINDEX } else { "" };
     client.print(
         &response,
-        &format!("The cluster is accepting writes on PostgreSQL {version}.\n{NEXT_STEPS}"),
+        &format!(
+            "The cluster is accepting writes on PostgreSQL {version}.\n{NEXT_STEPS}{reindex}\n\
+             {release_notes}"
+        ),
     );
     Ok(())
 }

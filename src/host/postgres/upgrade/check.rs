@@ -82,7 +82,7 @@ impl Upgrader {
         pg_upgrade::prepare_directory(old, superuser).map_err(transient)?;
         create_database(&new, superuser, &facts).await?;
         self.check_configuration(&new).await?;
-        databases::check(old, &new, plan.trust_functions).await?;
+        databases::check(old, &new, plan).await?;
         replace_file(&old.upgrade_login_file(), superuser.as_bytes()).map_err(transient)?;
         self.server.write_settings_again()?;
         let checked = pg_upgrade::check(old, &new).await;

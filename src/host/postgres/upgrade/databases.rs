@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use pg_replica_protocol::control::UpgradePlan;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -34,10 +35,22 @@ const LOCALES: &str = "select distinct unnest(array[collcollate, collctype]) fro
      where collprovider = 'c' \
      and oid in (select refobjid from pg_depend where refclassid = 'pg_collation'::regclass)";
 
+/// The text search and trigram indexes, if the database's collation provider is not libc. Before
+/// PostgreSQL 18, these indexes classified characters with libc regardless of the provider.
+const TEXT_SEARCH_INDEXES: &str = "select distinct indexrelid::regclass::text \
+     from pg_index, unnest(indclass) class join pg_opclass on pg_opclass.oid = class \
+     where (opcintype = 'tsvector'::regtype or opcname ~ '_trgm_ops$') \
+     and (select to_jsonb(d) ->> 'datlocprovider' <> 'c' from pg_database d \
+     where datname = current_database()) order by 1";
+/// The first version in which text search uses the database's collation provider.
+const TEXT_SEARCH_USES_PROVIDER: u32 = 18;
+/// The error is stored in the control state, so it names only a few indexes.
+const NAMED_MAX: usize = 10;
+
 pub(super) async fn check(
     old: &PostgresInstance,
     new: &PostgresInstance,
-    trust_functions: bool,
+    plan: &UpgradePlan,
 ) -> Result<(), PostgresError> {
     let session = connect(old).await?;
     let version = &new.installation;
@@ -54,9 +67,16 @@ pub(super) async fn check(
     }
     let shares = old.installation.share_directory().zip(version.share_directory());
     let mut untrusted = Vec::new();
+    let mut indexes = Vec::new();
     for database in names(&session).await? {
         let session = connect_to_database(old, &database).await?;
-        if !trust_functions {
+        if old.installation.major() < TEXT_SEARCH_USES_PROVIDER {
+            let names = column(&session, TEXT_SEARCH_INDEXES).await?;
+            let describe =
+                |name: &String| format!("{} in database {database:?}", name.escape_debug());
+            indexes.extend(names.iter().map(describe));
+        }
+        if !plan.trust_functions {
             untrusted.extend(untrusted_functions::search(&session, &database).await?);
         }
         let needs = |what: String| {
@@ -80,7 +100,23 @@ pub(super) async fn check(
             require(!is_missing, needs(format!("the locale {locale:?}")))?;
         }
     }
-    untrusted_functions::require_none(&untrusted)
+    untrusted_functions::require_none(&untrusted)?;
+    check_indexes(&indexes, plan)
+}
+
+fn check_indexes(indexes: &[String], plan: &UpgradePlan) -> Result<(), PostgresError> {
+    for index in indexes {
+        tracing::warn!("this index must be rebuilt after the upgrade: {index}");
+    }
+    let why = diagnostic!(
+        "text search indexes can miss rows after this upgrade until they are rebuilt, including {} \
+         ({} in total, listed in this member's log). See \
+         https://www.postgresql.org/docs/18/release-18.html#RELEASE-18-MIGRATION. Add \
+         --reindex-later if you will rebuild them, and recompute any stored tsvector columns",
+        indexes[..indexes.len().min(NAMED_MAX)].join(", "),
+        indexes.len()
+    );
+    require(indexes.is_empty() || plan.reindex_later, why)
 }
 
 /// The databases that `pg_upgrade` will restore. An unsupported name is an error, because skipping

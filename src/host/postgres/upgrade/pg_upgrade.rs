@@ -42,9 +42,10 @@ const OVERRIDES: [&str; 9] = [
 ];
 /// Session settings, which override per-database and per-role settings. `array_nulls` matters if a
 /// column was added with an array default. With the setting off, null elements in that default
-/// would turn into strings in existing rows.
+/// would turn into strings in existing rows. Standbys reject serializable transactions.
 const SESSION_OPTIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
-     -c idle_in_transaction_session_timeout=0 -c role=none -c array_nulls=on";
+     -c idle_in_transaction_session_timeout=0 -c role=none -c array_nulls=on \
+     -c default_transaction_isolation=read\\ committed";
 /// Session settings that were added in PostgreSQL 17. Event triggers are disabled because a login
 /// trigger could write to tables.
 const SESSION_OPTIONS_SINCE_17: &str = " -c transaction_timeout=0 -c event_triggers=off";

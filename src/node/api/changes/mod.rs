@@ -209,6 +209,7 @@ pub(super) async fn upgrade(received: Received) -> ApiResult {
         lose_slots: request.lose_slots,
         archive_command: request.archive_command,
         trust_functions: request.trust_functions,
+        reindex_later: request.reindex_later,
     };
     received.execute(ClusterRequest::Upgrade(plan)).await
 }
