@@ -22,8 +22,8 @@ use super::cluster::confirm;
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     choice: BackupChoice,
-    /// Show the plan, verify the backup and list any blockers, without restoring. Nothing is
-    /// changed, so the old cluster can keep running.
+    /// Show the plan, try out the saved settings on this host and verify the backup, without
+    /// restoring. Nothing is changed, so the old cluster can keep running.
     #[arg(long, requires = "from")]
     check: bool,
     /// List the repository's backups of clusters that have this cluster's name, without restoring.
@@ -47,14 +47,16 @@ pub(super) struct RestoreArgs {
 
 const PREPARATION: &str = "\
 Run this command with --check first, while the old cluster is still up. Then run the restore on
-the first member's host before starting any member of the new cluster. Finally, start all members.
+one data member's host before starting any member of the new cluster. Finally, start all members.
 See docs/tasks/restore.md for examples.";
 
 impl RestoreArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let loaded = self.config.load()?;
         let Some(instance) = loaded.postgres_instance()? else {
-            return Err(CliError::usage("this member is a witness, which has no database"));
+            return Err(CliError::usage(
+                "this member is a witness; run this command on a data member",
+            ));
         };
         let runtime = start_runtime(Builder::new_current_thread())?;
         if self.list {
@@ -70,9 +72,8 @@ impl RestoreArgs {
             return Ok(());
         }
         runtime.block_on(async {
-            let planning = self.choice.plan(&loaded.config, &instance, self.purpose(), self.check);
-            let plan = planning.await?;
-            print_line(&plan_text(&plan, &loaded.config, self.purpose()));
+            let plan = self.choice.plan(&loaded.config, &instance, self.purpose()).await?;
+            print_line(&plan_text(&plan, self.purpose()));
             if self.check {
                 return Ok(self.check(&plan, &loaded, &instance).await?);
             }
@@ -90,16 +91,21 @@ impl RestoreArgs {
         loaded: &LoadedConfig,
         instance: &PostgresInstance,
     ) -> Result<()> {
-        let mut blockers = plan.blockers(instance).await;
+        let mut problems = plan.problems(&plan.instance_on(instance)?).await;
         let mut in_use = plan.occupied_directories(instance);
         if !self.standby {
             let members = restored::check_members(&loaded.config, &plan.cluster);
-            blockers.extend(members.err().map(|why| why.to_string()));
+            problems.extend(members.err().map(|why| why.to_string()));
             if loaded.config.store_dir().exists() {
                 in_use.push(loaded.config.state_dir.clone());
             }
         }
-        ensure!(blockers.is_empty(), "the restore would fail:\n- {}", blockers.join("\n- "));
+        ensure!(
+            problems.is_empty(),
+            "the restore would probably fail:\n- {}",
+            problems.join("\n- ")
+        );
+        plan.verify().await?;
         if in_use.is_empty() {
             print_line("The restore can begin.");
             return Ok(());
@@ -134,7 +140,7 @@ impl RestoreArgs {
         restored::for_new_cluster(plan, &loaded.config, &mut instance).await?;
         adopt(&instance, None, false).await?;
         let end = plan.end.time.map_or_else(|| plan.end.lsn.to_string(), |time| time.to_string());
-        let members = member_names(&restored::first_members(&loaded.config, &plan.cluster));
+        let members = member_names(&plan.cluster.members);
         print_line(&format!("Restored {data} up to {end}. Now start pg_replica on {members}."));
         if matches!(plan.access, AccessSource::Unknown { .. }) {
             print_line(

@@ -222,9 +222,9 @@ impl BecomeMemberArgs {
             && !restored::is_complete(&loaded.config, &instance)
         {
             let config = &loaded.config;
-            let mut plan = choice.plan(config, &instance, Purpose::NewCluster, false).await?;
+            let mut plan = choice.plan(config, &instance, Purpose::NewCluster).await?;
             restored::grant_admin(config, &mut plan.cluster);
-            print_line(&plan_text(&plan, config, Purpose::NewCluster));
+            print_line(&plan_text(&plan, Purpose::NewCluster));
             restored::check_host(&plan, &instance).await?;
             restored::for_new_cluster(&plan, config, &mut instance).await?;
         }

@@ -7,16 +7,13 @@ use pg_replica_host::postgres::{
     AccessSource, ListedBackup, Purpose, RecoveryEnd, RestorePlan, SavedCluster,
 };
 use pg_replica_node::api::bytes_text;
-use pg_replica_protocol::control::{Member, MemberKind, loggable_value};
+use pg_replica_protocol::control::{Member, MemberKind, MemberTags, loggable_value};
 use pg_replica_protocol::diagnostic::HIDDEN;
 use pg_replica_protocol::ids::NodeId;
 
-use crate::config::Config;
-use crate::service::restored::first_members;
-
 use super::table;
 
-pub(crate) fn plan_text(plan: &RestorePlan, config: &Config, purpose: Purpose) -> String {
+pub(crate) fn plan_text(plan: &RestorePlan, purpose: Purpose) -> String {
     let mut rows = Vec::new();
     let mut add = |heading: &str, lines: Vec<String>| {
         let headings = [heading].into_iter().chain(std::iter::repeat(""));
@@ -36,7 +33,7 @@ pub(crate) fn plan_text(plan: &RestorePlan, config: &Config, purpose: Purpose) -
     add("timeline", vec![plan.end.timeline.0.to_string()]);
     if purpose == Purpose::NewCluster {
         add("stops", end_lines(&plan.end));
-        add("members", first_members(config, cluster).iter().map(member_line).collect());
+        add("members", cluster.members.iter().map(member_line).collect());
         add("settings", settings_lines(cluster));
         add("access", access_lines(plan));
     }
@@ -53,8 +50,19 @@ fn name_of(node: NodeId, member: &Member) -> String {
 }
 
 fn member_line((node, member): (&NodeId, &Member)) -> String {
-    let kind = if member.kind == MemberKind::Witness { ", witness" } else { "" };
-    format!("{} at {} (number {}{kind})", name_of(*node, member), member.address, node.0)
+    let MemberTags { no_load_balance, no_sync, no_vote, delay_seconds } = member.tags;
+    let details = [
+        (true, format!("number {}", node.0)),
+        (member.kind == MemberKind::Witness, "witness".into()),
+        (member.no_failover, "no_failover".into()),
+        (no_load_balance, "no_load_balance".into()),
+        (no_sync, "no_sync".into()),
+        (no_vote, "no_vote".into()),
+        (delay_seconds > 0, format!("delay {delay_seconds} s")),
+        (member.priority != Member::DEFAULT_PRIORITY, format!("priority {}", member.priority)),
+    ];
+    let details = details.into_iter().filter_map(|(applies, text)| applies.then_some(text));
+    format!("{} at {} ({})", name_of(*node, member), member.address, details.format(", "))
 }
 
 fn backup_line(ListedBackup { backup, integrity, .. }: &ListedBackup) -> String {

@@ -1,5 +1,5 @@
 //! Bootstraps a new cluster from a backup. The restore saves the old cluster's settings, access
-//! rules and member list on the first member. That member then uses them to bootstrap the new
+//! rules and member list on one member. That member then uses them to bootstrap the new
 //! cluster.
 
 use std::collections::BTreeMap;
@@ -13,10 +13,11 @@ use pg_replica_host::postgres::{
     SavedCluster, backups_of, replace_file,
 };
 use pg_replica_node::api::read_settings;
-use pg_replica_node::runtime::{Addresses, NodeConfig};
+use pg_replica_node::runtime::{Addresses, NodeConfig, initial_voters};
 use pg_replica_protocol::certificate_names::admin_name;
 use pg_replica_protocol::control::{
-    AccessRole, Grant, Member, MemberKind, Mode, Settings, check_bootstrap, check_parameter,
+    AccessRole, Grant, Member, MemberKind, MemberTags, Mode, Settings, check_bootstrap,
+    check_parameter,
 };
 use pg_replica_protocol::ids::{NodeId, StoreId, Timeline};
 
@@ -103,7 +104,6 @@ impl BackupChoice {
         config: &Config,
         instance: &PostgresInstance,
         purpose: Purpose,
-        verifies: bool,
     ) -> Result<RestorePlan> {
         let given = self.settings()?;
         let request = RestoreRequest {
@@ -114,7 +114,7 @@ impl BackupChoice {
             timeline: self.target_timeline.map(Timeline),
             target: self.target()?,
             purpose,
-            verifies,
+            report: print_line,
         };
         let mut plan = RestorePlan::new(instance, request).await?;
         // With outdated settings, the first backup could be unencrypted or use a leaked passphrase.
@@ -135,13 +135,16 @@ impl BackupChoice {
             restrict_copy(&config.settings.hba, &mut plan.cluster.settings.hba);
         }
         self.choose_members(config, instance, &mut plan.cluster);
+        if purpose == Purpose::NewCluster {
+            plan.warnings.extend(make_first_primary(config, &mut plan.cluster.members));
+        }
         self.adapt_settings(config, given, &mut plan);
         plan.cluster.rename_grants(&config.cluster);
         Ok(plan)
     }
 
-    /// Chooses between the member list in the backup and the one in the configuration file. Clears
-    /// `cluster.members` if the configuration file is chosen.
+    /// Chooses between the member list in the backup and the one in the configuration file, and
+    /// stores the result in `cluster.members`.
     ///
     /// A configuration file lists the members that existed when its host was set up. If a member
     /// was replaced later, the older files still list the old member, and only the backup has the
@@ -152,23 +155,32 @@ impl BackupChoice {
         instance: &PostgresInstance,
         cluster: &mut SavedCluster,
     ) {
-        if !cluster.shares_identity_with(instance) {
-            cluster.members.clear();
-            cluster.removed_members.clear();
-            return;
-        }
+        let shares_identity = cluster.shares_identity_with(instance);
         let own = cluster.members.get(&config.member);
         let was_member = own.is_some_and(|it| it.address == config.me().peers.to_string());
         let has_changed = config.join || !cluster.members.keys().eq(config.members.keys());
-        if self.config_members || !was_member || !has_changed {
-            let left_out = std::mem::take(&mut cluster.members).into_keys();
-            cluster.removed_members.extend(left_out.filter(|it| !config.members.contains_key(it)));
+        if shares_identity && was_member && has_changed && !self.config_members {
+            return;
+        }
+
+        let saved = std::mem::replace(&mut cluster.members, config.node_config().initial_members);
+        if shares_identity {
+            cluster
+                .removed_members
+                .extend(saved.keys().filter(|it| !config.members.contains_key(it)));
+        } else {
+            cluster.removed_members.clear();
+        }
+        if cluster.cluster == config.cluster {
+            cluster
+                .members
+                .iter_mut()
+                .for_each(|(node, member)| inherit_tags(*node, member, &saved));
         }
     }
 
     fn adapt_settings(&self, config: &Config, given: Settings, plan: &mut RestorePlan) {
-        let members = first_members(config, &plan.cluster);
-        let settings = &mut plan.cluster.settings;
+        let SavedCluster { members, settings, .. } = &mut plan.cluster;
         settings.version = 0;
         settings.paused = false;
         settings.parameters.extend(config.postgres.parameters.clone());
@@ -203,18 +215,43 @@ fn restrict_copy(configured: &[String], restored: &mut Vec<String>) {
     *restored = [configured, &reject_others, restored].concat();
 }
 
-/// Returns the new cluster's initial members, from either the backup or the configuration file.
-pub(crate) fn first_members(config: &Config, cluster: &SavedCluster) -> BTreeMap<NodeId, Member> {
-    if cluster.members.is_empty() {
-        config.node_config().initial_members
-    } else {
-        cluster.members.clone()
+/// Gives a configured member the tags that it had in the old cluster. On the same host, the saved
+/// tags are newer than the configuration file. On a new host, tags in that file take precedence.
+fn inherit_tags(node: NodeId, member: &mut Member, saved: &BTreeMap<NodeId, Member>) {
+    let is_same = |(number, old): &(&NodeId, &Member)| {
+        old.kind == member.kind
+            && old.name == member.name
+            && (old.name.is_some() || **number == node)
+    };
+    let Some((_, old)) = saved.iter().find(is_same) else { return };
+    let has_own_tags =
+        member.no_failover || member.tags.no_vote || member.priority != Member::DEFAULT_PRIORITY;
+    if old.address == member.address || !has_own_tags {
+        member.priority = old.priority;
+        member.no_failover = old.no_failover;
+        member.tags = old.tags;
     }
+}
+
+/// This member will be the first primary, because it has the only copy of the database. Removes the
+/// tags that make this impossible, and returns a warning if its tags are not respected.
+fn make_first_primary(config: &Config, members: &mut BTreeMap<NodeId, Member>) -> Option<String> {
+    let own = members.get_mut(&config.member).filter(|own| !own.is_candidate())?;
+    let consequence = if own.tags.no_vote {
+        own.tags = MemberTags { no_vote: false, delay_seconds: 0, ..own.tags };
+        "loses its no_vote tag and any replay delay"
+    } else {
+        "is tagged no_failover"
+    };
+    Some(format!(
+        "this member will be the first primary, although it {consequence}; to avoid that, run the \
+         restore on another member"
+    ))
 }
 
 /// Fails unless this host can start a cluster with the planned members.
 pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<()> {
-    let mut members = first_members(config, cluster);
+    let mut members = cluster.members.clone();
     // Each node reports its real store ID when it starts.
     members.iter_mut().for_each(|(node, member)| member.store_id = StoreId(node.0));
     ensure!(
@@ -229,22 +266,13 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
         );
     }
 
-    // The lowest-numbered voter bootstraps the cluster, so a backup restored on any other member
-    // would be ignored. If a witness has the lowest number only because an earlier member was
-    // replaced, skip the witness.
-    let was_replaced = |node: NodeId| {
-        !cluster.members.is_empty() && cluster.removed_members.iter().any(|other| *other < node)
-    };
-    let could_start = |(node, member): &(&NodeId, &Member)| {
-        !member.tags.no_vote && (member.kind == MemberKind::Data || !was_replaced(**node))
-    };
-    if let Some((first, member)) = members.iter().find(could_start) {
-        ensure!(
-            *first == config.member,
-            "a new cluster is bootstrapped by its lowest-numbered voter; run this command on {}",
-            member.name.clone().unwrap_or_else(|| first.to_string())
-        );
-    }
+    // The restored member initialises Raft, so it must be a voter.
+    let voters = initial_voters(&members).map(|(node, _)| *node).collect_vec();
+    ensure!(
+        voters.contains(&config.member),
+        "this member will not be a voter; run this command on one of {}",
+        voters.iter().filter(|it| members[it].kind == MemberKind::Data).join(", ")
+    );
 
     // If the cluster uses a shared secret, reusing a member number adds no risk, because any member
     // can already issue any certificate.
@@ -265,16 +293,19 @@ pub(crate) fn grant_admin(config: &Config, cluster: &mut SavedCluster) {
     cluster.grants.entry(admin_name(&config.cluster)).or_insert(admin);
 }
 
-/// Fails if the restore would overwrite a database, or if this host is missing a prerequisite.
-pub(crate) async fn check_host(plan: &RestorePlan, instance: &PostgresInstance) -> Result<()> {
-    let mut problems = plan.blockers(instance).await;
-    for directory in plan.occupied_directories(instance) {
-        problems.push(format!(
+/// Fails if the restore would overwrite a database. Problems that we merely predict are reported as
+/// warnings, because the operator can fix them while the backup is being copied.
+pub(crate) async fn check_host(plan: &RestorePlan, host: &PostgresInstance) -> Result<()> {
+    let instance = plan.instance_on(host)?;
+    if let Some(directory) = plan.occupied_directories(&instance).first() {
+        bail!(
             "{} is in use; stop pg_replica and move the directory elsewhere, or use another host",
             directory.display()
-        ));
+        );
     }
-    ensure!(problems.is_empty(), problems.join("\n"));
+    for problem in plan.problems(&instance).await {
+        print_line(&format!("WARNING: {problem}"));
+    }
     Ok(())
 }
 
@@ -314,7 +345,7 @@ pub(super) fn node_config(config: &Config) -> Result<NodeConfig> {
         node.addresses.entry(*number).or_insert(known);
     }
     Ok(NodeConfig {
-        initial_members: first_members(config, &saved),
+        initial_members: saved.members,
         adopts: saved.system_id,
         settings: saved.settings,
         grants: Some(saved.grants),

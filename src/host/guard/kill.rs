@@ -37,7 +37,7 @@ const SERVER_PROGRAMS: &[&str] = &["postgres", "postmaster"];
 
 /// The tools that write to a data directory. `pg_basebackup` runs as two processes, and its WAL
 /// streamer keeps running if only the parent is killed.
-const COPY_PROGRAMS: &[&str] = &["pg_basebackup", "pg_rewind", "initdb"];
+const COPY_PROGRAMS: &[&str] = &["pg_basebackup", "pg_rewind", "initdb", "pgbackrest"];
 
 /// The delay between scans for surviving processes.
 const SCAN_INTERVAL: Duration = Duration::from_millis(1);
@@ -176,9 +176,9 @@ pub(crate) fn kill_remaining_processes(
     kill_all(data, SERVER_PROGRAMS, signalled)
 }
 
-/// Kills every `pg_basebackup`, `pg_rewind` and `initdb` running in `directory`. These tools can
-/// outlive the node that started them, and would keep writing to the same paths even after the
-/// directory has been replaced.
+/// Kills every `pg_basebackup`, `pg_rewind`, `initdb` and `pgbackrest` running in `directory`.
+/// These tools can outlive the process that started them, and would keep writing to the same paths
+/// even after the directory has been replaced.
 pub fn kill_copy_tools(directory: &Path) -> usize {
     kill_all(directory, COPY_PROGRAMS, BTreeSet::new())
 }

@@ -27,7 +27,7 @@ mod tests;
 mod upgrade;
 mod wal;
 
-pub use backup::catalog::{BackupList, Integrity, ListedBackup};
+pub use backup::inventory::{BackupList, Integrity, ListedBackup};
 pub use backup::plan::{RecoveryEnd, RestorePlan, RestoreRequest, RestoreTarget, backups_of};
 pub use backup::repository::{Backup, Repository, pgbackrest_for_operator};
 pub use backup::saved_cluster::{AccessSource, SavedCluster};

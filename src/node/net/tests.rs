@@ -40,6 +40,7 @@ fn serve(network: OsNetwork, store_id: u64) {
                 initialised: true,
                 members,
                 removed: [].into(),
+                is_restored: false,
                 release: Release::THIS,
             });
         }

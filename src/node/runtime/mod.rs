@@ -29,7 +29,7 @@ pub use config::{Addresses, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNA
 pub use force_quorum::ForceQuorumRequest;
 pub use node::{RunError, run};
 pub use observer::{NoObserver, Observer};
-pub use questions::bootstrap::BootstrapError;
+pub use questions::bootstrap::{BootstrapError, initial_voters};
 pub use serve::PeerKind;
 use serve::senders::OwnProcess;
 pub use serve::senders::{Doubt, Stamp};

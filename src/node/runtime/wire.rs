@@ -128,6 +128,9 @@ pub enum Response {
         removed: BTreeSet<NodeId>,
         /// The release that the responder is running.
         release: Release,
+        /// Whether the responder has a restored database, and will bootstrap the cluster from it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_restored: bool,
     },
     /// The responder's own addresses, from its configuration file.
     Addresses(Addresses),

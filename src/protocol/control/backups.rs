@@ -17,33 +17,48 @@ const ARCHIVE_COMMAND: &str = "exec pgbackrest archive-push %p --stanza=";
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 
-/// The supported pgBackRest repository options. None of them can execute a command.
-const OF_REPOSITORY: [&str; 22] = [
-    "azure_account",
-    "azure_endpoint",
-    "azure_key",
-    "azure_key_type",
-    "azure_uri_style",
-    "block",
-    "bundle",
-    "cipher_pass",
-    "gcs_endpoint",
-    "gcs_key",
-    "gcs_key_type",
-    "s3_endpoint",
-    "s3_key",
-    "s3_key_secret",
-    "s3_key_type",
-    "s3_kms_key_id",
-    "s3_region",
-    "s3_role",
-    "s3_token",
-    "s3_uri_style",
-    "storage_ca_file",
-    "storage_port",
+/// The first words of the pgBackRest options that belong to a repository. For example, `s3_key`
+/// stands for `repo1-s3-key`.
+const OF_REPOSITORY: [&str; 9] =
+    ["azure", "block", "bundle", "cipher", "gcs", "hardlink", "s3", "storage", "symlink"];
+/// The first words of the pgBackRest options that `pg_replica` controls. These options select the
+/// database or the repository, change what is restored or expired, or run a program.
+const RESERVED: [&str; 34] = [
+    "archive_check",
+    "archive_mode",
+    "backup",
+    "cipher_type",
+    "cmd",
+    "config",
+    "db_exclude",
+    "db_host",
+    "db_include",
+    "db_path",
+    "db_port",
+    "db_socket",
+    "db_ssh",
+    "db_user",
+    "delta",
+    "expire",
+    "force",
+    "link",
+    "lock",
+    "log",
+    "no",
+    "online",
+    "pg",
+    "recovery",
+    "repo",
+    "reset",
+    "resume",
+    "retention",
+    "set",
+    "spool",
+    "stanza",
+    "tablespace",
+    "target",
+    "type",
 ];
-/// The supported pgBackRest options that are not specific to a repository.
-const GENERAL: [&str; 4] = ["archive_async", "compress_level", "compress_type", "process_max"];
 /// Settings that are interpreted by `pg_replica` rather than passed through to pgBackRest.
 const OWN: [&str; 4] = ["repository", "schedule", "full_every_days", "keep_days"];
 
@@ -54,8 +69,14 @@ const OWN: [&str; 4] = ["repository", "schedule", "full_every_days", "keep_days"
 pub enum BackupSettingError {
     #[error(transparent)]
     Value(#[from] ParameterError),
-    #[error("unknown setting backup.{}; valid settings are {}", .0.escape_debug(), setting_names())]
-    Unknown(String),
+    #[error(
+        "invalid setting name backup.{}; use the name of a pgBackRest option, with underscores and \
+         without \"repo-\", such as backup.s3_key",
+        .0.escape_debug()
+    )]
+    Name(String),
+    #[error("backup.{0} cannot be set, because pg_replica controls this pgBackRest option")]
+    Reserved(String),
     #[error("backup.{0} must not be empty or have leading or trailing whitespace")]
     Blank(String),
     #[error("backup.{0} must be a number from 1 to 3650")]
@@ -67,10 +88,6 @@ pub enum BackupSettingError {
          azure://CONTAINER/PATH"
     )]
     Repository,
-}
-
-fn setting_names() -> String {
-    OWN.iter().chain(&GENERAL).chain(&OF_REPOSITORY).join(", ")
 }
 
 /// The parsed and validated `backup.*` settings.
@@ -148,6 +165,7 @@ impl BackupPlan {
         let keep_days = days("keep_days", 14)?;
         options.insert("repo1-retention-full".into(), keep_days.to_string());
         options.insert("repo1-retention-full-type".into(), "time".into());
+        options.entry("start-fast".into()).or_insert("y".into());
         if settings.contains_key("cipher_pass") {
             options.insert("repo1-cipher-type".into(), "aes-256-cbc".into());
         }
@@ -224,13 +242,28 @@ impl ControlState {
     }
 }
 
+/// Translates a setting into a pgBackRest option. Only pgBackRest knows whether that option exists,
+/// so the member that receives a change tries it out.
 fn option_for(name: &str) -> Result<Option<String>, BackupSettingError> {
+    let is_word = |word: &str| {
+        !word.is_empty() && word.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit())
+    };
+    let starts_with = |words: &&str| format!("{name}_").starts_with(&format!("{words}_"));
+    // Options such as `pg2-path` and `repo2-type` add another database or repository.
+    let first = name.split('_').next().unwrap_or_default();
+    let is_numbered = first.ends_with(|it: char| it.is_ascii_digit()) && first != "s3";
+    let runs_program = name.split('_').any(|word| word == "cmd");
     let option = name.replace('_', "-");
-    match name {
-        _ if OWN.contains(&name) => Ok(None),
-        _ if GENERAL.contains(&name) => Ok(Some(option)),
-        _ if OF_REPOSITORY.contains(&name) => Ok(Some(format!("repo1-{option}"))),
-        _ => Err(BackupSettingError::Unknown(name.to_owned())),
+    if OWN.contains(&name) {
+        Ok(None)
+    } else if !name.split('_').all(is_word) {
+        Err(BackupSettingError::Name(name.to_owned()))
+    } else if RESERVED.iter().any(starts_with) || is_numbered || runs_program {
+        Err(BackupSettingError::Reserved(name.to_owned()))
+    } else if OF_REPOSITORY.iter().any(starts_with) {
+        Ok(Some(format!("repo1-{option}")))
+    } else {
+        Ok(Some(option))
     }
 }
 
@@ -281,7 +314,17 @@ mod tests {
     #[test]
     fn no_setting_adds_an_option_that_runs_a_program() {
         let wrong = "cmd=sh host_cmd=sh s3_key=a\ncmd=sh repository=backup repository=s3:// \
-                     repository=sftp://a/b schedule=24:00 keep_days=0 cipher_pass=";
+                     repository=sftp://a/b schedule=24:00 keep_days=0 cipher_pass= cmd_ssh=sh \
+                     s3_process_cmd=sh pg2_host=a repo1_host=a repo_host=a backup_host=a \
+                     db_host=a recovery_option=a cmd-ssh=sh CMD=sh [global]=a";
         wrong.split(' ').for_each(|setting| assert!(plan(setting).is_err(), "{setting}"));
+    }
+
+    #[test]
+    fn other_options_are_passed_to_pgbackrest() {
+        let settings = "repository=/b archive_timeout=9 db_timeout=8 storage_host=h start_fast=n";
+        let options = plan(settings).unwrap().unwrap().options;
+        let names = ["archive-timeout", "db-timeout", "repo1-storage-host", "start-fast"];
+        assert_eq!(names.map(|name| options[name].as_str()), ["9", "8", "h", "n"]);
     }
 }

@@ -160,7 +160,9 @@ impl Cluster {
         let ca = self.directory.path("router-ca.crt");
         // Another router may be reading the file, so it has to be replaced atomically.
         let new_ca = format!("{ca}.new");
-        fs::copy(self.path(1, "state/home/tls/ca.crt"), &new_ca).expect("n1 has written it");
+        let first = if self.witnesses.contains(&1) { 2 } else { 1 };
+        fs::copy(self.path(first, "state/home/tls/ca.crt"), &new_ca)
+            .expect("the node has written it");
         fs::rename(new_ca, &ca).expect("the directory is writable");
         let mut router = self.launchers[CLIENTS].command("router");
         // One member is enough, because the router learns about the others from it.

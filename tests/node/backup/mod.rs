@@ -1,16 +1,21 @@
 //! Backups and point-in-time restores with pgBackRest; see `docs/tasks/backup.md`.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod plain;
+mod proxy;
 mod random;
 mod repository;
 mod restore;
+mod resume;
 mod s3;
 mod storage;
 
-use std::time::SystemTime;
+use std::thread::sleep;
+use std::time::{Duration, SystemTime};
 
 use harness::tools::PgBackRest;
 use harness::{Builder, CLIENTS, Cluster, Condition, LIMIT, Ledger, eventually, exits_with};
+use pg_replica_node::api::MemberStatus;
 use pg_replica_protocol::backup::{BackupState, RecoveryWindow};
 use pg_replica_protocol::ids::{UnixTime, millis};
 use rustix::process::{Pid, Signal, kill_process};
@@ -20,10 +25,11 @@ use storage::Storage;
 /// The host on which tests restore while the original cluster keeps running.
 const SPARE: usize = 5;
 /// What makes the spare host the only member of another cluster.
-const ALONE: [&str; 11] = [
+const ALONE: [&str; 12] = [
     "cluster=copy",
     "join=false",
     "settings.mode=async",
+    "members.1.kind=",
     "members.1.peers=",
     "members.1.postgres=",
     "members.2.peers=",
@@ -111,16 +117,25 @@ fn backup_state(cluster: &Cluster) -> BackupState {
     primary.and_then(|primary| primary.details.backup).unwrap_or_default()
 }
 
+/// Makes the primary list the whole stanza now, as it does after any change to the settings.
+fn start_survey(cluster: &Cluster) {
+    const SCHEDULES: [&str; 2] = ["01:00", "1:00"];
+    let settings = cluster.try_admin("config show").unwrap_or_default();
+    let other = SCHEDULES[usize::from(settings.contains(SCHEDULES[0]))];
+    let _ = cluster.try_admin(&format!("config set backup.schedule={other}"));
+}
+
 /// Archives all commits so far, and waits until `status` promises that they can be restored.
 #[track_caller]
 fn await_window(cluster: &Cluster) -> RecoveryWindow {
     let since = now();
     eventually(2 * LIMIT, "the recovery window reaches the present", || {
-        // A new segment makes the primary check the repository, but at most every three seconds.
-        // More segments would only give a busy machine more to verify.
         let _ = cluster.try_psql(cluster.primary(), "select txid_current()");
         let _ = cluster.try_psql(cluster.primary(), "select pg_switch_wal()");
-        std::thread::sleep(std::time::Duration::from_secs(3));
+        // More segments would only give a busy machine more to verify.
+        sleep(Duration::from_secs(1));
+        start_survey(cluster);
+        sleep(Duration::from_secs(2));
         match backup_state(cluster) {
             BackupState {
                 recovery_window: Some(window), is_running: false, problem: None, ..
@@ -227,18 +242,25 @@ impl RestorePoint {
     }
 }
 
-/// Destroys all hosts, restores on n1, and starts a new cluster with the same members.
+/// Destroys all hosts, restores on the first data member, and starts a new cluster with the same
+/// members.
 #[track_caller]
 fn lose_all_hosts_and_restore(cluster: &mut Cluster, options: &[&str]) {
     let members = cluster.current_status().expect("a status").members;
-    let members: Vec<_> = members.iter().map(|member| member.number.0 as usize).collect();
+    restore_on_same_hosts(cluster, &members, options);
+}
+
+#[track_caller]
+fn restore_on_same_hosts(cluster: &mut Cluster, members: &[MemberStatus], options: &[&str]) {
     for host in CLIENTS..=4 {
         cluster.destroy(host);
     }
-    let mut restore = cluster.node("restore", 1, &[]);
+    let number = |member: &MemberStatus| member.number.0 as usize;
+    let first = members.iter().find(|it| !it.postgres.is_empty()).map(number).unwrap();
+    let mut restore = cluster.node("restore", first, &[]);
     restore.arg("--yes").args(options);
-    cluster.run_on(1, restore).expect("the restore succeeds");
-    cluster.start(&members);
+    cluster.run_on(first, restore).expect("the restore succeeds");
+    cluster.start(&Vec::from_iter(members.iter().map(number)));
     cluster.wait_for(Condition::Streaming);
     cluster.start_router(&[]);
 }

@@ -1,9 +1,13 @@
 //! Randomised backup tests for rule R9. A restore to any point in the recovery window shown by
 //! `status` must contain every row that the primary had acknowledged by then, and no later rows.
 //!
-//! * `BACKUP_SEEDS=1..31`: the seeds. Each one selects the replication mode, the encryption and the
+//! Each run also compares us with plain pgBackRest. If it can restore to a point, so must we, with
+//! the same rows. We must not report damage that `pgbackrest verify` cannot find.
+//!
+//! * `BACKUP_SEEDS=1..31`: the seeds. Each one selects the members, the settings and the
 //!   faults. The tests run in real time, so it may take several attempts to reproduce a failure.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +17,7 @@ use std::time::Duration;
 use harness::lab::DiskSpeed;
 use harness::{Cluster, Condition, LIMIT, holds_within, option, tools};
 use itertools::Itertools;
+use pg_replica_node::api::MemberStatus;
 use pg_replica_protocol::backup::RecoveryWindow;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::UnixTime;
@@ -22,9 +27,10 @@ use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;
 use tokio_postgres::{Client, NoTls};
 
+use super::plain::PlainPgBackRest;
 use super::{
     Storage, await_window, backup_state, builder, cut_off_standbys, enable_backups, force_failover,
-    now, query_restored, replace_member,
+    now, query_restored, replace_member, restore_on_same_hosts, stanza_in, start_survey,
 };
 
 /// Each row points to the newest row that its primary had. A missing row breaks that chain, so a
@@ -32,9 +38,9 @@ use super::{
 const CREATE: &str = "create table chain (n bigint primary key, parent bigint)";
 const APPEND: &str = "insert into chain select $1, coalesce(max(n), 0) from chain returning parent";
 const CHAIN: &str = "select parent, n from chain order by n";
-const RESTORES_PER_RUN: usize = 4;
+const RESTORES_PER_RUN: usize = 3;
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 enum Fault {
     Backup,
     Switchover,
@@ -48,11 +54,12 @@ enum Fault {
     RepositoryFull,
     RepositoryUnmounted,
     RepositorySlow,
+    ConnectionsBreak,
     WalLost,
     BackupFileLost,
 }
 
-const FAULTS: [Fault; 14] = [
+const FAULTS: [Fault; 15] = [
     Fault::Backup,
     Fault::Switchover,
     Fault::PrimaryKilled,
@@ -65,6 +72,7 @@ const FAULTS: [Fault; 14] = [
     Fault::RepositoryFull,
     Fault::RepositoryUnmounted,
     Fault::RepositorySlow,
+    Fault::ConnectionsBreak,
     Fault::WalLost,
     Fault::BackupFileLost,
 ];
@@ -165,19 +173,24 @@ struct Run {
     cluster: Cluster,
     random: ChaCha8Rng,
     mode: Mode,
+    has_witness: bool,
     /// When each fault began and ended. Restores to times near these are the most revealing.
     moments: Vec<UnixTime>,
+    /// The lines in which a member has logged a problem with the backups.
+    complaints: BTreeSet<String>,
 }
 
 impl Run {
     fn start(seed: u64, is_s3: bool) -> Option<Self> {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mode = if random.random() { Mode::Async } else { Mode::QuorumSync };
+        let has_witness = mode == Mode::Async && random.random_ratio(1, 3);
         let seaweedfs = if is_s3 { Some(tools::conda("seaweedfs")?) } else { None };
         // A run archives many segments, and small ones take less time.
         let megabytes = if random.random_ratio(1, 8) { 16 } else { 1 };
         let segments = format!("postgres.initdb_options=['--wal-segsize={megabytes}']");
-        let cluster = builder()?.mode(mode).set(&segments).with_clocks().start()?;
+        let builder = builder()?.witnesses(if has_witness { &[1] } else { &[] });
+        let cluster = builder.mode(mode).set(&segments).with_clocks().start()?;
         let mut storage = match seaweedfs {
             Some(seaweedfs) => Storage::on_s3(&cluster, &seaweedfs),
             None => Storage::on_shared_disk(&cluster),
@@ -188,13 +201,24 @@ impl Run {
         if is_s3 || random.random() {
             storage.set(&cluster, "bundle", "y");
         }
+        if random.random() {
+            storage.set(&cluster, "archive_async", "y");
+            storage.set(&cluster, "process_max", "3");
+        }
         cluster.sql(CREATE);
         enable_backups(&cluster, &storage);
-        Some(Self { storage, cluster, random, mode, moments: Vec::new() })
+        let (moments, complaints) = Default::default();
+        Some(Self { storage, cluster, random, mode, has_witness, moments, complaints })
     }
 
     fn draw_faults(&mut self) -> Vec<Fault> {
         let mut possible = FAULTS.to_vec();
+        if self.has_witness {
+            // The other faults need a third data member.
+            possible.retain(|it| {
+                matches!(it, Fault::Backup | Fault::Switchover) || *it >= Fault::ClockStep
+            });
+        }
         if self.mode != Mode::Async {
             possible.retain(|it| {
                 !matches!(it, Fault::ForcedFailover | Fault::ForcedFailoverAfterBackup)
@@ -202,9 +226,18 @@ impl Run {
         }
         if self.storage.is_s3() {
             possible.retain(|it| !matches!(it, Fault::RepositoryFull | Fault::RepositoryUnmounted));
+        } else {
+            possible.retain(|it| *it != Fault::ConnectionsBreak);
         }
         let count = self.random.random_range(3..=5);
-        possible.choose_multiple(&mut self.random, count).copied().collect()
+        let mut faults = possible.choose_multiple(&mut self.random, count).copied().collect_vec();
+        if self.storage.is_s3()
+            && !faults.contains(&Fault::ConnectionsBreak)
+            && self.random.random()
+        {
+            faults[0] = Fault::ConnectionsBreak;
+        }
+        faults
     }
 
     /// Lets the client write for a while, and has that WAL archived if the archive works.
@@ -253,6 +286,15 @@ impl Run {
                 (0..3).for_each(|_| self.write());
                 self.set_repository_fault(fault, primary, false);
             }
+            Fault::ConnectionsBreak => {
+                self.storage.set_unreliable(true);
+                drop(harness::outcome(&mut backup));
+                for _ in 0..5 {
+                    self.write();
+                    start_survey(&self.cluster);
+                }
+                self.storage.set_unreliable(false);
+            }
             Fault::WalLost => self.lose_file("/archive/"),
             Fault::BackupFileLost => self.lose_file("/backup/"),
         }
@@ -288,7 +330,9 @@ impl Run {
 
     fn stop_standbys_first(&mut self) {
         let primary = self.cluster.primary();
-        self.cluster.stop(&self.cluster.standbys());
+        let mut others = self.cluster.running_members();
+        others.retain(|member| *member != primary);
+        self.cluster.stop(&others);
         holds_within(LIMIT, || self.cluster.try_psql(primary, "select 1").is_err());
         self.cluster.stop(&[primary]);
     }
@@ -337,38 +381,119 @@ impl Run {
         checked.unwrap_or_else(|why| panic!("R9 is broken by a restore to {time}: {why}"));
     }
 
+    fn collect_complaints(&mut self) {
+        for member in self.cluster.running_members() {
+            let log = self.cluster.log(member);
+            let lines = log.lines().filter(|line| line.contains("WARN backups"));
+            self.complaints.extend(lines.map(|line| format!("{line} (n{member})")));
+        }
+    }
+
+    /// Every backup that was reported as damaged must really be so, or depend on one that is.
+    fn check_damage_reports(&self, stanza: &str, has_lost_files: bool) {
+        let mut reports = self.complaints.iter().filter(|line| line.contains("damaged"));
+        if !has_lost_files {
+            return assert_eq!(reports.next(), None, "no file was damaged");
+        }
+        // The verification fails if the first WAL segment is damaged.
+        let plain = PlainPgBackRest::new(&self.cluster, &self.storage, stanza);
+        let mut valid = plain.valid_backups().unwrap_or_default();
+        // `verify` falls back to the manifest's copy, but the next backup drops such a backup.
+        valid.retain(|label| self.storage.find(&format!("/{label}/backup.manifest")).len() == 2);
+        let all = self.storage.find("/backup.manifest.copy");
+        let all = all.iter().filter_map(|path| path.rsplit('/').nth(1)).collect_vec();
+        for label in &valid {
+            let full = label.split('_').next().unwrap();
+            let mut chain = all.iter().filter(|it| it.starts_with(full) && **it < label.as_str());
+            let is_sound = valid.iter().any(|it| it == full)
+                && chain.all(|it| valid.iter().any(|ok| ok == it));
+            let report = reports.clone().find(|it| it.contains(&format!("{label} is damaged")));
+            assert!(!is_sound || report.is_none(), "pgBackRest finds no damage, but {report:?}");
+        }
+    }
+
+    /// Compares a restore with that of plain pgBackRest, which has a healthy network.
+    fn compare_restores(&mut self, attempts: &[Attempt], stanza: &str, timeline: &str) {
+        let moment = self.moments.choose(&mut self.random).unwrap();
+        let time = UnixTime(moment.0 + self.random.random_range(0..2_000));
+        let target = time.to_string();
+        let plain = PlainPgBackRest::new(&self.cluster, &self.storage, stanza);
+        let options = ["--type=time", "--target", &target, "--target-timeline", timeline];
+        let expected = plain.query_restored(&options, CHAIN);
+        let checked = expected.clone().and_then(|table| check_rows(attempts, time, &table));
+        eprintln!("  plain pgBackRest to {time}: {checked:?}");
+        if checked.is_ok() {
+            let options = ["--target-time", &target, "--target-timeline", timeline];
+            self.storage.set_unreliable(true);
+            let table = query_restored(&mut self.cluster, &self.storage, &options, CHAIN);
+            self.storage.set_unreliable(false);
+            assert_eq!(table, expected, "we did worse than plain pgBackRest");
+        }
+    }
+
+    /// Returns the members, after giving the last one some tags.
+    fn tag_a_member(&mut self) -> Vec<MemberStatus> {
+        let tags = ["--priority 7", "--no-load-balance true", "--no-sync true"];
+        let tag = tags.choose(&mut self.random).unwrap();
+        let last = self.cluster.current_status().unwrap().members.pop().unwrap();
+        self.cluster.admin(&format!("members tag {} {tag}", last.member));
+        self.cluster.wait_for(Condition::Healthy).members
+    }
+
+    fn check_restore_on_same_hosts(&mut self, attempts: &[Attempt], members: &[MemberStatus]) {
+        let time = now();
+        restore_on_same_hosts(&mut self.cluster, members, &["--from", &self.storage.file]);
+        check_rows(attempts, time, &self.cluster.sql(CHAIN)).unwrap();
+        let tags = |members: &[MemberStatus]| {
+            members.iter().map(|it| (it.priority, it.no_failover, it.tags)).collect_vec()
+        };
+        assert_eq!(tags(&self.cluster.current_status().unwrap().members), tags(members));
+    }
+
     fn run(&mut self, seed: u64) {
         let faults = self.draw_faults();
         eprintln!("seed {seed}: {}, {faults:?}", self.mode);
         let writer = Writer::start(&self.cluster);
-        for fault in faults {
+        for &fault in &faults {
             self.write();
             eprintln!("  {}: {fault:?}", now());
             self.moments.push(now());
             self.inject(fault);
             self.moments.push(now());
             self.cluster.wait_for(Condition::Healthy);
+            self.collect_complaints();
         }
         self.write();
 
+        let members = self.tag_a_member();
         let window = await_window(&self.cluster);
         eprintln!("  {window} {:?}", backup_state(&self.cluster).warnings);
-        for member in self.cluster.running_members() {
-            let log = self.cluster.log(member);
-            log.lines()
-                .filter(|it| it.contains("WARN backups"))
-                .for_each(|it| eprintln!("  n{member} {it}"));
-        }
+        self.collect_complaints();
+        self.complaints.iter().for_each(|line| eprintln!("  {line}"));
+        let stanza = stanza_in(&self.cluster.admin("backup list"));
+        let timeline =
+            "select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int";
+        let timeline = self.cluster.psql(self.cluster.primary(), timeline);
         // The manual stops the cluster before it restores on the same hosts.
         self.stop_standbys_first();
         self.cluster.kill(harness::CLIENTS);
         let attempts = writer.finish();
+        let has_lost_files = faults.iter().any(|fault| *fault >= Fault::WalLost);
+        self.check_damage_reports(&stanza, has_lost_files);
+        if self.random.random() {
+            self.storage.rewrite_all_files(&self.cluster);
+        }
+
         let mut times = vec![window.from];
         times.resize_with(RESTORES_PER_RUN, || self.draw_time(&window));
         for time in times {
             self.check_restore(&attempts, time, &["--target-time", &time.to_string()]);
         }
-        self.check_restore(&attempts, now(), &[]);
+        // After a clock step, the result of plain pgBackRest depends on the backup that it picks.
+        if !faults.contains(&Fault::ClockStep) {
+            (0..2).for_each(|_| self.compare_restores(&attempts, &stanza, &timeline));
+        }
+        self.check_restore_on_same_hosts(&attempts, &members);
     }
 }
 

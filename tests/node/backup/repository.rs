@@ -2,16 +2,18 @@
 //! it can.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::thread::sleep;
+use std::time::Duration;
 
 use harness::{Cluster, Condition, LIMIT, assert_contains, eventually, within};
 use pg_replica_protocol::control::Mode;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
     CONTENT, INSERT, RestorePoint, Storage, archive_current_segment, await_status, await_window,
     backup_state, builder, cluster_with_a_backup, cut_off_standbys, enable_backups, force_failover,
-    now, query_restored, replace_member, with_a_backup,
+    now, query_restored, replace_member, start_survey, with_a_backup,
 };
 
 const DAY: i64 = 24 * 3_600;
@@ -243,7 +245,7 @@ fn damaged_wal_and_damaged_backups_are_reported_and_replaced() {
     assert!(labels(&storage).pop().unwrap().ends_with('F'));
     before.assert_restorable(&mut cluster, &storage);
     let refused = query_restored(&mut cluster, &storage, &["--target-time", &after.time], CONTENT);
-    assert_contains(&refused.unwrap_err(), "no intact backup");
+    assert_contains(&refused.unwrap_err(), "was found to be damaged");
 }
 
 #[test]
@@ -254,7 +256,7 @@ fn backups_continue_while_a_damaged_first_segment_makes_the_verification_fail() 
     };
     let first = storage.find("/archive/").into_iter().find(|path| path.ends_with(".gz")).unwrap();
     storage.damage(&first);
-    let refused = cluster.try_admin("backup now").unwrap_err();
+    let refused = cluster.try_admin("backup now --full").unwrap_err();
 
     let before = labels(&storage).len();
     set_all_clocks(&cluster, DAY);
@@ -279,6 +281,73 @@ fn an_incremental_backup_does_not_count_if_its_full_backup_has_lost_a_bundle() {
 
     await_window(&cluster);
     assert_latest_is_restorable(&mut cluster, &storage, &content);
+}
+
+#[test]
+#[ignore = "release check"]
+fn no_backup_builds_on_a_damaged_one_and_the_operator_can_overrule_our_records() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let full = labels(&storage).pop().unwrap();
+    cluster.admin("backup now");
+    let file = storage.find(&format!("{full}/pg_data/PG_VERSION")).remove(0);
+    let path = cluster.directory.path(&format!("shared{file}"));
+    let intact = fs::read(&path).unwrap();
+    storage.damage(&file);
+
+    let listed = cluster.admin("backup now");
+
+    assert!(labels(&storage).pop().unwrap().ends_with('F'), "{listed}");
+    assert_eq!(listed.lines().filter(|line| line.ends_with("damaged")).count(), 2, "{listed}");
+    let content = cluster.sql(CONTENT);
+    cluster.stop(&[1, 2, 3]);
+    fs::write(path, intact).unwrap();
+    assert_eq!(query_restored(&mut cluster, &storage, &["--backup", &full], CONTENT), Ok(content));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_segment_that_cannot_be_read_is_not_reported_as_damaged() {
+    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.sql(INSERT);
+    let file = storage.find(&archive_current_segment(&cluster)).remove(0);
+    let set_mode = |mode| {
+        let path = cluster.directory.path(&format!("shared{file}"));
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    };
+    set_mode(0);
+    start_survey(&cluster);
+    await_status(&cluster, "could not read");
+    assert!(!cluster.admin("status").contains("damaged"));
+
+    set_mode(0o640);
+
+    assert_eq!(await_window(&cluster).gaps, []);
+    assert_eq!(backup_state(&cluster).warnings, []);
+    assert_eq!(labels(&storage).len(), 1);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_backup_waits_for_the_archiver_and_any_pgbackrest_option_can_be_set() {
+    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
+    let misspelt = cluster.try_admin("config set backup.archive_timeuot=9").unwrap_err();
+    assert_contains(&misspelt, "archive-timeuot");
+    let primary = cluster.primary();
+    let archiver = "select pid from pg_stat_activity where backend_type = 'archiver'";
+    let archiver = Pid::from_raw(cluster.psql(primary, archiver).parse().unwrap()).unwrap();
+    kill_process(archiver, Signal::STOP).unwrap();
+    let backup = cluster.background("backup", &mut cluster.admin_command("backup now"));
+    // This is longer than pgBackRest's own timeout.
+    sleep(Duration::from_secs(70));
+    kill_process(archiver, Signal::CONT).unwrap();
+    backup.wait().unwrap();
+    assert_eq!(labels(&storage).len(), 2);
+
+    cluster.admin("config set backup.archive_timeout=2");
+    kill_process(archiver, Signal::STOP).unwrap();
+    let refused = cluster.try_admin("backup now");
+    kill_process(archiver, Signal::CONT).unwrap();
+    assert_contains(&refused.unwrap_err(), "raise backup.archive_timeout");
 }
 
 #[test]

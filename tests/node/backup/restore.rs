@@ -4,10 +4,12 @@ use std::fs;
 use std::io::Write;
 
 use harness::{
-    CLIENTS, Cluster, Condition, LIMIT, assert_contains, exits_with, give_to_nodes, program, within,
+    CLIENTS, Cluster, Condition, LIMIT, assert_contains, eventually, exits_with, give_to_nodes,
+    program, within,
 };
 use pg_replica_protocol::control::Mode;
 
+use super::resume::{restore_until_stuck, set_readable};
 use super::{
     ALONE, CONTENT, INSERT, RestorePoint, SPARE, Storage, archive_current_segment, await_status,
     await_window, builder, cluster_with_a_backup, cut_off_standbys, force_failover,
@@ -93,7 +95,7 @@ fn a_restore_falls_back_to_an_older_backup() {
     fs::write(&control_file, vec![0; metadata.len() as usize]).unwrap();
     fs::File::open(&control_file).unwrap().set_modified(metadata.modified().unwrap()).unwrap();
     let checked = restore_on_spare_host(&cluster, &storage, &["--check"]).unwrap();
-    assert_contains(&checked, "skipping backup");
+    assert_contains(&checked, "is damaged");
     point.assert_restorable(&mut cluster, &storage);
 
     fs::remove_file(control_file).unwrap();
@@ -239,7 +241,6 @@ fn a_cluster_with_a_new_ca_and_a_replaced_member_is_restored_on_its_own_hosts() 
     await_window(&cluster);
     let content = cluster.sql(CONTENT);
 
-    assert_contains(&restore_on(&cluster, 4, &storage, &["--check"]).unwrap_err(), "on n2");
     let plan = restore_on(&cluster, 2, &storage, &["--check"]).unwrap();
     assert_contains(&plan, "(number 4)");
     assert_contains(&plan, &cluster.data_dir(2));
@@ -260,6 +261,93 @@ fn a_cluster_with_a_new_ca_and_a_replaced_member_is_restored_on_its_own_hosts() 
     let host = cluster.hosts[1];
     let add = format!("members add n1 --address {} --postgres {}", host.peers, host.postgres);
     within(LIMIT, "n1 is refused", || cluster.ask(2, &add).unwrap_err().contains("removed"));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_cluster_whose_first_member_is_a_witness_is_restored() {
+    let Some((mut cluster, storage)) =
+        builder().and_then(|it| with_a_backup(it.witnesses(&[1]).mode(Mode::Async)))
+    else {
+        return;
+    };
+    let point = RestorePoint::mark(&cluster);
+    archive_current_segment(&cluster);
+
+    lose_all_hosts_and_restore(
+        &mut cluster,
+        &["--from", &storage.file, "--target-time", &point.time],
+    );
+
+    assert_eq!(cluster.sql(CONTENT), point.content);
+}
+
+#[test]
+#[ignore = "release check"]
+fn restored_members_keep_their_tags() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.start(&[4]);
+    let host = cluster.hosts[4];
+    let add = format!("members add n4 --address {} --postgres {}", host.peers, host.postgres);
+    eventually(LIMIT, "n4 joins", || cluster.try_admin(&add));
+    cluster.wait_for(Condition::Healthy);
+    cluster.admin("members tag n4 --no-vote true --delay-seconds 3600");
+    cluster.admin("members tag n1 --no-failover true");
+    await_window(&cluster);
+    clear_hosts(&mut cluster);
+
+    let on_n1 = restore_on(&cluster, 1, &storage, &["--check"]).unwrap();
+    assert_contains(&on_n1, "will be the first primary, although it is tagged no_failover");
+    restore_on(&cluster, 3, &storage, &[]).unwrap();
+    cluster.start(&[1, 2, 3, 4]);
+
+    let status = cluster.wait_for(Condition::Streaming);
+    assert_eq!(cluster.primary(), 3);
+    assert!(status.members[0].no_failover);
+    cluster.await_psql(4, "show recovery_min_apply_delay", "1h");
+}
+
+#[test]
+#[ignore = "release check"]
+fn no_cluster_is_bootstrapped_if_two_members_were_restored() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    clear_hosts(&mut cluster);
+    restore_on(&cluster, 1, &storage, &[]).unwrap();
+    restore_on(&cluster, 2, &storage, &[]).unwrap();
+
+    cluster.start(&[1, 2, 3]);
+
+    cluster.await_log(1, "a backup was restored on both n1 and n2");
+    assert!(cluster.try_psql(1, "select").is_err());
+}
+
+#[test]
+#[ignore = "release check"]
+fn the_check_finds_a_missing_library_and_a_missing_locale() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let check = || restore_on_spare_host(&cluster, &storage, &["--check"]);
+    let primary = cluster.primary();
+    let libraries = cluster.psql(primary, "select setting from pg_config where name = 'PKGLIBDIR'");
+    let library = cluster.directory.path("plugin.so");
+    fs::copy(format!("{libraries}/auto_explain.so"), &library).unwrap();
+    cluster.psql(primary, &format!("alter system set shared_preload_libraries = '{library}'"));
+    cluster.admin(&format!("reload n{primary}"));
+    await_window(&cluster);
+    assert_contains(&check().unwrap(), "The restore can begin");
+
+    // The catalog accepts a locale that no host has.
+    cluster.psql(primary, "create database exotic");
+    cluster
+        .psql(primary, "update pg_database set datctype = 'xx_XX.UTF-8' where datname = 'exotic'");
+    await_window(&cluster);
+    assert_contains(&check().unwrap_err(), "locale xx_XX.UTF-8, which is missing");
+
+    cluster.stop(&[1, 2, 3]);
+    fs::remove_file(library).unwrap();
+    assert_contains(
+        &restore_on_spare_host(&cluster, &storage, &["--check"]).unwrap_err(),
+        "plugin.so",
+    );
 }
 
 #[test]
@@ -388,11 +476,61 @@ fn an_interrupted_restore_with_a_tablespace_can_be_repeated() {
     cluster.spawn(SPARE, restore);
     let tablespace = cluster.path(SPARE, "mnt/fast");
     within(LIMIT, "the tablespace has files", || fs::read_dir(&tablespace).unwrap().count() > 0);
+    // The restore notices its new directory within a tenth of a second.
+    let record = cluster.path(SPARE, "data.restoring.json");
+    within(LIMIT, "it is recorded", || {
+        fs::read_to_string(&record).unwrap_or_default().contains("fast")
+    });
     cluster.kill(SPARE);
     assert!(!fs::exists(cluster.data_dir(SPARE)).unwrap(), "the restore was not interrupted");
 
     let rows = query_restored(&mut cluster, &storage, &[], "select count(*) from big");
     assert_eq!(rows.as_deref(), Ok("500000"));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_resumed_restore_notices_that_its_tablespace_was_replaced_or_removed() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    add_tablespace(&cluster);
+    cluster.admin("backup now");
+    cluster.sql(INSERT);
+    let segment = storage.find(&archive_current_segment(&cluster)).remove(0);
+    cluster.sql(INSERT);
+    await_window(&cluster);
+    cluster.stop(&[1, 2, 3]);
+    restore_until_stuck(&mut cluster, &storage, &segment);
+    cluster.kill(SPARE);
+    set_readable(&cluster, &segment, true);
+
+    let mut entries = fs::read_dir(cluster.path(SPARE, "mnt/fast")).unwrap().flatten();
+    let directory = entries.find(|it| it.path().is_dir()).unwrap().path();
+    fs::remove_dir_all(&directory).unwrap();
+    fs::create_dir(&directory).unwrap();
+    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "is in use");
+
+    fs::remove_dir(directory).unwrap();
+    let rows = query_restored(&mut cluster, &storage, &[], "select count(*) from big");
+    assert_eq!(rows.as_deref(), Ok("500000"));
+}
+
+#[test]
+#[ignore = "release check"]
+fn unnoticed_damage_in_the_wal_fails_the_check_but_not_a_restore_to_an_earlier_target() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let point = RestorePoint::mark(&cluster);
+    archive_current_segment(&cluster);
+    cluster.sql(INSERT);
+    let segment = storage.find(&archive_current_segment(&cluster)).remove(0);
+    cluster.sql(INSERT);
+    await_window(&cluster);
+    cluster.stop(&[1, 2, 3]);
+    let path = cluster.directory.path(&format!("shared{segment}"));
+    fs::write(&path, vec![1; fs::read(&path).unwrap().len()]).unwrap();
+
+    let refused = restore_on_spare_host(&cluster, &storage, &["--check"]).unwrap_err();
+    assert_contains(&refused, ".gz is damaged");
+    point.assert_restorable(&mut cluster, &storage);
 }
 
 #[test]

@@ -7,7 +7,8 @@ use harness::{Cluster, Condition, LIMIT, Ledger, assert_contains, exits_with, to
 
 use super::{
     CONTENT, INSERT, RestorePoint, Storage, archive_current_segment, await_status, await_window,
-    builder, enable_backups, lose_all_hosts_and_restore, replace_member, stanza_in,
+    backup_state, builder, enable_backups, lose_all_hosts_and_restore, replace_member,
+    restore_on_spare_host, stanza_in, start_survey,
 };
 
 const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
@@ -92,6 +93,99 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
     assert_ne!(stanza_in(&cluster.admin("backup now")), stanza);
 }
 
+fn cluster_on_s3(settings: &[(&'static str, &str)]) -> Option<(Cluster, Storage)> {
+    let seaweedfs = tools::conda("seaweedfs")?;
+    let cluster = builder()?.set("postgres.initdb_options=['--wal-segsize=1']").start()?;
+    let mut storage = Storage::on_s3(&cluster, &seaweedfs);
+    settings.iter().for_each(|(name, value)| storage.set(&cluster, name, value));
+    enable_backups(&cluster, &storage);
+    Some((cluster, storage))
+}
+
+fn archive_segments(cluster: &Cluster, count: usize) {
+    for _ in 0..count {
+        cluster.sql(INSERT);
+        archive_current_segment(cluster);
+    }
+}
+
+#[test]
+#[ignore = "release check"]
+fn routine_checks_send_at_most_ten_requests_a_minute() {
+    /// Two weeks of WAL, at one segment of 16 MB per minute.
+    const WAL_DIRECTORIES: f64 = 79.0;
+    const SURVEY_MINUTES: f64 = 240.0;
+    const ACCESS_CHECK_MINUTES: f64 = 60.0;
+    // Encryption adds a request to each download.
+    let Some((cluster, storage)) = cluster_on_s3(&[("cipher_pass", "passphrase")]) else { return };
+    let requests_during = |work: &dyn Fn()| {
+        let before = storage.requests();
+        work();
+        (storage.requests() - before) as f64
+    };
+    let await_check = || {
+        let verified_at = || backup_state(&cluster).recovery_window.map(|it| it.verified_at);
+        let before = verified_at();
+        within(2 * LIMIT, "the next check", || verified_at() != before);
+    };
+    cluster.admin("config set parameters.archive_timeout=1h");
+    (1..15).for_each(|_| drop(cluster.admin("backup now")));
+
+    // Each member reacts to this change, so the standbys' checks are included.
+    let survey = requests_during(&|| {
+        start_survey(&cluster);
+        await_check();
+    });
+    archive_segments(&cluster, 1);
+    let routine = requests_during(&await_check);
+
+    // Each standby checks the repository more often than the primary lists it.
+    let standbys = 2.0 * 12.0 / ACCESS_CHECK_MINUTES;
+    let per_minute = routine + (survey + WAL_DIRECTORIES) / SURVEY_MINUTES + standbys;
+    println!("requests: {routine} per check, {survey} per survey, {per_minute:.1} per minute");
+    assert!(routine > 0.0 && per_minute <= 10.0);
+}
+
+#[test]
+#[ignore = "release check"]
+fn broken_connections_cause_no_false_alarm_and_stop_no_restore() {
+    let settings = [("bundle", "y"), ("archive_async", "y"), ("process_max", "3")];
+    let Some((mut cluster, storage)) = cluster_on_s3(&settings) else { return };
+    storage.set_unreliable(true);
+    archive_segments(&cluster, 20);
+    let point = RestorePoint::mark(&cluster);
+    await_window(&cluster);
+    point.assert_restorable(&mut cluster, &storage);
+
+    // The backup may fail, or its verification may.
+    drop(cluster.try_admin("backup now --full"));
+    storage.set_unreliable(false);
+    assert_eq!(await_window(&cluster).gaps, []);
+    let log = cluster.log(cluster.primary());
+    assert!(!log.contains("damaged"), "{log}");
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_from_a_copied_repository_does_not_read_the_wal_again() {
+    let Some((mut cluster, storage)) = cluster_on_s3(&[("bundle", "y")]) else { return };
+    archive_segments(&cluster, 20);
+    await_window(&cluster);
+    cluster.stop(&[1, 2, 3]);
+    let requests_for_plan = || {
+        let before = storage.requests();
+        // The plan is refused, but only after the archive has been examined.
+        let options = ["--target-name", "never"];
+        assert_contains(&restore_on_spare_host(&cluster, &storage, &options).unwrap_err(), "never");
+        storage.requests() - before
+    };
+    let from_original = requests_for_plan();
+
+    storage.rewrite_all_files(&cluster);
+
+    assert_eq!(requests_for_plan(), from_original);
+}
+
 /// Starts a cluster whose only backup is damaged.
 fn start_with_truncated_bundle() -> Option<(Cluster, Storage)> {
     let seaweedfs = tools::conda("seaweedfs")?;
@@ -100,6 +194,7 @@ fn start_with_truncated_bundle() -> Option<(Cluster, Storage)> {
     storage.set(&cluster, "bundle", "y");
     enable_backups(&cluster, &storage);
     storage.damage(&storage.find("/bundle/1")[0]);
+    start_survey(&cluster);
     Some((cluster, storage))
 }
 

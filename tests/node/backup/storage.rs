@@ -3,11 +3,18 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::SystemTime;
 
 use harness::lab::{DiskSpeed, OPERATOR_ADDRESS};
 use harness::{Background, Cluster, LIMIT, eventually, exits_with, outcome, within};
 use rustix::process::Signal;
 use serde_json::Value;
+
+use super::proxy::Proxy;
+
+/// The port behind the proxy.
+const S3_PORT: u16 = 8443;
+const METRICS_PORT: u16 = 9327;
 
 const IDENTITIES: &str = r#"{"identities": [{"name": "test",
     "credentials": [{"accessKey": "KEY", "secretKey": "SECRET"}],
@@ -25,6 +32,7 @@ pub(super) struct Storage {
 
 struct S3Server {
     process: Background,
+    proxy: Proxy,
     /// SeaweedFS connects its parts through sockets with fixed names in `/tmp`, so two servers
     /// would mix up their data even in separate network namespaces.
     _lock: fs::File,
@@ -123,6 +131,34 @@ impl Storage {
         }
     }
 
+    /// Gives all files a new modification time, as copying the repository would.
+    pub(super) fn rewrite_all_files(&self, cluster: &Cluster) {
+        let copy = cluster.directory.path("copied-file");
+        for path in self.find("/") {
+            if !self.is_s3() {
+                let file = fs::File::open(format!("{}{path}", self.root)).unwrap();
+                file.set_modified(SystemTime::now()).unwrap();
+            } else if path.starts_with("/archive/") {
+                self.request(&path, &["--output", &copy]).unwrap();
+                self.request(&path, &["--upload-file", &copy]).unwrap();
+            }
+        }
+    }
+
+    /// On S3, makes connections break and slow down at random.
+    pub(super) fn set_unreliable(&self, is_on: bool) {
+        self.s3.iter().for_each(|server| server.proxy.set_unreliable(is_on));
+    }
+
+    /// How many requests the S3 server has answered so far.
+    pub(super) fn requests(&self) -> u64 {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--fail", "--noproxy", "*"]);
+        let page = exits_with(0, curl.arg(format!("{OPERATOR_ADDRESS}:{METRICS_PORT}/metrics")));
+        let counters = page.lines().filter(|line| line.starts_with("SeaweedFS_s3_request_total"));
+        counters.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    }
+
     /// The errors that the S3 server has logged so far.
     pub(super) fn s3_log(&self) -> String {
         self.s3.as_ref().expect("the storage is on S3").process.output()
@@ -157,11 +193,13 @@ fn start_s3(cluster: &Cluster, seaweedfs: &Path) -> (S3Server, Vec<(&'static str
 
     let mut weed = Command::new(seaweedfs.join("weed"));
     weed.args(["server", "-ip", &address, "-dir", &cluster.directory.create("s3")]);
-    weed.args(["-volume.max", "100", "-s3", "-s3.port.https", "443"]);
+    weed.args(["-volume.max", "100", "-s3", "-s3.port.https", &S3_PORT.to_string()]);
+    weed.args(["-metricsPort", &METRICS_PORT.to_string()]);
     weed.args(["-s3.config", &cluster.directory.write("s3.json", IDENTITIES)]);
     weed.args(["-s3.cert.file", &certificate, "-s3.key.file", &key]);
     weed.env("TMPDIR", cluster.directory.create("s3-logs"));
-    let server = S3Server { process: cluster.background("s3", &mut weed), _lock: lock };
+    let proxy = Proxy::start((OPERATOR_ADDRESS, 443).into(), (OPERATOR_ADDRESS, S3_PORT).into());
+    let server = S3Server { process: cluster.background("s3", &mut weed), proxy, _lock: lock };
     let mut create_bucket = Command::new("curl");
     create_bucket.args(["--fail", "--noproxy", "*", "--request", "POST"]);
     create_bucket.arg(format!("http://{address}:8888/buckets/backups/"));
@@ -175,7 +213,7 @@ fn start_s3(cluster: &Cluster, seaweedfs: &Path) -> (S3Server, Vec<(&'static str
     for _ in 0..2 {
         eventually(LIMIT, "S3 stores an object", || outcome(&mut upload));
     }
-    within(LIMIT, "S3 is listening", || std::net::TcpStream::connect((&*address, 443)).is_ok());
+    within(LIMIT, "S3 is listening", || std::net::TcpStream::connect((&*address, S3_PORT)).is_ok());
 
     let settings = vec![
         ("repository", "s3://backups/shop".into()),

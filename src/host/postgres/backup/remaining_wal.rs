@@ -23,7 +23,7 @@ use crate::postgres::wal::archive::status_directory;
 use crate::postgres::wal::records::{PAGE_BYTES, RecordReader, SegmentState};
 use crate::postgres::wal::timeline_history::{newest_with_wal, wal_files};
 
-use super::catalog::TAIL_SUFFIX;
+use super::inventory::TAIL_SUFFIX;
 use super::repository::Repository;
 use super::tasks::{BackupTasks, may_block};
 

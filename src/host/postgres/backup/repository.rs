@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::Write;
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use pg_replica_node::env::Clock;
 use pg_replica_node::event_log;
 use pg_replica_protocol::control::{BackupPlan, ControlState, is_backup_secret};
@@ -20,7 +21,7 @@ use serde_json::Value;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::OsClock;
 use crate::postgres::configuration::instance::{PostgresInstance, command_for};
@@ -31,10 +32,18 @@ use crate::postgres::wal::parse_lsn;
 use crate::postgres::wal::records::{PAGE_BYTES, RecordReader};
 use crate::priority::make_program_usual;
 
+use super::error::{Cause, PgBackRestError};
+
+/// How much of a download is searched for [`config_warnings`].
+const CONFIG_WARNING_BYTES_MAX: u64 = 16 << 10;
 /// Timeout for a repository operation on a single small file.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for transferring a WAL segment, or for listing hundreds of thousands of files.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(10);
+/// The pause before the first retry. It doubles after each further failure.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How long a backup waits for its WAL to be archived, unless `backup.archive_timeout` is set.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_mins(15);
 /// pgBackRest reads the passphrase from this variable, but ignores it unless a cipher type is
 /// configured.
 const PASSPHRASE_VARIABLE: &str = "PGBACKREST_REPO1_CIPHER_PASS";
@@ -50,26 +59,17 @@ pub struct Repository {
     pub(super) config: NamedTempFile,
     /// Values that must be redacted from error messages.
     secrets: Vec<String>,
+    pub(super) patience: Patience,
 }
 
-/// An error reported by pgBackRest.
-#[derive(Debug, thiserror::Error)]
-#[error("pgBackRest: {message}")]
-pub(super) struct PgBackRestError {
-    pub(super) message: String,
-}
-
-impl PgBackRestError {
-    /// Whether another pgBackRest command on this host holds the stanza's lock.
-    pub(super) fn is_locked(&self) -> bool {
-        self.message.starts_with("[050]")
-    }
-
-    /// Whether pgBackRest rejected the new backup label because it sorts before an existing label.
-    /// The comparison includes the labels of deleted backups.
-    pub(super) fn is_label_too_early(&self) -> bool {
-        self.message.contains("not later than latest backup")
-    }
+/// How long to keep trying when the repository is slow or connections break.
+#[derive(Clone, Copy)]
+pub(super) enum Patience {
+    /// For the node, which should report the problem soon and will try again later.
+    Brief,
+    /// For a restore, which must succeed wherever plain pgBackRest would. The function shows the
+    /// operator what is taking so long.
+    Long(fn(&str)),
 }
 
 /// The output of a successful pgBackRest command.
@@ -129,6 +129,13 @@ pub(super) struct ListedFile {
     pub(super) time: i64,
 }
 
+/// An entry in the output of `pgbackrest repo-ls`. A directory has no size or time.
+#[derive(Deserialize)]
+struct ListedEntry {
+    size: Option<u64>,
+    time: Option<i64>,
+}
+
 impl ListedFile {
     pub(super) fn modified(&self) -> UnixTime {
         UnixTime(u64::try_from(self.time).unwrap_or_default() * 1_000)
@@ -167,7 +174,7 @@ impl Repository {
         config.write_all(text.as_bytes()).context("could not configure pgBackRest")?;
         let secrets = settings.iter().filter(|(name, _)| is_backup_secret(name));
         let secrets = secrets.map(|(_, value)| value.clone()).collect();
-        Ok(Self { plan, stanza: stanza.to_owned(), config, secrets })
+        Ok(Self { plan, stanza: stanza.to_owned(), config, secrets, patience: Patience::Brief })
     }
 
     /// The stanza to which this cluster writes.
@@ -184,12 +191,18 @@ impl Repository {
     ) -> Result<()> {
         let extension = settings.get("compress_type").map_or("gz", String::as_str);
         if let Some(mut command) = decompressor(extension) {
-            spawn(command.arg("--help").stdout(Stdio::null()))?;
+            spawn(command.arg("--help").stdout(Stdio::null()).stderr(Stdio::null()))?;
         }
         let stanza = format!("probe_{}", OsClock.wall_ms());
         let probe = Self::new(instance, settings, &stanza)?;
+        // pgBackRest only warns about a misspelt option.
+        let command = probe.command(&["repo-ls", "--io-timeout=5"]);
+        let warnings = within(RESPONSE_TIMEOUT, probe.run(command)).await?.warnings;
+        if let Some(warning) = warnings.into_iter().find(|it| it.contains("configuration file")) {
+            bail!(warning);
+        }
         if !instance.data.join(CONTROL_FILE).exists() {
-            return probe.run_short(&["repo-ls"]).await.map(drop);
+            return Ok(());
         }
         probe.run_short(&["stanza-create", "--no-online"]).await?;
         probe.remove(&format!("backup/{stanza}")).await?;
@@ -198,10 +211,14 @@ impl Repository {
 
     /// Runs `pgbackrest info`. Returns `None` if the stanza does not exist.
     pub(super) async fn info(&self) -> Result<Option<StanzaInfo>> {
+        self.retry(|| self.read_info()).await
+    }
+
+    async fn read_info(&self) -> Result<Option<StanzaInfo>> {
         const MISSING_PATH: u64 = 1;
         const MISSING_DATA: u64 = 3;
         const UNREADABLE: u64 = 99;
-        let text = self.run_short(&["info", "--output=json"]).await?;
+        let text = self.run_once(RESPONSE_TIMEOUT, &["info", "--output=json"]).await?;
         // If the passphrase is missing, pgBackRest may include encrypted bytes in its output, which
         // makes the JSON invalid.
         let Ok(stanzas) = serde_json::from_str::<Value>(&text) else {
@@ -231,15 +248,9 @@ impl Repository {
 
     /// Lists the files in a directory. Pass `--recurse` in `options` to include subdirectories.
     pub(super) async fn list(&self, directory: &str, options: &[&str]) -> Result<Listing> {
-        #[derive(Deserialize)]
-        struct Entry {
-            size: Option<u64>,
-            time: Option<i64>,
-        }
-        let mut command = self.command(&["repo-ls", "--output=json", directory]);
-        command.args(options);
-        let text = within(TRANSFER_TIMEOUT, self.run(command)).await?.stdout;
-        let entries: BTreeMap<String, Entry> = serde_json::from_str(&text)
+        let arguments = [&["repo-ls", "--output=json", directory], options].concat();
+        let text = self.retry(|| self.run_once(TRANSFER_TIMEOUT, &arguments)).await?;
+        let entries: BTreeMap<String, ListedEntry> = serde_json::from_str(&text)
             .context("could not parse the file listing from pgBackRest")?;
         let files = entries.into_iter().filter_map(|(path, entry)| {
             Some((path, ListedFile { size: entry.size?, time: entry.time? }))
@@ -261,9 +272,15 @@ impl Repository {
         Ok(names.lines().next().map(|name| format!("{parent}/{name}")))
     }
 
-    /// Reads a text file.
-    pub(super) async fn get(&self, path: &str) -> Result<String> {
-        self.run_short(&["repo-get", path]).await
+    /// Reads a text file. Returns `None` if the file is missing, corrupt or
+    /// inaccessible, but fails if a later attempt could succeed.
+    pub(super) async fn get_if_usable(&self, path: &str) -> Result<Option<String>> {
+        match self.run_short(&["repo-get", path]).await {
+            Err(why) if why.is::<PgBackRestError>() && Cause::of(&why) != Cause::Transient => {
+                Ok(None)
+            }
+            text => text.map(Some),
+        }
     }
 
     /// Stores a file in the WAL archive. We use `archive-push` because no other command can store a
@@ -282,33 +299,48 @@ impl Repository {
         within(RESPONSE_TIMEOUT, self.run(command)).await.map(drop)
     }
 
-    /// Streams an archived segment to `reader`. Returns whether the segment is readable and matches
-    /// the checksum in its file name. An error means that this host could not perform the check.
-    pub(super) async fn read_wal(&self, path: &str, reader: &mut RecordReader) -> Result<bool> {
-        let file = path.rsplit('/').next().unwrap_or(path);
-        let (stem, extension) = file.split_once('.').unwrap_or((file, ""));
-        let (segment, expected) = stem.split_once('-').unwrap_or((stem, ""));
+    /// Downloads a file. Returns a temporary file that is positioned at the start of the contents.
+    pub(super) async fn download(&self, path: &str) -> Result<File> {
+        let downloaded = tempfile::tempfile_in(self.config.path().with_file_name(""))?;
+        let mut file = &downloaded;
+        let attempt = || async move {
+            file.set_len(0)?;
+            file.rewind()?;
+            let mut command = self.command(&["repo-get", path]);
+            let program = spawn(command.stdout(file.try_clone()?).stderr(Stdio::piped()))?;
+            let output = program.wait_with_output().await?;
+            let log = String::from_utf8_lossy(&output.stderr);
+            let why = log.split_once("ERROR: ").map_or("the download failed", |(_, why)| why);
+            ensure!(output.status.success(), self.error(why));
+            Ok(())
+        };
+        self.retry(|| self.within(TRANSFER_TIMEOUT, attempt())).await?;
+        let mut start = Vec::new();
+        file.rewind()?;
+        file.take(CONFIG_WARNING_BYTES_MAX).read_to_end(&mut start)?;
+        file.seek(SeekFrom::Start(config_warnings(&start).len() as u64))?;
+        Ok(downloaded)
+    }
 
-        let mut download = self.command(&["repo-get", path]);
-        let mut programs = vec![spawn(download.stdout(Stdio::piped()))?];
-        let mut stream = programs[0].stdout.take().context("could not read from pgBackRest")?;
-        if let Some(mut command) = decompressor(extension) {
-            let compressed: Stdio = stream.try_into()?;
-            let mut program = spawn(command.stdin(compressed).stdout(Stdio::piped()))?;
-            stream = program.stdout.take().context("could not read the decompressed WAL")?;
-            programs.push(program);
-        }
+    /// Feeds an archived segment to `reader`, and returns whether the segment is intact. An error
+    /// means that the segment could not be read, which says nothing about its contents.
+    pub(super) async fn read_wal(&self, path: &str, reader: &mut RecordReader) -> Result<bool> {
+        let name = path.rsplit('/').next().unwrap_or(path);
+        let (stem, extension) = name.split_once('.').unwrap_or((name, ""));
+        let (segment, expected) = stem.split_once('-').unwrap_or((stem, ""));
+        let file = match self.download(path).await {
+            Err(why) if Cause::of(&why) == Cause::Damage => return Ok(false),
+            downloaded => downloaded?,
+        };
 
         reader.begin_segment(segment);
-        within(TRANSFER_TIMEOUT, async {
-            let checksum = read_pages(stream, reader).await?;
-            let mut is_intact = expected.is_empty() || checksum == expected;
-            for mut program in programs {
-                is_intact &= program.wait().await?.success();
-            }
-            Ok(is_intact)
-        })
-        .await
+        let mut command = decompressor(extension).unwrap_or_else(|| command_for(Path::new("cat")));
+        let mut program = spawn(command.stdin(file).stdout(Stdio::piped()).stderr(Stdio::null()))?;
+        let pages = program.stdout.take().context("could not read the decompressed WAL")?;
+        let checksum = read_pages(pages, reader).await?;
+        let status = program.wait().await?;
+        ensure!(status.code().is_some(), "could not decompress {path}: {status}");
+        Ok(status.success() && (expected.is_empty() || checksum == expected))
     }
 
     pub(super) fn command(&self, arguments: &[&str]) -> Command {
@@ -318,18 +350,60 @@ impl Repository {
         command
     }
 
-    /// Runs a command that should finish quickly, with a short timeout, and returns its output.
+    /// Runs a command that should finish quickly, and returns its output.
     pub(super) async fn run_short(&self, arguments: &[&str]) -> Result<String> {
+        self.retry(|| self.run_once(RESPONSE_TIMEOUT, arguments)).await
+    }
+
+    async fn run_once(&self, limit: Duration, arguments: &[&str]) -> Result<String> {
         let mut command = self.command(arguments);
-        // With the default timeout, pgBackRest retries for minutes before it reports the error.
-        command.arg("--io-timeout=5");
-        Ok(within(RESPONSE_TIMEOUT, self.run(command)).await?.stdout)
+        if matches!(self.patience, Patience::Brief) && limit == RESPONSE_TIMEOUT {
+            // With the default timeout, pgBackRest retries for minutes before it reports the error.
+            command.arg("--io-timeout=5");
+        }
+        Ok(self.within(limit, self.run(command)).await?.stdout)
+    }
+
+    async fn within<T>(&self, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+        match self.patience {
+            Patience::Brief => within(limit, work).await,
+            Patience::Long(_) => work.await,
+        }
+    }
+
+    /// Repeats an operation after transient errors. pgBackRest retries a request that gets no
+    /// response, but gives up if the connection breaks in the middle of a response.
+    pub(super) async fn retry<T, F: Future<Output = Result<T>>>(
+        &self,
+        mut attempt: impl FnMut() -> F,
+    ) -> Result<T> {
+        let retries = match self.patience {
+            Patience::Brief => 2,
+            Patience::Long(_) => 8,
+        };
+        for failures in 0..retries {
+            match attempt().await {
+                Err(why) if Cause::of(&why) == Cause::Transient => {
+                    self.report(&format!("retrying after an error: {why:#}"));
+                }
+                result => return result,
+            }
+            sleep(RETRY_PAUSE * (1 << failures)).await;
+        }
+        attempt().await
+    }
+
+    /// Shows progress to the operator, if one is waiting.
+    pub(super) fn report(&self, text: &str) {
+        if let Patience::Long(report) = self.patience {
+            report(text);
+        }
     }
 
     pub(super) async fn run(&self, command: Command) -> Result<CommandOutput> {
         let mut error = None;
         let mut warnings = Vec::new();
-        let note = |line: &str| {
+        let mut note = |line: &str| {
             if let Some((_, text)) = line.split_once("ERROR: ") {
                 error.get_or_insert_with(|| self.error(text));
             } else if let Some((_, text)) = line.split_once("WARN: ") {
@@ -337,8 +411,13 @@ impl Repository {
             }
             false
         };
-        match (run_with(command, note).await, error) {
-            (Ok(it), _) => Ok(CommandOutput { stdout: it.stdout, log: it.stderr, warnings }),
+        let output = run_with(command, &mut note).await.map(|mut it| {
+            let stdout = it.stdout.split_off(config_warnings(it.stdout.as_bytes()).len());
+            it.stdout.lines().for_each(|line| _ = note(line));
+            (stdout, it.stderr)
+        });
+        match (output, error) {
+            (Ok((stdout, log)), _) => Ok(CommandOutput { stdout, log, warnings }),
             (Err(_), Some(error)) => Err(error.into()),
             (Err(why), None) => Err(anyhow!("{why}; is the pgbackrest package installed?")),
         }
@@ -348,9 +427,20 @@ impl Repository {
     /// later lines may contain HTTP request headers.
     fn error(&self, text: &str) -> PgBackRestError {
         let first = text.lines().next().unwrap_or_default().trim_end_matches(':');
-        let hide = |text: String, secret: &String| text.replace(secret, HIDDEN);
-        PgBackRestError { message: self.secrets.iter().fold(first.to_owned(), hide) }
+        PgBackRestError { message: self.redact(first) }
     }
+
+    pub(super) fn redact(&self, text: &str) -> String {
+        self.secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, HIDDEN))
+    }
+}
+
+/// Returns the warnings about unknown options at the start of a command's standard output. Recent
+/// versions of pgBackRest write them there, whatever the log levels are.
+fn config_warnings(output: &[u8]) -> &[u8] {
+    let lines = output.split_inclusive(|byte| *byte == b'\n');
+    let warnings = lines.take_while(|line| line.starts_with(b"P00   WARN: configuration file"));
+    &output[..warnings.map(<[u8]>::len).sum()]
 }
 
 /// Builds the command for `pg_replica pgbackrest`, using the configuration that the node has
@@ -407,7 +497,7 @@ fn decompressor(extension: &str) -> Option<Command> {
 
 fn spawn(command: &mut Command) -> Result<Child> {
     let program = command.as_std().get_program().to_string_lossy().into_owned();
-    let child = command.stderr(Stdio::null()).kill_on_drop(true).spawn();
+    let child = command.kill_on_drop(true).spawn();
     let child = child.map_err(|why| anyhow!("could not run {program}: {why}; is it installed?"))?;
     make_program_usual(child.id());
     Ok(child)
@@ -437,8 +527,8 @@ pub(super) fn hex(digest: digest::Digest) -> String {
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let timed_out = |_| anyhow!("the repository did not respond within {} s", limit.as_secs());
-    timeout(limit, work).await.map_err(timed_out)?
+    let timed_out = || format!("the repository did not respond within {} s", limit.as_secs());
+    timeout(limit, work).await.ok().with_context(timed_out)?
 }
 
 impl Backup {
@@ -475,11 +565,14 @@ impl Backup {
 ///   was only frozen, it could wake up and overwrite the backup's files.
 /// - `expire-auto` would delete old backups before the new one has been verified.
 pub(super) fn config_text(instance: &PostgresInstance, plan: &BackupPlan, stanza: &str) -> String {
+    let default_timeout = ARCHIVE_TIMEOUT.as_secs().to_string();
     format!(
-        "{}start-fast=y\nresume=n\nexpire-auto=n\nlock-path={own}\nspool-path={own}\n\
+        "{}resume=n\nexpire-auto=n\nlock-path={own}\nspool-path={own}\n\
+         [global:backup]\narchive-timeout={}\n\
          [{stanza}]\npg1-path={}\npg1-socket-path={}\npg1-port={}\npg1-user={NODE_ROLE}\n\
          pg1-database={}\n",
         repository_config_text(plan),
+        plan.options.get("archive-timeout").unwrap_or(&default_timeout),
         instance.data.display(),
         instance.socket_directory().display(),
         instance.port,

@@ -72,6 +72,13 @@ pub struct SavedCluster {
     /// Every tablespace location that was ever used. WAL replay writes to these directories even if
     /// they already contain other data.
     pub tablespaces: BTreeSet<PathBuf>,
+    /// The primary's `postgresql.conf` and `postgresql.auto.conf`, without comments and with their
+    /// includes expanded. A restore uses the files in the backup, but `restore --check` tries these.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) parameter_files: String,
+    /// Every operating system locale that a database has ever used.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) locales: BTreeSet<String>,
     /// Whether the cluster has stopped using this stanza. If so, this file is no longer kept up to
     /// date.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -119,6 +126,7 @@ impl CurrentCluster {
         // Skip invalid files. PostgreSQL is not using their rules, and they would make a restore
         // fail.
         let good_files = ACCESS_FILES.iter().filter(|file| file.is_good(instance));
+        let parameter_files = UserFile::ALL.into_iter().filter(|file| file.has_parameters());
         let mut members = control.members.clone();
         members.values_mut().for_each(|member| member.store_id = StoreId::default());
         let origin = control.last_timeline().map(|record| record.origin);
@@ -137,10 +145,16 @@ impl CurrentCluster {
             removed_members: control.removed_members.clone(),
             authorities: authorities_of(instance),
             tablespaces: tablespaces::used_by(&instance.data)?.into_iter().collect(),
+            parameter_files: parameter_files.filter_map(|file| file.last_good(instance)).join("\n"),
+            locales: BTreeSet::new(),
             is_superseded: false,
             has_outdated_backup_settings: false,
         };
         Ok(Self { cluster, last_lossy_epoch: control.last_lossy_epoch })
+    }
+
+    pub(super) fn add_locales<'a>(&mut self, locales: impl Iterator<Item = &'a str>) {
+        self.cluster.locales.extend(locales.map(str::to_owned));
     }
 
     /// Combines the current state with the historical information that exists only in the saved
@@ -150,6 +164,7 @@ impl CurrentCluster {
         if let Some(saved) = saved {
             merged.saved_at = saved.saved_at;
             merged.tablespaces.extend(saved.tablespaces.iter().cloned());
+            merged.locales.extend(saved.locales.iter().cloned());
             merged.lossy_timelines.clone_from(&saved.lossy_timelines);
             let highest = saved.max_prepared_transactions();
             if highest > merged.max_prepared_transactions() {
@@ -253,9 +268,10 @@ impl Repository {
         let Some(directory) = self.archive_directory().await? else { return Ok(None) };
         let Some(listed) = self.list(&directory, &[]).await?.remove(FILE) else { return Ok(None) };
         let path = format!("{directory}/{FILE}");
-        let content: Result<SavedCluster> = self.get(&path).await.and_then(|text| {
-            serde_json::from_str(&text).ok().with_context(|| format!("{path} is damaged"))
-        });
+        let text = self.get_if_usable(&path).await?;
+        let content: Result<SavedCluster> = text
+            .and_then(|text| serde_json::from_str(&text).ok())
+            .with_context(|| format!("{path} is damaged or inaccessible"));
         let saved_at = content.as_ref().ok().and_then(|saved| saved.saved_at);
         let saved_at = saved_at.unwrap_or_else(|| listed.modified());
         Ok(Some(SavedFile { stanza: self.stanza.clone(), saved_at, content }))
@@ -283,11 +299,8 @@ impl Repository {
     pub(super) async fn save(&self, current: &CurrentCluster) -> Result<SavedCluster> {
         static WRITE_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         let _guard = WRITE_LOCK.lock().await;
-        // Retry a failed read once, and replace the file if it is still unreadable.
-        let saved = match self.saved_cluster().await {
-            Ok(saved) => saved,
-            Err(_) => self.saved_file().await?.and_then(|file| file.content.ok()),
-        };
+        // A damaged file is replaced.
+        let saved = self.saved_file().await?.and_then(|file| file.content.ok());
         let merged = current.merged_with(saved.as_ref());
         match saved {
             // A former primary that resumes after a freeze must not overwrite its successor's file.

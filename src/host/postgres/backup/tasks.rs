@@ -22,6 +22,7 @@ use crate::OsClock;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{briefly_blocking, remove_file};
 use crate::postgres::operations::ManagedServer;
+use crate::postgres::process::session::REMOTE_TIMEOUT;
 
 use super::remaining_wal::has_stopped_without_successor;
 use super::repository::{Repository, config_text};
@@ -30,8 +31,10 @@ use super::schedule::Scheduler;
 
 /// How often the tasks poll the node's state.
 pub(super) const TICK: Duration = Duration::from_secs(1);
-/// How often a member checks the repository when nothing has changed.
+/// How often the primary checks the repository.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// How often a standby checks that it could take over the backups.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_hours(1);
 /// The initial retry backoff, which doubles after each failure.
 const RETRY_MIN: Duration = Duration::from_secs(3);
 /// A new primary may not be ready yet, so the first few consecutive failures are not reported.
@@ -178,7 +181,7 @@ impl BackupTasks {
                 Ok(()) => {
                     failures = 0;
                     self.set_backup_problem(None);
-                    CHECK_INTERVAL
+                    ACCESS_CHECK_INTERVAL
                 }
                 Err(why) => {
                     failures += 1;
@@ -221,7 +224,7 @@ impl BackupTasks {
 
     /// Watches the settings, access rules and tablespaces, and saves any change in the repository
     /// within a second or two. Errors are not reported here, because the scheduler saves the same
-    /// data during every check and reports them itself.
+    /// changes during its next check and reports them itself.
     pub(crate) async fn save_changes(self, board: Arc<StatusBoard>) {
         let mut saved = None;
         let mut previous: Option<Arc<ControlState>> = None;
@@ -256,6 +259,23 @@ impl BackupTasks {
     ) -> Result<CurrentCluster> {
         let tasks = self.clone();
         briefly_blocking(move || Ok(CurrentCluster::read(tasks.instance(), &control))).await?
+    }
+
+    /// Like [`Self::current_cluster`], but also queries the databases' locales.
+    pub(super) async fn current_cluster_with_locales(
+        &self,
+        seen: &Snapshot,
+    ) -> Result<CurrentCluster> {
+        const LOCALES: &str =
+            "select distinct unnest(array[datcollate, datctype]) from pg_database";
+        let mut current = self.current_cluster(seen.control.clone()).await?;
+        // Backups must not depend on this query. The next check repeats it.
+        if let Ok(session) = self.server.session().await
+            && let Ok(rows) = session.rows(LOCALES, REMOTE_TIMEOUT).await
+        {
+            current.add_locales(rows.iter().filter_map(|row| row.text(0)));
+        }
+        Ok(current)
     }
 
     async fn supersede(self, previous: Arc<ControlState>) {

@@ -210,7 +210,7 @@ pub(super) async fn create_roles(
 }
 
 /// Runs `sql` in `postgres --single`, and returns the server's warnings.
-pub(super) async fn run_single_user(
+pub(crate) async fn run_single_user(
     mut single_user: Command,
     sql: &str,
     what: &str,

@@ -44,7 +44,7 @@ pub fn check_no_old_wal(parent: &Path) -> anyhow::Result<()> {
 /// Finds the directory under `postgres.wal_dir` that holds the WAL for `data`. Returns `None` if
 /// the current data directory uses the same WAL directory. This happens when a data directory has
 /// been copied with `cp`.
-pub(super) fn own_directory_of(instance: &PostgresInstance, data: &Path) -> Option<PathBuf> {
+pub(crate) fn own_directory_of(instance: &PostgresInstance, data: &Path) -> Option<PathBuf> {
     let target = |data: &Path| fs::read_link(data.join("pg_wal")).ok();
     let directory = target(data).filter(|it| it.parent() == instance.wal_parent.as_deref())?;
     (target(&instance.data).as_ref() != Some(&directory)).then_some(directory)

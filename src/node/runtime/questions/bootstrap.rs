@@ -1,8 +1,8 @@
 //! Bootstraps a new cluster.
 //!
-//! The initial members are listed in the configuration. The voter with the lowest ID initialises
-//! Raft. Before it does so, all the other members must confirm that they belong to the same cluster
-//! and have no Raft log yet.
+//! The initial members are listed in the configuration. Raft is initialised by the member that has
+//! a restored backup, or else by the voter with the lowest ID. Before that, all the other members
+//! must confirm that they belong to the same cluster and have no Raft log yet.
 //!
 //! A node may instead discover that it has already joined the cluster with a different store ID.
 //! That means its disk was replaced and its Raft votes were lost. The node exits rather than risk
@@ -107,7 +107,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
         context.observer.store_accepted();
         let is_first = voters(&context).next().is_some_and(|(node, _)| *node == own);
         let all_are_new = replies.len() + 1 == context.config.initial_members.len()
-            && replies.values().all(|reply| !reply.initialised);
+            && replies.values().all(|reply| !reply.initialised && !reply.is_restored);
         if (is_first || context.config.is_restored) && all_are_new {
             start_raft(&context, &replies).await;
         }
@@ -129,6 +129,13 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
 
 /// Describes which initial members are not responding. Returns `None` if all have responded.
 fn describe_wait(config: &NodeConfig, replies: &BTreeMap<NodeId, HelloReply>) -> Option<String> {
+    if let Some((other, _)) = replies.iter().find(|(_, it)| it.is_restored && config.is_restored) {
+        return Some(format!(
+            "a backup was restored on both {} and {other}; stop one of them, and move its state \
+             and data directories out of the way",
+            config.node
+        ));
+    }
     let silent = config
         .initial_members
         .iter()
@@ -143,9 +150,15 @@ fn describe_wait(config: &NodeConfig, replies: &BTreeMap<NodeId, HelloReply>) ->
     })
 }
 
-/// Returns the initial voters. The Raft leader adds the remaining members as learners later.
 fn voters<E: NodeEnv>(context: &NodeContext<E>) -> impl Iterator<Item = (&NodeId, &Member)> {
-    let eligible = context.config.initial_members.iter().filter(|(_, member)| !member.tags.no_vote);
+    initial_voters(&context.config.initial_members)
+}
+
+/// Returns the voters of a new cluster. The Raft leader adds the other members as learners later.
+pub fn initial_voters(
+    members: &BTreeMap<NodeId, Member>,
+) -> impl Iterator<Item = (&NodeId, &Member)> {
+    let eligible = members.iter().filter(|(_, member)| !member.tags.no_vote);
     // A restored cluster may have an even number of eligible members; see `ControlState::voters`.
     let odd_count = eligible.clone().count().saturating_sub(1) | 1;
     eligible.take(odd_count)
@@ -157,6 +170,7 @@ struct HelloReply {
     initialised: bool,
     members: BTreeMap<NodeId, StoreId>,
     release: Release,
+    is_restored: bool,
 }
 
 async fn ask_initial_members<E: NodeEnv>(context: &NodeContext<E>) -> BTreeMap<NodeId, HelloReply> {
@@ -168,10 +182,19 @@ async fn ask_initial_members<E: NodeEnv>(context: &NodeContext<E>) -> BTreeMap<N
         let address = member.address.clone();
         let peer = Peer { node: *node, address, store_id: StoreId::default() };
         let response = context.env.network().call(&peer, Request::Hello, HELLO_TIMEOUT).await;
-        if let Ok(Response::Hello { store_id, cluster, initialised, members, release, .. }) =
-            response
+        if let Ok(Response::Hello {
+            store_id,
+            cluster,
+            initialised,
+            members,
+            release,
+            is_restored,
+            ..
+        }) = response
         {
-            replies.insert(*node, HelloReply { store_id, cluster, initialised, members, release });
+            let reply =
+                HelloReply { store_id, cluster, initialised, members, release, is_restored };
+            replies.insert(*node, reply);
         }
     }
     replies

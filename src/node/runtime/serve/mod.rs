@@ -215,5 +215,6 @@ async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response {
         members: control.members.iter().map(|(node, m)| (*node, m.store_id)).collect(),
         removed: control.removed_members.clone(),
         release: context.config.release.clone(),
+        is_restored: context.config.is_restored,
     }
 }

@@ -14,12 +14,11 @@ use itertools::Itertools;
 use pg_replica_protocol::backup::RecoveryWindow;
 use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime};
 
-use crate::postgres::backup::catalog::{
-    CLOCK_TOLERANCE, CommitRun, Integrity, TimedLsn, timeline_of,
-};
+use crate::postgres::backup::catalog::{CLOCK_TOLERANCE, CommitRun, TimedLsn};
+use crate::postgres::backup::inventory::{Integrity, ListedBackup, timeline_of};
 use crate::postgres::wal::records::Timestamp;
 
-use super::ArchiveMap;
+use super::{ArchiveMap, TimelineHistory};
 
 /// Maximum number of gaps in the recovery window. The window must stay small because the primary
 /// includes it in every report. If there are more gaps, the oldest part of the window is omitted.
@@ -44,6 +43,8 @@ pub(in crate::postgres::backup) struct Point {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::postgres::backup) enum Uncertainty {
     MissingWal,
+    /// The WAL is present, but could not be read.
+    UnreadWal,
     /// The former primary may have acknowledged commits that reached neither its successor nor
     /// the archive.
     LossyFailover,
@@ -211,6 +212,8 @@ impl ArchiveMap<'_> {
         let is_between = |it: &Timeline| last.written_on < *it && *it <= next.written_on;
         if !self.has_wal(history, from.min(next.lsn), next.lsn) {
             Some(Uncertainty::MissingWal)
+        } else if self.needs_unread_wal(history, from, next.lsn) {
+            Some(Uncertainty::UnreadWal)
         } else if self.lossy_timelines.iter().any(is_between) {
             Some(Uncertainty::LossyFailover)
         } else {
@@ -227,7 +230,8 @@ impl ArchiveMap<'_> {
         let applies = claim.timeline == last.written_on
             && last.lsn <= end
             && last.time < claim.time
-            && self.has_wal(history, last.lsn, end);
+            && self.has_wal(history, last.lsn, end)
+            && !self.needs_unread_wal(history, last.lsn, end);
         applies.then_some(claim.time)
     }
 
@@ -255,10 +259,15 @@ impl ArchiveMap<'_> {
         along.map(|point| Point { timeline, ..point }).collect()
     }
 
-    /// Finds the first WAL gap after the oldest backup, and returns the last commit before the gap.
-    pub(in crate::postgres::backup) fn first_missing_wal(&self) -> Option<Point> {
+    /// Finds the first WAL gap in `history` after the oldest backup, and returns the last commit
+    /// before the gap.
+    pub(in crate::postgres::backup) fn first_missing_wal(
+        &self,
+        history: &TimelineHistory,
+    ) -> Option<Point> {
         let needed = self.intervals.iter().skip_while(|it| !it.from.is_backup_end);
-        needed.filter(|it| it.uncertainty == Some(Uncertainty::MissingWal)).map(|it| it.from).next()
+        let gaps = needed.filter(|it| it.uncertainty == Some(Uncertainty::MissingWal));
+        gaps.map(|it| it.from).find(|point| history.contains((point.written_on, point.lsn)))
     }
 
     /// The earliest and latest times that the archive covers.
@@ -275,8 +284,11 @@ impl ArchiveMap<'_> {
         let is_restorable = |time| {
             let [interval] = self.intervals_at(time)[..] else { return false };
             let Some(history) = self.history(interval.from.timeline) else { return false };
-            let backups = self.backups_for(history, interval.from.lsn);
-            interval.uncertainty.is_none() && backups.iter().any(|it| it.integrity <= needed)
+            let lsn = interval.from.lsn;
+            let is_good = |it: &&ListedBackup| {
+                it.integrity <= needed && !self.needs_unread_wal(history, it.backup.start_lsn, lsn)
+            };
+            interval.uncertainty.is_none() && self.backups_for(history, lsn).iter().any(is_good)
         };
         // Restorability can change only at an interval boundary.
         let edges = self.intervals.iter().flat_map(|it| [it.from.time, it.until]);

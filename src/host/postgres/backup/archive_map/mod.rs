@@ -11,16 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_protocol::ids::{Lsn, Timeline};
 
-use crate::postgres::wal::archive::{segment_name, start_of};
+use crate::postgres::wal::archive::start_of;
 use crate::postgres::wal::records::Timestamp;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-use super::catalog::{Catalog, Integrity, Inventory, ListedBackup, timeline_of};
+use super::catalog::Catalog;
+use super::inventory::{Integrity, Inventory, ListedBackup, timeline_of};
 
 use intervals::Interval;
 pub(super) use intervals::{Point, Uncertainty};
 
-/// An intact WAL segment in the archive.
+/// A WAL segment that is in the archive, and is not known to be damaged.
 struct ArchivedSegment<'a> {
     path: &'a str,
     is_tail: bool,
@@ -37,6 +38,8 @@ pub(super) struct ArchiveMap<'a> {
     histories: BTreeMap<Timeline, TimelineHistory>,
     /// Keyed by timeline and segment number.
     segments: BTreeMap<(Timeline, u64), ArchivedSegment<'a>>,
+    /// The timelines and start positions of the segments that could not be read.
+    unread: Vec<(Timeline, Lsn)>,
     /// The intervals in the order in which their commits were written.
     intervals: Vec<Interval>,
 }
@@ -60,6 +63,7 @@ impl<'a> ArchiveMap<'a> {
             now,
             histories: histories.map(|history| (history.timeline, history)).collect(),
             segments: BTreeMap::new(),
+            unread: Vec::new(),
             intervals: Vec::new(),
         };
         map.add_segments();
@@ -68,14 +72,18 @@ impl<'a> ArchiveMap<'a> {
     }
 
     fn add_segments(&mut self) {
-        let directories = self.catalog.directories.values();
-        let damaged: BTreeSet<_> = directories.flat_map(|directory| &directory.damaged).collect();
+        let directories = || self.catalog.directories.values();
+        let damaged: BTreeSet<_> = directories().flat_map(|it| &it.damaged).collect();
+        let unread: BTreeSet<_> = directories().flat_map(|it| &it.unread).collect();
         for (name, file) in &self.inventory.segments {
             if damaged.contains(&file.path) {
                 continue;
             }
             let timeline = timeline_of(name);
             let number = self.number_of(name);
+            if unread.contains(&file.path) {
+                self.unread.push((timeline, Lsn(number * self.catalog.segment_bytes())));
+            }
             let previous = self.segments.get(&(timeline, number.wrapping_sub(1)));
             let unbroken_since = match previous {
                 Some(previous) if !previous.is_tail => previous.unbroken_since,
@@ -143,6 +151,12 @@ impl<'a> ArchiveMap<'a> {
         }
     }
 
+    /// Whether recovery from `from` to `to` needs a segment that could not be read.
+    fn needs_unread_wal(&self, history: &TimelineHistory, from: Lsn, to: Lsn) -> bool {
+        let needed = self.number_at(from)..=self.number_at(to);
+        self.unread.iter().any(|it| history.contains(*it) && needed.contains(&self.number_at(it.1)))
+    }
+
     /// Yields the paths of the segments that recovery would read when following `history` from
     /// `lsn`. Stops at the first gap.
     pub(super) fn files_from(
@@ -159,20 +173,11 @@ impl<'a> ArchiveMap<'a> {
         })
     }
 
-    /// The name of the first segment after `lsn` that is missing or damaged.
-    pub(super) fn first_unusable_segment(&self, history: &TimelineHistory, lsn: Lsn) -> String {
-        let number = self.number_at(lsn) + self.files_from(history, lsn).count() as u64;
-        let segment_bytes = self.catalog.segment_bytes();
-        segment_name(history.timeline, Lsn(number * segment_bytes), segment_bytes)
-    }
-
     /// Lists the backups that can be recovered to `lsn` by following `history`, newest first.
-    /// Backups that are known to be damaged are excluded.
     pub(super) fn backups_for(&self, history: &TimelineHistory, lsn: Lsn) -> Vec<&'a ListedBackup> {
         let reaches = |listed: &&ListedBackup| {
             let backup = &listed.backup;
-            listed.integrity != Integrity::Damaged
-                && backup.stop_lsn <= lsn
+            backup.stop_lsn <= lsn
                 && history.contains((backup.timeline, backup.stop_lsn))
                 && self.has_wal(history, backup.start_lsn, lsn)
         };
@@ -180,6 +185,7 @@ impl<'a> ArchiveMap<'a> {
     }
 
     /// Lists the backups that can be rolled forward to the end of the primary's archived WAL.
+    /// Damaged backups are excluded.
     pub(super) fn backups_for_present(
         &self,
         history: &TimelineHistory,
@@ -191,7 +197,9 @@ impl<'a> ArchiveMap<'a> {
         let own = own.filter(|backup| history.contains((backup.timeline, backup.stop_lsn)));
         let last_archived = Lsn(archived_to.0.saturating_sub(1));
         let end = own.map(|backup| backup.stop_lsn).fold(last_archived, Lsn::max);
-        self.backups_for(history, end)
+        let mut backups = self.backups_for(history, end);
+        backups.retain(|listed| listed.integrity != Integrity::Damaged);
+        backups
     }
 
     /// The restore points with this name.

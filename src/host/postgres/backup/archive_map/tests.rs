@@ -3,6 +3,7 @@
 use pg_replica_protocol::ids::UnixTime;
 
 use crate::postgres::backup::catalog::{CompleteUntil, fixtures};
+use crate::postgres::backup::inventory::tests::inventory;
 use crate::postgres::backup::repository::Backup;
 use crate::postgres::wal::records::{RecordKind, WalRecord};
 
@@ -74,7 +75,7 @@ impl Archive {
     }
 
     fn with_map<T>(&self, ask: impl FnOnce(&ArchiveMap<'_>) -> T) -> T {
-        let inventory = fixtures::inventory(self.backups.clone(), &self.segments);
+        let inventory = inventory(self.backups.clone(), &self.segments);
         ask(&ArchiveMap::new(&self.catalog, &inventory, &self.lossy, at(NOW)))
     }
 

@@ -10,19 +10,19 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
-use pg_replica_protocol::ids::Timeline;
+use pg_replica_protocol::ids::{Lsn, Timeline};
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::data_directory::restore::Purpose;
+use crate::postgres::wal::records::RecordReader;
 
 use super::archive_map::ArchiveMap;
-use super::catalog::{
-    Catalog, Integrity, Inventory, ListedBackup, TAIL_SUFFIX, VerifyRequest, now,
-};
-use super::repository::{Repository, StanzaInfo};
+use super::catalog::{Catalog, now};
+use super::inventory::{Integrity, Inventory, ListedBackup, TAIL_SUFFIX};
+use super::repository::{Patience, Repository, StanzaInfo};
 use super::saved_cluster::{AccessSource, SavedCluster};
+use super::verify::Verification;
 
-pub(super) use host::tablespace_leftovers;
 use target::Locator;
 pub use target::{RecoveryEnd, RestoreTarget};
 
@@ -43,9 +43,8 @@ pub struct RestoreRequest {
     pub target: RestoreTarget,
     /// What the restored directory is for.
     pub purpose: Purpose,
-    /// Whether to run `pgbackrest verify` first. An actual restore does not need this, because it
-    /// checks each file while copying it.
-    pub verifies: bool,
+    /// Shows progress and warnings to the operator.
+    pub report: fn(&str),
 }
 
 /// A restore that has been planned but not yet executed.
@@ -69,8 +68,9 @@ pub struct RestorePlan {
     pub(super) settings: BTreeMap<String, String>,
     /// The path of the incomplete last segment, if there is one.
     pub(super) tail: Option<String>,
-    /// The name of the first missing or damaged segment after the target.
-    pub(super) first_unusable_segment: String,
+    pub(super) segment_bytes: u64,
+    /// The paths of the segments that the backups need, by segment number. Stops at the first gap.
+    segments: BTreeMap<u64, String>,
 }
 
 impl RestorePlan {
@@ -88,46 +88,80 @@ impl RestorePlan {
         let (mut cluster, access) =
             repository.cluster_to_restore(&others, access_from, instance).await?;
         let mut catalog = Catalog::load(&repository).await?;
-        let mut inventory = catalog.refresh(&repository, &info).await?;
+        let listed = catalog.recorded_backups(&repository, &info).await?;
+        let inventory = Inventory::read(&repository, &info, listed).await?;
+        catalog.retry_bad_segments(&repository).await;
+        catalog.read_new_wal(&repository, &inventory).await?;
         // The archive may contain timelines that are newer than the saved cluster state. We do not
         // know whether those failovers lost commits, so assume that they did.
         let known = cluster.timeline.unwrap_or_default();
         cluster.lossy_timelines.extend(catalog.timelines().filter(|timeline| *timeline > known));
 
-        let mut verified = Vec::new();
-        loop {
-            let map = ArchiveMap::new(&catalog, &inventory, &cluster.lossy_timelines, now().into());
-            let locator = Locator { map: &map, catalog: &catalog, repository: &repository };
-            let end = locator.find(&request.target, request.timeline).await?;
-            let backups = choose_backups(&locator, &inventory, &end, request.backup.as_deref())?;
-            let first = &backups[0];
-            let is_worthwhile = first.integrity != Integrity::Verified || inventory.is_small();
-            if request.verifies && is_worthwhile && !verified.contains(&first.backup.label) {
-                let verify =
-                    VerifyRequest::new(&catalog, &inventory, Some(first.backup.label.clone()));
-                catalog.note(verify.run(&repository).await?);
-                verified.push(first.backup.label.clone());
-                inventory = catalog.refresh(&repository, &info).await?;
-                continue;
-            }
-
-            let history = locator.history(end.timeline)?;
-            let tail = map.files_from(history, end.lsn).find(|path| path.ends_with(TAIL_SUFFIX));
-            return Ok(Self {
-                warnings: warnings(&request, &cluster, &inventory, first, &end),
-                tail: tail.map(str::to_owned),
-                first_unusable_segment: map.first_unusable_segment(history, end.lsn),
-                cluster,
-                access,
-                backups,
-                end,
-                major: info.major,
-                is_encrypted: info.is_encrypted,
-                purpose: request.purpose,
-                repository,
-                settings: request.settings,
-            });
+        let map = ArchiveMap::new(&catalog, &inventory, &cluster.lossy_timelines, now().into());
+        let locator = Locator { map: &map, catalog: &catalog, repository: &repository };
+        let end = locator.find(&request.target, request.timeline).await?;
+        let backups = choose_backups(&locator, &inventory, &end, request.backup.as_deref())?;
+        let history = locator.history(end.timeline)?;
+        let tail = map.files_from(history, end.lsn).find(|path| path.ends_with(TAIL_SUFFIX));
+        let mut warnings = warnings(&request, &cluster, &inventory, &backups[0], &end);
+        if !map.has_wal(history, backups[0].backup.start_lsn, end.lsn) {
+            warnings.push("this backup needs WAL that appears to be missing or damaged".into());
         }
+        let segment_bytes = catalog.segment_bytes();
+        let start = backups.iter().map(|it| it.backup.start_lsn).fold(end.lsn, Lsn::min);
+        let numbers = start.0 / segment_bytes..=end.lsn.0 / segment_bytes;
+        Ok(Self {
+            warnings,
+            segment_bytes,
+            segments: numbers.zip(map.files_from(history, start).map(str::to_owned)).collect(),
+            tail: tail.map(str::to_owned),
+            cluster,
+            access,
+            backups,
+            end,
+            major: info.major,
+            is_encrypted: info.is_encrypted,
+            purpose: request.purpose,
+            repository,
+            settings: request.settings,
+        })
+    }
+
+    /// Reads the candidate backups until one of them turns out to be intact, and then its WAL.
+    pub async fn verify(&self) -> Result<()> {
+        let mut verification = None;
+        for backup in self.backups.iter().map(|listed| &listed.backup) {
+            let label = &backup.label;
+            // Older versions of pgBackRest verify all backups at once.
+            let done =
+                verification.take().filter(|it: &Verification| it.is_intact(label).is_some());
+            let done = match done {
+                Some(done) => done,
+                None => {
+                    self.repository.report(&format!("verifying backup {label}"));
+                    self.repository.verify(Some(label)).await?
+                }
+            };
+            if backup.labels().any(|label| done.is_intact(label) == Some(false)) {
+                self.repository.report(&format!("WARNING: backup {label} is damaged"));
+            } else {
+                let why = done.read_error().unwrap_or("pgBackRest gave no reason");
+                ensure!(done.is_intact(label).is_some(), "could not read backup {label}: {why}");
+                return self.verify_wal(backup.start_lsn).await;
+            }
+            verification = Some(done);
+        }
+        bail!("all backups for this target are damaged")
+    }
+
+    async fn verify_wal(&self, start: Lsn) -> Result<()> {
+        self.repository.report("verifying the WAL");
+        for number in start.0 / self.segment_bytes..=self.end.lsn.0 / self.segment_bytes {
+            let path = self.segments.get(&number).context("WAL is missing or damaged")?;
+            let is_intact = self.repository.read_wal(path, &mut RecordReader::default()).await?;
+            ensure!(is_intact, "{path} is damaged\nHINT: Choose a target before that file.");
+        }
+        Ok(())
     }
 
     /// The name of the stanza to restore from.
@@ -143,7 +177,11 @@ async fn choose_stanza(
     instance: &PostgresInstance,
     request: &RestoreRequest,
 ) -> Result<(Repository, Vec<Repository>)> {
-    let open = |name: &str| Repository::new(instance, &request.settings, name);
+    let open = |name: &str| {
+        let mut repository = Repository::new(instance, &request.settings, name)?;
+        repository.patience = Patience::Long(request.report);
+        anyhow::Ok(repository)
+    };
     let mut names = open("none")?.names_in("backup").await?;
     names.retain(|name| !name.starts_with("probe_"));
     let mut all: Vec<_> = names.iter().map(|name| open(name)).try_collect()?;
@@ -203,7 +241,8 @@ fn with_passphrase_hint(error: anyhow::Error) -> anyhow::Error {
     )
 }
 
-/// Lists the backups that can be rolled forward to `end`, in order of preference.
+/// Lists the backups that can be rolled forward to `end`, in order of preference. Our records may
+/// be wrong, so damaged backups come last instead of being left out.
 fn choose_backups(
     locator: &Locator<'_>,
     inventory: &Inventory,
@@ -212,33 +251,28 @@ fn choose_backups(
 ) -> Result<Vec<ListedBackup>> {
     let history = locator.history(end.timeline)?;
     let mut backups = locator.map.backups_for(history, end.lsn).into_iter().cloned().collect_vec();
-    backups.sort_by_key(|it| (it.integrity == Integrity::Changed, it.backup.has_corrupt_pages));
+    backups.sort_by_key(|it| (it.integrity == Integrity::Damaged, it.backup.has_corrupt_pages));
     let Some(label) = label else {
         ensure!(
             !backups.is_empty(),
-            "there is no intact backup with continuous WAL up to the target\n{}",
+            "there is no backup with continuous WAL up to the target\n{} To try anyway, choose a \
+             backup with --backup.",
             locator.hint()
         );
         return Ok(backups);
     };
-    backups.retain(|listed| listed.backup.label == label);
-    if !backups.is_empty() {
-        return Ok(backups);
-    }
 
     let Some(listed) = inventory.backups.iter().find(|listed| listed.backup.label == label) else {
         let labels = inventory.backups.iter().map(|listed| &listed.backup.label).join(", ");
         bail!("backup \"{label}\" does not exist\nHINT: Choose one of {labels}.");
     };
     let backup = &listed.backup;
-    let reason = if listed.integrity == Integrity::Damaged {
-        "is damaged".into()
-    } else if !history.contains((backup.timeline, backup.stop_lsn)) {
+    let reason = if !history.contains((backup.timeline, backup.stop_lsn)) {
         format!("belongs to timeline {}, which does not lead to the target", backup.timeline.0)
     } else if backup.stop_lsn > end.lsn {
         format!("finished at {}, after the target", backup.ended_at)
     } else {
-        "needs WAL that is missing or damaged".into()
+        return Ok(vec![listed.clone()]);
     };
     bail!("backup {label} {reason}\nHINT: Omit --backup, or choose another target.")
 }
@@ -254,14 +288,14 @@ fn warnings(
     let label = &chosen.backup.label;
     let later = inventory.backups.iter().filter(|listed| listed.backup.label > *label);
     for ListedBackup { backup, integrity, .. } in later.filter(|it| it.backup.stop_lsn <= end.lsn) {
-        if matches!(integrity, Integrity::Damaged | Integrity::Changed) {
-            warnings.push(format!(
-                "skipping backup {}, which has missing or modified files",
-                backup.label
-            ));
+        if *integrity == Integrity::Damaged {
+            warnings.push(format!("skipping backup {}, which is damaged", backup.label));
         } else if backup.has_corrupt_pages {
             warnings.push(format!("skipping backup {}, which has corrupt pages", backup.label));
         }
+    }
+    if chosen.integrity == Integrity::Damaged {
+        warnings.push(format!("backup {label} was found to be damaged, so the restore may fail"));
     }
     if chosen.backup.has_corrupt_pages {
         warnings.push(format!("backup {label} has corrupt pages; check the database with amcheck"));

@@ -8,7 +8,8 @@ use itertools::Itertools;
 use pg_replica_protocol::ids::{Lsn, Timeline};
 
 use crate::postgres::backup::archive_map::{ArchiveMap, Point, Uncertainty};
-use crate::postgres::backup::catalog::{Catalog, Integrity, read_segment};
+use crate::postgres::backup::catalog::Catalog;
+use crate::postgres::backup::inventory::Integrity;
 use crate::postgres::backup::repository::Repository;
 use crate::postgres::wal::parse_lsn;
 use crate::postgres::wal::records::{RecordReader, Timestamp};
@@ -166,6 +167,7 @@ impl Locator<'_> {
         let reason = match interval.uncertainty {
             None => return self.last_commit_until(interval.from, time).await,
             Some(Uncertainty::MissingWal) => "archived WAL is missing or damaged",
+            Some(Uncertainty::UnreadWal) => "archived WAL could not be read",
             Some(Uncertainty::LossyFailover) => {
                 "a failover may have lost commits that were not archived"
             }
@@ -175,10 +177,13 @@ impl Locator<'_> {
         };
         bail!(
             "the archive may not reflect the state of the database at {time}, because \
-             {reason}\nDETAIL: This affects all times between {} and {}.\n{}",
+             {reason}\nDETAIL: This affects all times between {} and {}.\n{} To stop where \
+             PostgreSQL would, before the first commit with a later timestamp, add \
+             --target-timeline {}.",
             interval.from.time,
             interval.until,
-            self.hint()
+            self.hint(),
+            interval.from.timeline.0
         )
     }
 
@@ -229,8 +234,9 @@ impl Locator<'_> {
         let mut end = RecoveryEnd::from(start);
         let mut reader = RecordReader::default();
         for path in self.map.files_from(self.history(start.timeline)?, start.lsn) {
+            let is_intact = self.repository.read_wal(path, &mut reader).await;
             ensure!(
-                read_segment(self.repository, path, &mut reader).await?,
+                is_intact.with_context(|| format!("could not read {path}"))?,
                 "{path} in the repository is damaged\nHINT: Choose a target before that file."
             );
             for record in reader.records.drain(..).filter(|record| record.lsn >= start.lsn) {

@@ -1,8 +1,12 @@
 //! Checks the repository against the primary's timeline history and WAL.
+//!
+//! S3 charges for every request, so a routine check looks only at the newest WAL and at the list of
+//! backups. The rest comes from the last [`Survey`], which lists every file in the stanza.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
@@ -11,13 +15,14 @@ use pg_replica_protocol::backup::RecoveryWindow;
 use pg_replica_protocol::control::{ClusterRequest, Credential};
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime};
+use tokio::time::Instant;
 
 use crate::postgres::backup::archive_map::ArchiveMap;
-use crate::postgres::backup::catalog::{
-    Catalog, CompleteUntil, Integrity, Inventory, ListedBackup, VerifyRequest, now,
-};
+use crate::postgres::backup::catalog::{Catalog, CompleteUntil, Fingerprints, now};
+use crate::postgres::backup::inventory::{Integrity, Inventory, ListedBackup};
 use crate::postgres::backup::remaining_wal::read_until_first_commit;
 use crate::postgres::backup::repository::{Backup, Repository, StanzaInfo};
+use crate::postgres::backup::saved_cluster::{CurrentCluster, SavedCluster};
 use crate::postgres::backup::tasks::{describe, holds_lease};
 use crate::postgres::files::blocking;
 use crate::postgres::wal::archive;
@@ -33,16 +38,31 @@ use super::jobs::{Job, expire};
 /// commits before this primary's lease expired.
 const UNSEEN_COMMITS: i64 = 3 * Timestamp::SECOND;
 
+/// How often the whole stanza is listed if nothing unusual happens.
+const SURVEY_INTERVAL: Duration = Duration::from_hours(4);
+
+/// The contents of the stanza. Routine checks add the newly archived WAL.
+pub(super) struct Survey {
+    taken_at: Instant,
+    settings: BTreeMap<String, String>,
+    /// The listing of the stanza's backup directory. It changes when a backup is added or removed.
+    backup_directory: String,
+    fingerprints: Fingerprints,
+    inventory: Inventory,
+    /// How far the primary had archived its WAL when `inventory` was last updated.
+    archived_to: Lsn,
+    /// The contents of `pg_replica.json`, if known.
+    saved: Option<SavedCluster>,
+}
+
 pub(super) struct CheckResult {
     pub(super) repository: Repository,
     pub(super) window: Option<RecoveryWindow>,
     pub(super) problem: Option<Diagnostic>,
     pub(super) warnings: Vec<String>,
-    pub(super) due_verification: Option<VerifyRequest>,
+    pub(super) due_verification: Option<Job>,
     pub(super) is_backup_due: bool,
     pub(super) last_backup_at: Option<UnixTime>,
-    /// How many files were listed.
-    pub(super) files: usize,
     needs_full_backup: bool,
 }
 
@@ -55,6 +75,7 @@ impl CheckResult {
 /// The primary's own view of its archiving progress.
 struct PrimaryWal {
     history: TimelineHistory,
+    segment_bytes: u64,
     archived_to: Lsn,
     complete_until: Option<CompleteUntil>,
 }
@@ -63,44 +84,74 @@ impl Scheduler<'_> {
     pub(super) async fn check(&mut self) -> Result<CheckResult> {
         let began = now();
         let seen = self.board.snapshot();
-        let control = &seen.control;
-        let repository = Repository::of_cluster(self.tasks.instance(), control)?;
+        let repository = Repository::of_cluster(self.tasks.instance(), &seen.control)?;
         // Read the primary's progress before listing the repository, so that the listing includes
         // every file that the primary has reported as archived.
         let primary = self.read_primary_wal(&seen).await?;
-        let info = self.find_stanza(&repository, &seen).await?;
-        let current = self.tasks.current_cluster(self.board.snapshot().control.clone()).await?;
+        let updated = match self.survey.take() {
+            Some(survey) => survey.updated(&repository, &seen, &primary).await?,
+            None => None,
+        };
+        let is_routine = updated.is_some();
+        let mut survey = match updated {
+            Some(survey) => survey,
+            None => self.take_survey(&repository, &seen, &primary).await?,
+        };
         // If saving fails, report the error later. The repository may be full, in which case we
         // still need to expire old backups.
-        let saved = repository.save(&current).await;
+        let current = self.tasks.current_cluster_with_locales(&self.board.snapshot()).await?;
+        let mut failures = Vec::from_iter(survey.save(&repository, &current).await.err());
         ensure!(
             !waits_for_restart(&seen),
             "archiving requires a restart; run `pg_replica restart --pending`"
         );
 
-        let inventory = self.refresh_catalog(&repository, &info, &primary).await?;
-        let mut failures = Vec::new();
-        if self.job.is_none() && holds_lease(&self.board.snapshot()) {
-            match expire(&repository, &inventory.backups).await {
+        self.update_catalog(&repository, &mut survey.inventory, &primary).await?;
+        if !is_routine && self.job.is_none() && holds_lease(&self.board.snapshot()) {
+            match expire(&repository, &survey.inventory.backups).await {
                 Ok(false) => {}
                 Ok(true) => return Box::pin(self.check()).await,
                 Err(why) => failures.push(why.context("could not expire old backups")),
             }
         }
         failures.extend(self.store_catalog(&repository).await.err());
-        let lossy_timelines = match saved {
-            Ok(saved) => saved.lossy_timelines,
-            Err(why) => {
-                failures.push(why.context("could not save the settings and access rules"));
-                let saved = repository.saved_cluster().await.ok().flatten();
-                current.merged_with(saved.as_ref()).lossy_timelines
-            }
-        };
 
+        let lossy_timelines = current.merged_with(survey.saved.as_ref()).lossy_timelines;
         let catalog = self.catalog.get_or_insert_default();
-        let mut result = judge(repository, catalog, inventory, &lossy_timelines, &primary, began);
+        let mut result = judge(repository, catalog, &survey, &lossy_timelines, &primary, began);
+        let may_back_up = self.job.is_none() && Instant::now() >= self.next_job_at;
+        if is_routine && result.is_backup_due && may_back_up {
+            // An incremental backup must not build on files that have been lost since the survey.
+            return Box::pin(self.check()).await;
+        }
         result.problem = failures.last().map(describe).or(result.problem);
+        self.survey = failures.is_empty().then_some(survey);
         Ok(result)
+    }
+
+    async fn take_survey(
+        &mut self,
+        repository: &Repository,
+        seen: &Snapshot,
+        primary: &PrimaryWal,
+    ) -> Result<Survey> {
+        let backup_directory = list_backup_directory(repository).await?;
+        let info = self.find_stanza(repository, seen).await?;
+        if self.catalog.is_none() {
+            self.stored_catalog = Catalog::load(repository).await?;
+        }
+        let catalog = self.catalog.get_or_insert_with(|| self.stored_catalog.clone());
+        let fingerprints = repository.fingerprints(&info.backups).await?;
+        let backups = catalog.assess(&info.backups, &fingerprints);
+        Ok(Survey {
+            taken_at: Instant::now(),
+            settings: seen.control.settings.backup.clone(),
+            backup_directory,
+            fingerprints,
+            inventory: Inventory::read(repository, &info, backups).await?,
+            archived_to: primary.archived_to,
+            saved: None,
+        })
     }
 
     async fn read_primary_wal(&self, seen: &Snapshot) -> Result<PrimaryWal> {
@@ -142,23 +193,24 @@ impl Scheduler<'_> {
         Ok(info)
     }
 
-    async fn refresh_catalog(
+    async fn update_catalog(
         &mut self,
         repository: &Repository,
-        info: &StanzaInfo,
+        inventory: &mut Inventory,
         primary: &PrimaryWal,
-    ) -> Result<Inventory> {
-        if self.catalog.is_none() {
-            self.stored_catalog = Catalog::load(repository).await?;
-        }
-        let catalog = self.catalog.get_or_insert_with(|| self.stored_catalog.clone());
-        let mut inventory = catalog.refresh(repository, info).await?;
+    ) -> Result<()> {
+        let catalog = self.catalog.get_or_insert_default();
+        let complete_to = primary.complete_to(catalog, &inventory.backups);
+        inventory.ignore_early_segments(&primary.history, complete_to, primary.segment_bytes);
+        catalog.retry_bad_segments(repository).await;
+        catalog.read_new_wal(repository, inventory).await?;
         let data = &self.tasks.instance().data;
         if repair_histories(repository, catalog, data, &primary.history).await {
-            inventory = catalog.refresh(repository, info).await?;
+            inventory.history_files = repository.list(&inventory.archive, &[]).await?;
+            catalog.read_new_wal(repository, inventory).await?;
         }
         catalog.complete_until = primary.complete_until.or(catalog.complete_until);
-        Ok(inventory)
+        Ok(())
     }
 
     async fn store_catalog(&mut self, repository: &Repository) -> Result<()> {
@@ -170,7 +222,57 @@ impl Scheduler<'_> {
     }
 }
 
+impl Survey {
+    /// Adds the newly archived WAL. Returns `None` if it is time for a new survey.
+    async fn updated(
+        mut self,
+        repository: &Repository,
+        seen: &Snapshot,
+        primary: &PrimaryWal,
+    ) -> Result<Option<Self>> {
+        // A new primary first archives the remaining segments of earlier timelines.
+        let timeline_start = primary.history.start_lsn().unwrap_or_default();
+        let is_valid = self.taken_at.elapsed() < SURVEY_INTERVAL
+            && self.settings == seen.control.settings.backup
+            && !self.inventory.archive.is_empty()
+            && self.archived_to.0 + primary.segment_bytes > timeline_start.0
+            && self.backup_directory == list_backup_directory(repository).await?;
+        if !is_valid {
+            return Ok(None);
+        }
+        let range = (self.archived_to.min(primary.archived_to), primary.archived_to);
+        self.inventory.update(repository, primary.history.timeline, range).await?;
+        Ok(Some(Self { archived_to: primary.archived_to, ..self }))
+    }
+
+    async fn save(&mut self, repository: &Repository, current: &CurrentCluster) -> Result<()> {
+        if self.saved.as_ref().is_some_and(|saved| current.merged_with(Some(saved)) == *saved) {
+            return Ok(());
+        }
+        let saved = repository.save(current).await;
+        self.saved = match &saved {
+            Ok(saved) => Some(saved.clone()),
+            Err(_) => repository.saved_cluster().await.ok().flatten(),
+        };
+        saved.map(drop).context("could not save the settings and access rules")
+    }
+}
+
+async fn list_backup_directory(repository: &Repository) -> Result<String> {
+    let directory = format!("backup/{}", repository.stanza);
+    repository.run_short(&["repo-ls", "--output=json", &directory]).await
+}
+
 impl PrimaryWal {
+    /// The position up to which the archive should have no gaps. It can be ahead of `archived_to`,
+    /// because a new primary archives some segments a second time.
+    fn complete_to(&self, catalog: &Catalog, backups: &[ListedBackup]) -> Lsn {
+        let ends = backups.iter().map(|listed| (listed.backup.timeline, listed.backup.stop_lsn));
+        let known = ends.chain(catalog.newest_commit.map(|(timeline, it)| (timeline, it.lsn)));
+        let own = known.filter(|position| self.history.contains(*position));
+        own.map(|(_, lsn)| lsn).fold(self.archived_to, Lsn::max)
+    }
+
     fn has_abandoned(&self, backup: &Backup) -> bool {
         !self.history.contains((backup.timeline, backup.stop_lsn))
     }
@@ -196,6 +298,7 @@ impl PrimaryWal {
         let time = time.map(|time| Timestamp(time.0 - UNSEEN_COMMITS));
         Ok(Self {
             history: TimelineHistory::read(data, timeline)?,
+            segment_bytes,
             archived_to,
             complete_until: time.map(|time| CompleteUntil { timeline, archived_to, time }),
         })
@@ -234,12 +337,13 @@ async fn repair_histories(
 fn judge(
     repository: Repository,
     catalog: &Catalog,
-    inventory: Inventory,
+    survey: &Survey,
     lossy_timelines: &BTreeSet<Timeline>,
     primary: &PrimaryWal,
     began: UnixTime,
 ) -> CheckResult {
-    let map = ArchiveMap::new(catalog, &inventory, lossy_timelines, now().into());
+    let inventory = &survey.inventory;
+    let map = ArchiveMap::new(catalog, inventory, lossy_timelines, now().into());
     let protecting = map.backups_for_present(&primary.history, primary.archived_to);
     let is_protected = protecting.iter().any(|it| it.integrity == Integrity::Verified);
     let is_damaged = |listed: &ListedBackup| listed.integrity == Integrity::Damaged;
@@ -249,24 +353,21 @@ fn judge(
 
     // An incremental backup builds on the newest backup, which must therefore be intact.
     let last_full = inventory.backups.iter().rfind(|it| it.backup.is_full);
-    let needs_full_backup = newest
-        .is_none_or(|it| is_damaged(it) || it.integrity == Integrity::Changed)
+    let needs_full_backup = newest.is_none_or(|it| it.integrity >= Integrity::Changed)
         || last_full.is_none_or(|it| repository.plan.is_full_due(it.backup.began_at, began));
-    // Verifying an incremental backup reads the whole database. In a large stanza, we do that only
-    // if the recovery window depends on this backup. In all other cases, a restore can fall back to
-    // the full backup.
-    let needs_verification = |listed: &&ListedBackup| match listed.integrity {
+    // A verification reads the whole stanza. An incremental backup is worth that only if the
+    // recovery window depends on it. Otherwise, a restore can fall back to the full backup.
+    let needs_verification = |listed: &ListedBackup| match listed.integrity {
         Integrity::Verified | Integrity::Damaged => false,
         Integrity::Changed => true,
-        Integrity::Unverified if listed.backup.is_full || inventory.is_small() => true,
         Integrity::Unverified => {
-            !is_protected
-                && protecting.first().is_some_and(|it| it.backup.label == listed.backup.label)
+            let is_needed = |it: &&ListedBackup| it.backup.label == listed.backup.label;
+            listed.backup.is_full || !is_protected && protecting.first().is_some_and(is_needed)
         }
     };
-    let due_verification = inventory.backups.iter().rfind(needs_verification).map(|listed| {
-        let only = (!inventory.is_small()).then(|| listed.backup.label.clone());
-        VerifyRequest::new(catalog, &inventory, only)
+    let due_verification = inventory.backups.iter().any(needs_verification).then(|| Job::Verify {
+        fingerprints: survey.fingerprints.clone(),
+        damaged_segment: catalog.directories.values().flat_map(|it| &it.damaged).next().cloned(),
     });
     let is_backup_due = protecting.is_empty()
         || newest.is_none_or(|it| is_damaged(it) || primary.has_abandoned(&it.backup))
@@ -277,11 +378,10 @@ fn judge(
         problem: newest
             .and_then(|newest| problem(newest, protecting.is_empty(), primary))
             .map(Diagnostic::public),
-        warnings: warnings(&map, &inventory),
+        warnings: warnings(&map, catalog, inventory, primary),
         due_verification,
         is_backup_due,
         last_backup_at,
-        files: inventory.files,
         needs_full_backup,
         repository,
     }
@@ -308,7 +408,12 @@ fn problem(newest: &ListedBackup, is_unprotected: bool, primary: &PrimaryWal) ->
     }
 }
 
-fn warnings(map: &ArchiveMap<'_>, inventory: &Inventory) -> Vec<String> {
+fn warnings(
+    map: &ArchiveMap<'_>,
+    catalog: &Catalog,
+    inventory: &Inventory,
+    primary: &PrimaryWal,
+) -> Vec<String> {
     let mut warnings = Vec::new();
     let damaged = inventory.backups.iter().filter(|it| it.integrity == Integrity::Damaged);
     let labels = damaged.map(|it| &it.backup.label).collect_vec();
@@ -319,7 +424,10 @@ fn warnings(map: &ArchiveMap<'_>, inventory: &Inventory) -> Vec<String> {
             labels.len()
         ));
     }
-    if let Some(gap) = map.first_missing_wal() {
+    if let Some(path) = catalog.directories.values().flat_map(|it| &it.unread).next() {
+        warnings.push(format!("could not read {path}; the primary's log has the reason"));
+    }
+    if let Some(gap) = map.first_missing_wal(&primary.history) {
         warnings.push(format!(
             "archived WAL after {} is missing or damaged; `pg_replica backup list` shows the gaps \
              in the recovery window",

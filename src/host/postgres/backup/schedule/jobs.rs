@@ -6,9 +6,12 @@ use anyhow::Result;
 use itertools::Itertools;
 use pg_replica_protocol::ids::UnixTime;
 
-use crate::postgres::backup::catalog::{Integrity, ListedBackup, Verification, VerifyRequest, now};
-use crate::postgres::backup::repository::{PgBackRestError, Repository};
+use crate::postgres::backup::catalog::{Fingerprints, now};
+use crate::postgres::backup::error::PgBackRestError;
+use crate::postgres::backup::inventory::{Integrity, ListedBackup};
+use crate::postgres::backup::repository::Repository;
 use crate::postgres::backup::tasks::holds_lease;
+use crate::postgres::backup::verify::Verification;
 
 use super::Scheduler;
 
@@ -19,12 +22,12 @@ const HARMLESS_WARNINGS: [&str; 3] =
 
 pub(super) enum Job {
     Backup { is_full: bool },
-    Verify(VerifyRequest),
+    Verify { fingerprints: Fingerprints, damaged_segment: Option<String> },
 }
 
 pub(super) enum JobResult {
     BackedUp { warnings: Vec<String> },
-    Verified(Verification),
+    Verified(Verification, Fingerprints),
 }
 
 impl Job {
@@ -42,7 +45,18 @@ impl Job {
                 }
                 result => result,
             },
-            Self::Verify(request) => request.run(&repository).await.map(JobResult::Verified),
+            Self::Verify { fingerprints, damaged_segment } => {
+                match (repository.verify(None).await, damaged_segment) {
+                    (Ok(verification), _) => Ok(JobResult::Verified(verification, fingerprints)),
+                    (Err(why), None) => Err(why),
+                    // pgBackRest aborts if the first segment that it reads is damaged, and does not
+                    // name the file. We do not delete it, because the operator may have a copy.
+                    (Err(why), Some(path)) => Err(why.context(format!(
+                        "a WAL segment is damaged (repair it, or delete it with `pg_replica \
+                         pgbackrest repo-rm {path}`)"
+                    ))),
+                }
+            }
         }
     }
 }
@@ -56,7 +70,12 @@ async fn back_up(repository: &Repository, kind: &str) -> Result<JobResult> {
     if let Some(zone) = time_zone_after(&backup_directories(repository).await?, now()) {
         command.env("TZ", zone);
     }
-    let output = repository.run(command).await?;
+    let output = repository.run(command).await.map_err(|why| {
+        if !is_pgbackrest_error(&why, PgBackRestError::is_archive_timeout) {
+            return why;
+        }
+        why.context("archiving is too far behind; speed it up, or raise backup.archive_timeout")
+    })?;
     tracing::info!("backup finished (type {kind})");
     let is_harmless = |text: &String| HARMLESS_WARNINGS.iter().any(|part| text.contains(part));
     let (harmless, warnings): (Vec<_>, Vec<_>) = output.warnings.into_iter().partition(is_harmless);

@@ -14,6 +14,7 @@ use anyhow::Result;
 use pg_replica_node::api::{Backend, Snapshot, StatusBoard};
 use pg_replica_protocol::backup::BackupState;
 use pg_replica_protocol::control::Writes;
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -24,7 +25,7 @@ use super::tasks::{
     BackupTasks, CHECK_INTERVAL, FAILURES_EXPECTED, describe, may_block, retry_pause, wait_until,
 };
 
-use check::CheckResult;
+use check::{CheckResult, Survey};
 use jobs::{Job, JobResult};
 
 /// Maximum backoff between jobs. After a long-running job, the maximum is raised to twice that
@@ -32,18 +33,6 @@ use jobs::{Job, JobResult};
 const RETRY_MAX: Duration = Duration::from_mins(30);
 /// The primary includes the warnings in every report, so their number is limited.
 const WARNINGS_MAX: usize = 5;
-/// The minimum interval between checks. The interval grows with the number of files, because S3
-/// charges for listings. A stanza with 200,000 files is listed every 3 to 13 minutes.
-const PAUSE_MIN: Duration = Duration::from_secs(3);
-const PAUSE_PER_FILE: Duration = Duration::from_millis(1);
-const PAUSE_FACTOR_WHEN_IDLE: u32 = 4;
-
-/// The time window for the next repository check. The check runs at `latest`, or as early as
-/// `earliest` if new WAL has been archived.
-struct NextCheck {
-    earliest: Instant,
-    latest: Instant,
-}
 
 struct RunningJob {
     task: AbortOnDropHandle<Result<JobResult>>,
@@ -70,6 +59,8 @@ pub(super) struct Scheduler<'a> {
     catalog: Option<Catalog>,
     /// The catalog as currently stored in the repository.
     stored_catalog: Catalog,
+    /// `None` if the next check has to list the whole stanza.
+    survey: Option<Survey>,
     job: Option<RunningJob>,
     /// The number of consecutive jobs. It is reset when a check finds nothing to do. Each job
     /// doubles the backoff. Otherwise, a repository that corrupts every backup would be flooded
@@ -98,6 +89,7 @@ impl<'a> Scheduler<'a> {
             accepted_requests,
             catalog: None,
             stored_catalog: Catalog::default(),
+            survey: None,
             job: None,
             jobs_in_a_row: 0,
             next_job_at: Instant::now(),
@@ -113,6 +105,9 @@ impl<'a> Scheduler<'a> {
         wait_until(self.board, |now| now.control.writes == Writes::Possible).await;
         loop {
             let seen = self.board.snapshot();
+            if self.has_request(&seen) {
+                self.survey = None;
+            }
             let next = match self.check().await {
                 Ok(result) => self.act_on(result, &seen),
                 Err(why) => self.report_failed_check(&why, &seen),
@@ -121,9 +116,13 @@ impl<'a> Scheduler<'a> {
         }
     }
 
+    fn has_request(&self, seen: &Snapshot) -> bool {
+        self.job.is_none() && seen.requested_backups != *self.accepted_requests
+    }
+
     /// Accepts a pending backup request, if any, and returns whether it is for a full backup.
     fn accept_request(&mut self, seen: &Snapshot) -> Option<bool> {
-        if self.job.is_some() || seen.requested_backups == *self.accepted_requests {
+        if !self.has_request(seen) {
             return None;
         }
         let is_full = seen.requested_backups.1 > self.accepted_requests.1;
@@ -131,18 +130,18 @@ impl<'a> Scheduler<'a> {
         Some(is_full)
     }
 
-    fn act_on(&mut self, mut result: CheckResult, seen: &Snapshot) -> NextCheck {
+    /// Starts the job that is due, publishes the result, and returns the time of the next check.
+    fn act_on(&mut self, mut result: CheckResult, seen: &Snapshot) -> Instant {
         self.failed_checks = 0;
         let request = self.accept_request(seen);
         let due = match request {
             Some(is_full) => Some(result.backup_job(is_full)),
             None => self.due_job(&mut result),
         };
-        let pause = PAUSE_MIN + PAUSE_PER_FILE * u32::try_from(result.files).unwrap_or(u32::MAX);
-        let mut next = NextCheck {
-            earliest: Instant::now() + pause,
-            latest: Instant::now() + CHECK_INTERVAL.max(PAUSE_FACTOR_WHEN_IDLE * pause),
-        };
+        let mut next = Instant::now() + CHECK_INTERVAL;
+        if due.is_none() && self.last_job == Some(LastJob::Verification) {
+            self.job_failure = None;
+        }
         let problem = self.job_failure.clone().or(result.problem);
 
         match due {
@@ -150,14 +149,14 @@ impl<'a> Scheduler<'a> {
             Some(job) if request.is_some() || self.may_start(&job) => {
                 self.start(job, result.repository, request.is_some());
             }
-            Some(_) => next.latest = next.latest.min(self.next_job_at),
+            Some(_) => next = next.min(self.next_job_at),
             None => {
                 self.jobs_in_a_row = 0;
                 self.job_failure = None;
                 if result.window.is_none() && problem.is_none() {
                     // Check again soon, because the recovery window opens a few seconds after the
                     // first backup.
-                    next.latest = next.earliest;
+                    next = Instant::now() + retry_pause(1);
                 }
             }
         }
@@ -180,7 +179,7 @@ impl<'a> Scheduler<'a> {
     /// failing cannot starve the other.
     fn due_job(&self, result: &mut CheckResult) -> Option<Job> {
         let backup = result.is_backup_due.then(|| result.backup_job(false));
-        let verification = result.due_verification.take().map(Job::Verify);
+        let verification = result.due_verification.take();
         if self.last_job == Some(LastJob::Verification) {
             backup.or(verification)
         } else {
@@ -191,11 +190,11 @@ impl<'a> Scheduler<'a> {
     /// A new backup is verified immediately. All other jobs wait for the backoff to expire.
     fn may_start(&self, job: &Job) -> bool {
         let verifies_new_backup =
-            self.last_job == Some(LastJob::Backup) && matches!(job, Job::Verify(_));
+            self.last_job == Some(LastJob::Backup) && matches!(job, Job::Verify { .. });
         verifies_new_backup || Instant::now() >= self.next_job_at
     }
 
-    fn report_failed_check(&mut self, why: &anyhow::Error, seen: &Snapshot) -> NextCheck {
+    fn report_failed_check(&mut self, why: &anyhow::Error, seen: &Snapshot) -> Instant {
         self.failed_checks += 1;
         let was_running = self.tasks.backup_state().as_ref().is_some_and(|it| it.is_running);
         let is_awaited = self.accept_request(seen).is_some() || was_running;
@@ -203,8 +202,7 @@ impl<'a> Scheduler<'a> {
             self.tasks.set_backup_problem(Some(describe(why)));
         }
         self.publish(|state| state.recovery_window = None);
-        let retry = Instant::now() + retry_pause(self.failed_checks).min(CHECK_INTERVAL);
-        NextCheck { earliest: retry, latest: retry }
+        Instant::now() + retry_pause(self.failed_checks).min(CHECK_INTERVAL)
     }
 
     /// `pg_replica backup now` waits until its request has been accepted and no job is running, and
@@ -219,25 +217,18 @@ impl<'a> Scheduler<'a> {
     }
 
     fn start(&mut self, job: Job, repository: Repository, is_requested: bool) {
-        let is_verification = matches!(job, Job::Verify(_));
+        let is_verification = matches!(job, Job::Verify { .. });
         let task = tokio::spawn(may_block(job.run(repository)));
         let task = AbortOnDropHandle::new(task);
         self.job = Some(RunningJob { task, began: Instant::now(), is_requested, is_verification });
     }
 
     /// Waits until the next repository check is due.
-    async fn wait(&mut self, before: &Snapshot, next: NextCheck) {
+    async fn wait(&mut self, before: &Snapshot, next: Instant) {
         let is_idle = self.job.is_none();
         let accepted = *self.accepted_requests;
-        let segment_bytes = self.stored_catalog.segment_bytes();
-        let segment = |seen: &Snapshot| {
-            let (observed, _) = seen.observed.as_ref()?;
-            let waiting = observed.details.archive.as_ref()?.waiting_files;
-            Some((observed.flush_lsn?.0 / segment_bytes, waiting))
-        };
         let is_due = |now: &Snapshot| {
-            Instant::now() >= next.latest
-                || Instant::now() >= next.earliest && segment(now) != segment(before)
+            Instant::now() >= next
                 || is_idle && now.requested_backups != accepted
                 || now.control.settings.backup != before.control.settings.backup
         };
@@ -252,6 +243,7 @@ impl<'a> Scheduler<'a> {
     }
 
     async fn finish(&mut self, job: &RunningJob, ended: Result<JobResult>) {
+        self.survey = None;
         self.jobs_in_a_row += 1;
         let limit = RETRY_MAX.max(2 * job.began.elapsed());
         self.next_job_at = Instant::now() + retry_pause(self.jobs_in_a_row).min(limit);
@@ -265,8 +257,12 @@ impl<'a> Scheduler<'a> {
             Ok(JobResult::BackedUp { warnings }) => {
                 self.backup_warnings = warnings.iter().map(Diagnostic::private).collect();
             }
-            Ok(JobResult::Verified(verification)) => {
-                self.catalog.get_or_insert_default().note(verification);
+            Ok(JobResult::Verified(verification, fingerprints)) => {
+                self.catalog.get_or_insert_default().note(&verification, &fingerprints);
+                // This is reported only for as long as a verification is still due.
+                let why = verification.read_error().filter(|_| self.jobs_in_a_row > 2);
+                self.job_failure =
+                    why.map(|why| diagnostic!("could not verify the backups: {}", why));
             }
             Err(why) => {
                 if job.is_requested || self.jobs_in_a_row > 1 {

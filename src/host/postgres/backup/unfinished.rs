@@ -1,0 +1,78 @@
+//! The record that an unfinished restore leaves for the next attempt.
+//!
+//! The data directory is staged under another name, but tablespaces have to be restored in place.
+//! Between two attempts, the operator may put the original tablespaces back, or remove ours. The
+//! record therefore identifies each directory that the restore has created by its creation time.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use std::{fs, io};
+
+use pg_replica_protocol::ids::{Lsn, Timeline};
+use serde::{Deserialize, Serialize};
+
+use crate::postgres::files::{remove_file, replace_file, sibling};
+
+/// A recovery that has started, because its backup was copied completely.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Recovery {
+    pub(super) stanza: String,
+    pub(super) backup: String,
+    pub(super) timeline: Timeline,
+    /// The target LSN, and whether it is inclusive. `None` for a standby, which replays all WAL.
+    pub(super) target: Option<(Lsn, bool)>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct UnfinishedRestore {
+    /// The work directory and the tablespace directories, with their creation times.
+    directories: BTreeMap<PathBuf, SystemTime>,
+    pub(super) recovery: Option<Recovery>,
+}
+
+impl UnfinishedRestore {
+    /// Reads the record for this work directory. It is void if that directory has been replaced.
+    pub(super) fn load(work: &Path) -> Self {
+        let text = fs::read(file(work)).unwrap_or_default();
+        let record = serde_json::from_slice::<Self>(&text).ok();
+        record.filter(|record| record.owns(work)).unwrap_or_default()
+    }
+
+    /// Applies a change to the stored record.
+    pub(super) fn update(work: &Path, change: impl FnOnce(&mut Self)) -> io::Result<()> {
+        let before = Self::load(work);
+        let mut record = before.clone();
+        record.claim([work.to_owned()]);
+        change(&mut record);
+        if record == before {
+            return Ok(());
+        }
+        replace_file(&file(work), &serde_json::to_vec(&record)?)
+    }
+
+    pub(super) fn remove(work: &Path) -> io::Result<()> {
+        remove_file(&file(work))
+    }
+
+    pub(super) fn claim(&mut self, directories: impl IntoIterator<Item = PathBuf>) {
+        let with_time = |directory: PathBuf| created(&directory).map(|time| (directory, time));
+        self.directories.extend(directories.into_iter().filter_map(with_time));
+    }
+
+    pub(super) fn owns(&self, directory: &Path) -> bool {
+        created(directory).is_some_and(|time| self.directories.get(directory) == Some(&time))
+    }
+
+    pub(super) fn own_directories(&self) -> impl Iterator<Item = &PathBuf> {
+        self.directories.keys().filter(|directory| self.owns(directory))
+    }
+}
+
+fn file(work: &Path) -> PathBuf {
+    sibling(work, "json")
+}
+
+fn created(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|metadata| metadata.created()).ok()
+}
