@@ -390,10 +390,13 @@ impl Run {
     }
 
     /// Every backup that was reported as damaged must really be so, or depend on one that is.
-    fn check_damage_reports(&self, stanza: &str, has_lost_files: bool) {
-        let mut reports = self.complaints.iter().filter(|line| line.contains("damaged"));
-        if !has_lost_files {
-            return assert_eq!(reports.next(), None, "no file was damaged");
+    fn check_damage_reports(&self, stanza: &str, faults: &[Fault]) {
+        let reports = self.complaints.iter().filter(|line| line.contains("damaged"));
+        if faults.iter().all(|fault| *fault < Fault::WalLost) {
+            // A backup that spans an unmount writes some of its files to the wrong disk.
+            let may_damage_backup = faults.contains(&Fault::RepositoryUnmounted);
+            let impossible = reports.clone().find(|it| !may_damage_backup || it.contains("WAL"));
+            assert_eq!(impossible, None, "no such file was damaged");
         }
         // The verification fails if the first WAL segment is damaged.
         let plain = PlainPgBackRest::new(&self.cluster, &self.storage, stanza);
@@ -478,8 +481,7 @@ impl Run {
         self.stop_standbys_first();
         self.cluster.kill(harness::CLIENTS);
         let attempts = writer.finish();
-        let has_lost_files = faults.iter().any(|fault| *fault >= Fault::WalLost);
-        self.check_damage_reports(&stanza, has_lost_files);
+        self.check_damage_reports(&stanza, &faults);
         if self.random.random() {
             self.storage.rewrite_all_files(&self.cluster);
         }

@@ -214,6 +214,11 @@ impl Repository {
         self.retry(|| self.read_info()).await
     }
 
+    /// Confirms that files did not seem to be missing merely because the repository is unmounted.
+    pub(super) async fn ensure_stanza_is_present(&self) -> Result<()> {
+        self.info().await?.map(drop).context("the stanza is no longer in the repository")
+    }
+
     async fn read_info(&self) -> Result<Option<StanzaInfo>> {
         const MISSING_PATH: u64 = 1;
         const MISSING_DATA: u64 = 3;

@@ -1,6 +1,7 @@
 //! Runs `pgbackrest verify`, and interprets its output.
 
 use anyhow::{Context, Result, ensure};
+use itertools::Itertools;
 
 use super::error::Cause;
 use super::inventory::segment_held_by;
@@ -30,8 +31,14 @@ impl Repository {
         }
         // The exit code is 0 even if files are damaged.
         let output = self.run(command).await.context("could not verify the backups")?;
-        // All files appear to be missing if the repository was unmounted in the meantime.
-        ensure!(self.info().await?.is_some(), "the stanza is no longer in the repository");
+        // Files appear to be missing if the repository was unmounted in the meantime.
+        self.ensure_stanza_is_present().await?;
+        let missing = output.log.lines().filter_map(|line| line.split_once("file missing '"));
+        let paths = missing.map(|(_, path)| path.trim_end_matches('\''));
+        for path in paths.unique_by(|path| path.split('/').next()).collect_vec() {
+            let found = self.list(&format!("backup/{}/{path}", self.stanza), &[]).await?;
+            ensure!(found.is_empty(), "the repository was unavailable during the verification");
+        }
         Ok(Verification { summary: output.stdout, log: self.redact(&output.log) })
     }
 }

@@ -115,6 +115,9 @@ impl Scheduler<'_> {
             }
         }
         failures.extend(self.store_catalog(&repository).await.err());
+        if !is_routine || !failures.is_empty() {
+            repository.ensure_stanza_is_present().await?;
+        }
 
         let lossy_timelines = current.merged_with(survey.saved.as_ref()).lossy_timelines;
         let catalog = self.catalog.get_or_insert_default();
