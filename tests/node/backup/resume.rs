@@ -1,4 +1,4 @@
-//! A restore that fails or is interrupted keeps its work, and the next attempt continues from there.
+//! A restore that fails or is interrupted keeps its work, and the next attempt continues it.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -73,7 +73,7 @@ pub struct SavedCluster {
     /// they already contain other data.
     pub tablespaces: BTreeSet<PathBuf>,
     /// The primary's `postgresql.conf` and `postgresql.auto.conf`, without comments and with their
-    /// includes expanded. A restore uses the files in the backup, but `restore --check` tries these.
+    /// includes expanded. `restore --check` tries these, but a restore uses those in the backup.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) parameter_files: String,
     /// Every operating system locale that a database has ever used.

@@ -1,7 +1,7 @@
 //! Checks the repository against the primary's timeline history and WAL.
 //!
 //! S3 charges for every request, so a routine check looks only at the newest WAL and at the list of
-//! backups. The rest comes from the last [`Survey`], which lists every file in the stanza.
+//! backups. The rest comes from the last [`StanzaSurvey`], which lists every file in the stanza.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -42,7 +42,7 @@ const UNSEEN_COMMITS: i64 = 3 * Timestamp::SECOND;
 const SURVEY_INTERVAL: Duration = Duration::from_hours(4);
 
 /// The contents of the stanza. Routine checks add the newly archived WAL.
-pub(super) struct Survey {
+pub(super) struct StanzaSurvey {
     taken_at: Instant,
     settings: BTreeMap<String, String>,
     /// The listing of the stanza's backup directory. It changes when a backup is added or removed.
@@ -137,7 +137,7 @@ impl Scheduler<'_> {
         repository: &Repository,
         seen: &Snapshot,
         primary: &PrimaryWal,
-    ) -> Result<Survey> {
+    ) -> Result<StanzaSurvey> {
         let backup_directory = list_backup_directory(repository).await?;
         let info = self.find_stanza(repository, seen).await?;
         if self.catalog.is_none() {
@@ -146,7 +146,7 @@ impl Scheduler<'_> {
         let catalog = self.catalog.get_or_insert_with(|| self.stored_catalog.clone());
         let fingerprints = repository.fingerprints(&info.backups).await?;
         let backups = catalog.assess(&info.backups, &fingerprints);
-        Ok(Survey {
+        Ok(StanzaSurvey {
             taken_at: Instant::now(),
             settings: seen.control.settings.backup.clone(),
             backup_directory,
@@ -225,7 +225,7 @@ impl Scheduler<'_> {
     }
 }
 
-impl Survey {
+impl StanzaSurvey {
     /// Adds the newly archived WAL. Returns `None` if it is time for a new survey.
     async fn updated(
         mut self,
@@ -340,7 +340,7 @@ async fn repair_histories(
 fn judge(
     repository: Repository,
     catalog: &Catalog,
-    survey: &Survey,
+    survey: &StanzaSurvey,
     lossy_timelines: &BTreeSet<Timeline>,
     primary: &PrimaryWal,
     began: UnixTime,

@@ -25,7 +25,7 @@ use super::tasks::{
     BackupTasks, CHECK_INTERVAL, FAILURES_EXPECTED, describe, may_block, retry_pause, wait_until,
 };
 
-use check::{CheckResult, Survey};
+use check::{CheckResult, StanzaSurvey};
 use jobs::{Job, JobResult};
 
 /// Maximum backoff between jobs. After a long-running job, the maximum is raised to twice that
@@ -60,7 +60,7 @@ pub(super) struct Scheduler<'a> {
     /// The catalog as currently stored in the repository.
     stored_catalog: Catalog,
     /// `None` if the next check has to list the whole stanza.
-    survey: Option<Survey>,
+    survey: Option<StanzaSurvey>,
     job: Option<RunningJob>,
     /// The number of consecutive jobs. It is reset when a check finds nothing to do. Each job
     /// doubles the backoff. Otherwise, a repository that corrupts every backup would be flooded
