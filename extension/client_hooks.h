@@ -1,26 +1,19 @@
 /*
- * Hooks for a session's client connection. The declarations are copied from libpq/libpq.h and
- * libpq/auth.h, because including those files would require the Kerberos headers. They are
- * identical in PostgreSQL 14 to 18.
+ * PostgreSQL's declarations for a session's client connection.
+ *
+ * Its headers would include those of Kerberos and OpenSSL, which a host need not have. We use
+ * neither, and the fields of Port that we read come before any that depend on them.
  */
 #ifndef PG_REPLICA_CLIENT_HOOKS_H
 #define PG_REPLICA_CLIENT_HOOKS_H
 
 #include "postgres.h"
 
+#undef ENABLE_GSS
+#undef USE_OPENSSL
+
+#include "libpq/auth.h"
+#include "libpq/libpq.h"
 #include "miscadmin.h"
-
-typedef struct
-{
-	void		(*comm_reset) (void);
-	int			(*flush) (void);
-	int			(*flush_if_writable) (void);
-	bool		(*is_send_pending) (void);
-	int			(*putmessage) (char type, const char *message, size_t length);
-	void		(*putmessage_noblock) (char type, const char *message, size_t length);
-} PQcommMethods;
-
-extern PGDLLIMPORT const PQcommMethods *PqCommMethods;
-extern PGDLLIMPORT void (*ClientAuthentication_hook) (struct Port *port, int status);
 
 #endif

@@ -51,7 +51,7 @@ static bool success_is_buffered;
 static const PQcommMethods *usual_methods;
 static PQcommMethods checking_methods;
 
-static void (*next_authentication) (struct Port *, int);
+static ClientAuthentication_hook_type next_authentication;
 static ExecutorStart_hook_type next_executor_start;
 static ProcessUtility_hook_type next_utility;
 

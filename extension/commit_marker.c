@@ -92,6 +92,9 @@ find_commit(uint64 key, uint64 request, XLogRecPtr from)
 
 	if (from >= end)
 		return found;
+	/* The first segment is never used, and PostgreSQL asserts that nobody reads its first page. */
+	if (from < wal_segment_size)
+		elog(ERROR, "invalid WAL position %X/%X", LSN_FORMAT_ARGS(from));
 	reader = XLogReaderAllocate(wal_segment_size, NULL,
 								XL_ROUTINE(.page_read = read_local_xlog_page,
 										   .segment_open = wal_segment_open,

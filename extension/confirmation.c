@@ -15,6 +15,7 @@
 
 #include "access/xact.h"
 #include "access/xlog.h"
+#include "client_hooks.h"
 #include "lease.h"
 #include "miscadmin.h"
 #include "replication/syncrep.h"
@@ -37,6 +38,10 @@ static bool must_wait;
 /* Saved log_min_messages, to be restored after the commit. */
 static int	usual_log_level;
 
+static const PQcommMethods *usual_methods;
+static PQcommMethods converting_methods;
+
+static ClientAuthentication_hook_type next_authentication;
 static emit_log_hook_type next_emit_log;
 
 /* The minor releases of May 2025 changed this field from a bool to a set of flags. */
@@ -106,19 +111,49 @@ on_log_message(ErrorData *error)
 	/* PostgreSQL warns when it cancels a wait. No other hook runs before the commit becomes visible. */
 	if (must_wait && error->elevel == WARNING)
 		note_unconfirmed(MyProc->waitLSN);
-	/*
-	 * A retrying client would take "duplicate key" to mean that its row is safely stored. We cannot
-	 * wait for standbys while reporting an error, so turn it into a retryable one.
-	 */
-	if (error->elevel == ERROR && error->sqlerrcode == ERRCODE_UNIQUE_VIOLATION && needs_standbys() &&
-		!is_confirmed(pg_atomic_read_u64(unconfirmed_end), SYNC_REP_WAIT_FLUSH))
-	{
-		error->sqlerrcode = ERRCODE_T_R_SERIALIZATION_FAILURE;
-		error->message = pstrdup("the conflicting row may belong to a commit that no standby has confirmed");
-		error->hint = pstrdup("Retry the transaction.");
-	}
 	if (next_emit_log)
 		next_emit_log(error);
+}
+
+/*
+ * Whether this ErrorResponse is a constraint violation (class 23), or was raised in PL/pgSQL (class
+ * P0), where functions often reword such a violation. Its fields are strings with a type letter.
+ */
+static bool
+may_report_conflict(const char *message)
+{
+	while (*message != '\0' && *message != PG_DIAG_SQLSTATE)
+		message += strlen(message) + 1;
+	return strncmp(message, "C23", 3) == 0 || strncmp(message, "CP0", 3) == 0;
+}
+
+/*
+ * A retrying client would take "duplicate key" to mean that its row is safely stored. The same goes
+ * for exclusion and foreign key constraints. We cannot wait for standbys while reporting an error,
+ * so we send a retryable one instead.
+ */
+static int
+converting_putmessage(char type, const char *message, size_t length)
+{
+	static const char retry[] = "SERROR\0VERROR\0C40001\0"
+		"Mthe conflicting row may belong to a commit that no standby has confirmed\0"
+		"HRetry the transaction.\0";
+
+	if (type == 'E' && may_report_conflict(message) && needs_standbys() &&
+		!is_confirmed(pg_atomic_read_u64(unconfirmed_end), SYNC_REP_WAIT_FLUSH))
+		return usual_methods->putmessage(type, retry, sizeof(retry));
+	return usual_methods->putmessage(type, message, length);
+}
+
+static void
+on_authentication(Port *port, int status)
+{
+	if (next_authentication)
+		next_authentication(port, status);
+	usual_methods = PqCommMethods;
+	converting_methods = *usual_methods;
+	converting_methods.putmessage = converting_putmessage;
+	PqCommMethods = &converting_methods;
 }
 
 #if PG_VERSION_NUM >= 190000
@@ -201,4 +236,6 @@ install_confirmation(void)
 	has_flags = server_has_flags();
 	next_emit_log = emit_log_hook;
 	emit_log_hook = on_log_message;
+	next_authentication = ClientAuthentication_hook;
+	ClientAuthentication_hook = on_authentication;
 }

@@ -10,6 +10,7 @@
 #include "message_file.h"
 #include "miscadmin.h"
 #include "observer.h"
+#include "private_structures.h"
 #include "router.h"
 #include "shutdown.h"
 #include "utils/guc.h"
@@ -80,6 +81,7 @@ _PG_init(void)
 	if (lease_file[0] != '\0')
 	{
 		install_message_file();
+		install_structure_checks();
 		map_lease_file(lease_file);
 		install_commit_fence();
 		install_reserved_names();

@@ -7,6 +7,7 @@
  *
  *   pg_replica.server       sent once: the server's start ID, the epoch of its lease, the
  *                           role and database OIDs, and COMMANDS_VERSION
+ *   pg_replica.stored_key   sent once, if the router asks for it; see stored_key.c
  *   pg_replica.lsn          a position that the WAL has reached
  *   pg_replica.settings     see session_settings.c
  *   pg_replica.pinned       see session_pins.c
@@ -24,6 +25,8 @@
  *   SET pg_replica.empty_transaction = on            the transaction cannot commit any change
  *   SET pg_replica.repeated_request = on             the next request was already sent to a lost server
  *   SET pg_replica.drain = on                        for the node; see drain.c
+ *
+ * If pg_replica.router_support is off, none of this code is installed.
  */
 #include "router.h"
 
@@ -37,6 +40,7 @@
 #include "lease.h"
 #include "mb/pg_wchar.h"
 #include "parser/analyze.h"
+#include "private_structures.h"
 #include "storage/ipc.h"
 #include "tcop/utility.h"
 #include "utils/builtins.h"
@@ -56,8 +60,15 @@
  */
 #define LSN_STEP_BYTES (256 * 1024)
 
-/* The session key in hex, followed by the original backend's PID if the session has moved. */
+static bool router_support = true;
+static bool is_installed;
+
+/*
+ * Three numbers in hex: the session's key, the original backend's PID if the session has moved, and
+ * whether the router has relayed a SCRAM exchange.
+ */
 static char *key_setting;
+static bool wants_stored_key;
 
 /* The session's key; 0 if it is not routed. */
 static uint64 key;
@@ -174,6 +185,8 @@ report_changes(bool is_idle)
 		report("server", psprintf("%llx %llx %x%08x %x", (unsigned long long) server_start_id(),
 								  has_lease() ? (unsigned long long) pg_atomic_read_u64(&lease->epoch) : 0,
 								  GetAuthenticatedUserId(), MyDatabaseId, COMMANDS_VERSION));
+	if (request == 0 && wants_stored_key && stored_key() != NULL)
+		report("stored_key", stored_key());
 	if (lsn >= reported_lsn + LSN_STEP_BYTES)
 	{
 		reported_lsn = lsn;
@@ -482,10 +495,11 @@ assign_key(const char *value, void *extra)
 	char	   *rest;
 
 	/* A parallel worker inherits the setting, and has no client. */
-	if (MyProcPort == NULL || lease == NULL || strtoull(value, NULL, 16) == 0)
+	if (!is_installed || MyProcPort == NULL || strtoull(value, NULL, 16) == 0 || !are_router_structures_known())
 		return;
 	key = strtoull(value, &rest, 16);
-	set_first_process_id(strtol(rest, NULL, 16));
+	set_first_process_id(strtol(rest, &rest, 16));
+	wants_stored_key = strtol(rest, NULL, 16) != 0;
 	if (usual_methods != NULL)
 		return;
 	before = MemoryContextSwitchTo(TopMemoryContext);
@@ -513,6 +527,9 @@ assign_key(const char *value, void *extra)
 void
 define_router_settings(void)
 {
+	DefineCustomBoolVariable("pg_replica.router_support",
+							 "Allows pg_replica routers to move sessions to another server.",
+							 NULL, &router_support, true, PGC_POSTMASTER, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("pg_replica.router_key", "Identifies a pg_replica router session.",
 							   "Set automatically by the router.", &key_setting, "", PGC_BACKEND,
 							   GUC_NO_SHOW_ALL | GUC_NOT_IN_SAMPLE, check_key, assign_key, NULL);
@@ -522,7 +539,11 @@ define_router_settings(void)
 void
 install_routed_sessions(void)
 {
+	if (!router_support)
+		return;
+	is_installed = true;
 	prepare_session_settings();
+	install_stored_key();
 	install_seed_pin();
 	install_drain();
 	install_process_ids();

@@ -42,6 +42,11 @@ extern void install_unlogged_tables(void);
 extern void watch_unlogged_tables(void);
 extern void note_locked_unlogged_tables(void);
 extern bool has_used_unlogged_table(void);
+extern bool can_read_own_locks(void);
+
+/* stored_key.c */
+extern void install_stored_key(void);
+extern const char *stored_key(void);
 
 /* process_ids.c */
 extern void install_process_ids(void);

@@ -10,9 +10,13 @@
  */
 #include "router.h"
 
+#include "mb/pg_wchar.h"
 #include "miscadmin.h"
+#include "nodes/makefuncs.h"
+#include "tcop/utility.h"
 #include "utils/builtins.h"
 #include "utils/guc_tables.h"
+#include "utils/varlena.h"
 
 /* Settings that last only for the transaction, or whose value cannot be read back. */
 static const char *const passing[] = {
@@ -55,7 +59,7 @@ prepare_session_settings(void)
 	bool		is_setting = true;
 
 	DefineCustomBoolVariable(PROBE, "Has no effect.", NULL, &probe_value, false, PGC_INTERNAL,
-							 GUC_NO_SHOW_ALL, NULL, NULL, NULL);
+							 GUC_NO_SHOW_ALL | GUC_NOT_IN_SAMPLE, NULL, NULL, NULL);
 	all = get_guc_variables(&count);
 	for (int i = 0; i < count; i++)
 	{
@@ -208,16 +212,65 @@ commit_changes_settings(StringInfo described)
 	return false;
 }
 
-/* Equivalent to SET, including its privilege checks. */
+static Node *
+constant(char *text)
+{
+	A_Const    *node = makeNode(A_Const);
+
+#if PG_VERSION_NUM >= 150000
+	node->val.sval = *makeString(text);
+#else
+	node->val = *makeString(text);
+#endif
+	node->location = -1;
+	return (Node *) node;
+}
+
+/* Runs SET as a function would, so that other extensions can audit or forbid it. */
+static void
+run_set(char *name, List *values)
+{
+	VariableSetStmt *set = makeNode(VariableSetStmt);
+	PlannedStmt *planned = makeNode(PlannedStmt);
+	StringInfoData text;
+	ListCell   *cell;
+
+	set->kind = VAR_SET_VALUE;
+	set->name = name;
+	initStringInfo(&text);
+	appendStringInfo(&text, "SET %s =", name);
+	foreach(cell, values)
+	{
+		appendStringInfo(&text, "%s %s", set->args == NIL ? "" : ",", quote_literal_cstr(lfirst(cell)));
+		set->args = lappend(set->args, constant(lfirst(cell)));
+	}
+	planned->commandType = CMD_UTILITY;
+	planned->utilityStmt = (Node *) set;
+	ProcessUtility(planned, text.data, false, PROCESS_UTILITY_QUERY, NULL, NULL, None_Receiver, NULL);
+}
+
 static void
 restore_entry(const char *entry)
 {
-	const char *equals = strchr(entry, '=');
+	char	   *name = pstrdup(entry + 1);
+	char	   *value = strchr(name, '=');
+	List	   *elements = NIL;
 
-	if (entry[0] == 'S' && equals != NULL)
-		(void) set_config_option(pnstrdup(entry + 1, equals - entry - 1), equals + 1,
-								 superuser() ? PGC_SUSET : PGC_USERSET, PGC_S_SESSION,
-								 GUC_ACTION_SET, true, 0, false);
+	if (entry[0] != 'S' || value == NULL)
+		return;
+	pg_verifymbstr(entry, strlen(entry), false);
+	*value++ = '\0';
+	if (!(GetConfigOptionFlags(name, true) & GUC_LIST_QUOTE))
+	{
+		run_set(name, list_make1(value));
+		return;
+	}
+	/* SET quotes the elements of a list such as search_path, so it can change the list's spelling. */
+	if (!SplitIdentifierString(pstrdup(value), ',', &elements))
+		elog(ERROR, "invalid list syntax in parameter \"%s\"", name);
+	run_set(name, elements == NIL ? list_make1("") : elements);
+	(void) set_config_option(name, value, superuser() ? PGC_SUSET : PGC_USERSET, PGC_S_SESSION,
+							 GUC_ACTION_SET, true, 0, false);
 }
 
 /* Applies a hex-encoded description. */
@@ -226,7 +279,6 @@ restore_settings(const char *hex)
 {
 	char	   *text = palloc0(strlen(hex) / 2 + 1);
 	uint64		length = hex_decode(hex, strlen(hex), text);
-
 	FOR_EACH_ENTRY(entry, text, length)
 		if (entry[0] != '\0' && !is_entry_of(entry, identities[0]) && !is_entry_of(entry, identities[1]))
 			restore_entry(entry);

@@ -4,6 +4,7 @@
 
 #include "postgres.h"
 
+#include "utils/guc.h"
 #include "utils/guc_tables.h"
 
 /* The definition of a built-in setting, such as BUILT_IN_SETTING(real, "seed"). */

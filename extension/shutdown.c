@@ -37,7 +37,7 @@ static int	exit_locks = -1;
 static int	concurrent_exits = 1;
 
 static shmem_startup_hook_type next_startup;
-static void (*next_authentication) (struct Port *, int);
+static ClientAuthentication_hook_type next_authentication;
 
 /*
  * Makes large sessions take turns to exit, one per core.

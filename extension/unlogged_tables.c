@@ -23,6 +23,7 @@
 #include "executor/executor.h"
 #include "miscadmin.h"
 #include "postmaster/postmaster.h"
+#include "storage/lmgr.h"
 #include "storage/proc.h"
 #include "utils/syscache.h"
 
@@ -138,6 +139,19 @@ locked_relations(void)
 		LWLockRelease(LockHashPartitionLockByIndex(partition));
 	}
 	return relations;
+}
+
+/* Takes a lock, and checks that locked_relations() finds it. No relation has this OID. */
+bool
+can_read_own_locks(void)
+{
+	const Oid	probe = FirstNormalObjectId - 1;
+	bool		is_found;
+
+	LockRelationOid(probe, AccessShareLock);
+	is_found = list_member_oid(locked_relations(), probe);
+	UnlockRelationOid(probe, AccessShareLock);
+	return is_found;
 }
 
 /* Called before a commit, while the catalogs can still be read. */

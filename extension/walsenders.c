@@ -23,7 +23,7 @@ static NameData *names;
 static bool never_streams;
 
 static GucStringAssignHook usual_name_assignment;
-static void (*next_authentication) (struct Port *, int);
+static ClientAuthentication_hook_type next_authentication;
 
 static void
 publish_name(const char *name)

@@ -21,6 +21,7 @@ mod load;
 mod logging;
 mod measure;
 mod plugin;
+mod reads;
 mod restored;
 mod roles;
 mod router;

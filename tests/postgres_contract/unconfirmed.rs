@@ -88,6 +88,42 @@ fn a_retry_that_waits_for_the_lock_of_a_cancelled_commit_does_not_rely_on_its_ro
 }
 
 #[test]
+fn no_constraint_violation_reveals_a_cancelled_commit() {
+    run(2, true, async |cluster| {
+        lose_standby(&cluster).await;
+        let run_quietly = async |statements: &str| {
+            let client = cluster.client(1).await.unwrap();
+            client.batch_execute("set log_min_messages = panic").await.unwrap();
+            client.batch_execute(statements).await
+        };
+        let table = "set synchronous_commit = local; \
+                     create table booked (during int4range, exclude using gist (during with &&))";
+        run_quietly(table).await.unwrap();
+        let inserts = ["insert into rows values (2)", "insert into booked values ('[1,2]')"];
+        let reworded = "do 'begin insert into rows values (2); \
+                        exception when unique_violation then raise ''already exists''; end'";
+        let retries = async {
+            select_from_waiting(&cluster, "pid").await;
+            let cancel = async {
+                let all = "select 1 / (count(*) / 3) from pg_locks where not granted";
+                while run_quietly(all).await.is_err() {}
+                select_from_waiting(&cluster, "pg_cancel_backend(pid)").await;
+            };
+            tokio::join!(
+                run_quietly(inserts[0]),
+                run_quietly(inserts[1]),
+                run_quietly(reworded),
+                cancel
+            )
+        };
+        let both = inserts.join(";");
+        let (_, (duplicate, overlap, raised, ())) = tokio::join!(run_quietly(&both), retries);
+        let codes = [duplicate, overlap, raised].map(|it| it.unwrap_err().code().cloned());
+        assert_eq!(codes, [const { Some(SqlState::T_R_SERIALIZATION_FAILURE) }; 3]);
+    });
+}
+
+#[test]
 fn only_the_node_can_make_commits_asynchronous() {
     run(2, true, async |mut cluster| {
         lose_standby(&cluster).await;

@@ -126,6 +126,7 @@ async fn drill(client: &ApiClient, instance: &PostgresInstance, status: &Status)
         metrics: None,
         offers_tls: false,
         allows_weak_logins: false,
+        relays_scram: false,
         sessions_max: SESSIONS_MAX,
     };
     let router = Router::open(options).await?;

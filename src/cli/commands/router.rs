@@ -50,6 +50,11 @@ pub(super) struct RouterArgs {
     /// and PAM require cleartext passwords.
     #[arg(long, env = "PG_REPLICA_ROUTER_ALLOW_WEAK_LOGINS", hide_env_values = true)]
     allow_weak_logins: bool,
+    /// Relay each client's SCRAM exchange to the server, instead of asking for its password.
+    /// Required for PgBouncer with auth_query, or with SCRAM secrets in its auth_file.
+    #[arg(long, env = "PG_REPLICA_ROUTER_RELAY_SCRAM", hide_env_values = true)]
+    #[arg(conflicts_with = "listen_tls")]
+    relay_scram: bool,
     /// Address on which to serve Prometheus metrics, at `/metrics`.
     #[arg(long, value_name = "HOST:PORT")]
     #[arg(env = "PG_REPLICA_ROUTER_METRICS", hide_env_values = true)]
@@ -96,6 +101,7 @@ impl RouterArgs {
             metrics: self.metrics,
             offers_tls: self.listen_tls,
             allows_weak_logins: self.allow_weak_logins,
+            relays_scram: self.relay_scram,
             sessions_max: self.max_sessions,
         };
         install_log(LogConfig::default());

@@ -218,6 +218,7 @@ impl DemoCluster {
             metrics: None,
             offers_tls: false,
             allows_weak_logins: false,
+            relays_scram: false,
             sessions_max: SESSIONS_MAX,
         };
         let router = Router::open(options).await?;

@@ -85,7 +85,8 @@ pub fn loggable_value<'a>(name: &str, value: &'a str) -> &'a str {
 /// Directives that make PostgreSQL read another file, which could set any parameter.
 const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
 /// The extension parameters that operators are allowed to set.
-const OF_EXTENSION: [&str; 2] = ["pg_replica.commit_fence", "pg_replica.drain_timeout"];
+const OF_EXTENSION: [&str; 3] =
+    ["pg_replica.commit_fence", "pg_replica.drain_timeout", "pg_replica.router_support"];
 
 /// The control state is copied on every change, so the number and size of parameters are limited.
 const PARAMETERS_MAX: usize = 500;

@@ -45,6 +45,10 @@ pub const HAS_COMMITTED: &str = "08R01";
 /// all router errors guarantee that the request did not commit.
 pub const MAY_HAVE_COMMITTED: &str = "08007";
 
+/// Describes a server that does not report the state of its sessions.
+pub(crate) const WITHOUT_SUPPORT: &str = "a server without router support \
+    (pg_replica.router_support is off, or the server log says why)";
+
 /// The transaction status that `ReadyForQuery` reports when no transaction is open.
 const IDLE: u8 = b'I';
 

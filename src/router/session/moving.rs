@@ -30,7 +30,7 @@ use super::replies::is_shutdown_error;
 use super::request::{ClientRequest, Committed, Seen, Sent};
 use super::rules::Rule;
 use super::state::{Greeting, SessionState};
-use super::{ClientSession, HAS_COMMITTED, Link};
+use super::{ClientSession, HAS_COMMITTED, Link, WITHOUT_SUPPORT};
 
 /// A request is abandoned after this many servers have been lost while executing it. The request
 /// itself may be causing the crashes.
@@ -154,7 +154,10 @@ impl ClientSession {
     pub fn why_pinned(&self) -> Option<&str> {
         let is_in_message = self.rest_of_client + self.rest_of_server > 0;
         let reasons = [
-            self.server.start.is_none().then_some("is on a server that does not report its state"),
+            self.server
+                .start
+                .is_none()
+                .then_some("is on a server without pg_replica.router_support"),
             Some(self.server.pin.as_str()).filter(|pin| !pin.is_empty()),
             self.pin,
             self.statements.pin,
@@ -169,7 +172,8 @@ impl ClientSession {
         let Link::Lost(loss) = &mut self.link else { return };
         let to = greeting.state;
         let Some(start) = to.start else {
-            return self.close("57P01", "the new primary does not report session state");
+            let why = format!("the session cannot move to {WITHOUT_SUPPORT}");
+            return self.close("57P01", &why);
         };
         let is_same_start = self.server.start.is_some_and(|lost| lost.id == start.id);
         if is_same_start && self.rules.move_only_to_another_start() {

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::route::{KnownMembers, Route, WAIT_LIMIT};
-use crate::session::{ClientSession, ServerStart};
+use crate::session::{ClientSession, ServerStart, WITHOUT_SUPPORT};
 
 use super::tls::{CertificateFiles, Connectors, is_untrusted, with_advice};
 use super::{Shared, connection, login};
@@ -57,6 +57,8 @@ pub(super) struct Cluster {
     last_error: Mutex<String>,
     /// Set while the router cannot reach any member, or cannot connect to a primary that is open.
     is_cut_off: AtomicBool,
+    /// Whether the server of the most recent login supports moving sessions.
+    has_support: AtomicBool,
     /// Identifies the server instance that accepted the most recent login, and holds its latest
     /// known WAL position.
     lsn: Mutex<(ServerStart, Lsn)>,
@@ -74,6 +76,7 @@ impl Cluster {
             busy: Mutex::default(),
             last_error: Mutex::default(),
             is_cut_off: AtomicBool::default(),
+            has_support: true.into(),
             lsn: Mutex::default(),
         })
     }
@@ -98,7 +101,15 @@ impl Cluster {
         "run `pg_replica status` to see why".into()
     }
 
-    pub(super) fn note_login(&self, start: ServerStart) {
+    /// `start` is `None` if the server does not report the state of its sessions.
+    pub(super) fn note_login(&self, address: &str, start: Option<ServerStart>) {
+        let had_support = self.has_support.swap(start.is_some(), Relaxed);
+        let Some(start) = start else {
+            if had_support {
+                tracing::warn!("{address} is {WITHOUT_SUPPORT}, so its sessions cannot be moved");
+            }
+            return;
+        };
         let mut lsn = self.lsn.lock();
         if lsn.0 != start {
             *lsn = (start, Lsn::default());

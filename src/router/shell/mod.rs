@@ -2,6 +2,7 @@
 //! task per client.
 #![allow(clippy::disallowed_methods, reason = "the shell does not run in the simulator")]
 
+mod authentication;
 mod cluster;
 mod connection;
 mod copy;
@@ -10,6 +11,7 @@ mod member_client;
 mod metrics;
 mod ports;
 mod relay;
+mod scram;
 mod server_stream;
 mod shutdown;
 mod tls;
@@ -79,6 +81,8 @@ pub struct Options {
     pub offers_tls: bool,
     /// Whether a server may request cleartext or MD5 password authentication.
     pub allows_weak_logins: bool,
+    /// Whether clients authenticate to the server with SCRAM, instead of giving us their passwords.
+    pub relays_scram: bool,
     /// Maximum number of concurrent sessions. Additional clients are refused.
     pub sessions_max: u32,
 }
@@ -91,6 +95,7 @@ struct Shared {
     cancellations: Mutex<BTreeMap<[u8; 8], Arc<Cancellation>>>,
     tls: Option<TlsAcceptor>,
     allows_weak_logins: bool,
+    relays_scram: bool,
     sessions_max: u64,
     /// Each session and each plain proxied connection holds one permit.
     sessions: Semaphore,
@@ -167,6 +172,7 @@ impl Router {
             cancellations: Mutex::default(),
             tls,
             allows_weak_logins: options.allows_weak_logins,
+            relays_scram: options.relays_scram,
             sessions_max,
             sessions: Semaphore::new(sessions_max as usize),
             stage: Mutex::default(),

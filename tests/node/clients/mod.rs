@@ -6,6 +6,7 @@ mod drivers;
 mod haproxy;
 mod monitoring;
 mod patroni_tools;
+mod pgbouncer;
 mod regression;
 
 use std::net::SocketAddr;

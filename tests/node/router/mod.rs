@@ -2,8 +2,11 @@
 
 mod differential;
 mod formats;
+mod fuzz;
+mod logins;
 mod operation;
 mod session_state;
+mod support;
 mod unlogged;
 
 use std::net::SocketAddr;

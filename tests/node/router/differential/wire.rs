@@ -132,15 +132,25 @@ pub(crate) struct Direct(BufReader<TcpStream>);
 impl Direct {
     /// Also returns what the server has said. With the key 0, the session is an ordinary one.
     pub(crate) fn log_in(address: SocketAddr, key: u64) -> (Self, Greeting) {
-        let stream = TcpStream::connect(address).expect("the server listens");
+        let parameters = format!("user\0postgres\0pg_replica.router_key\0{key:x}\0");
+        let (server, said) =
+            Self::try_log_in(address, &parameters).unwrap_or_else(|it| panic!("{it}"));
+        (server, Greeting::parse(key, &said))
+    }
+
+    /// `parameters` has null-terminated names and values.
+    pub(crate) fn try_log_in(
+        address: SocketAddr,
+        parameters: &str,
+    ) -> Result<(Self, Vec<u8>), String> {
+        let stream = TcpStream::connect(address).map_err(|why| why.to_string())?;
         stream.set_nodelay(true).and(stream.set_read_timeout(Some(LIMIT))).expect("it is open");
         let (mut server, mut said) = (Self(BufReader::new(stream)), Vec::new());
-        let startup = format!("\0\x03\0\0user\0postgres\0pg_replica.router_key\0{key:x}\0\0");
-        server.send(&packet(&startup));
+        server.send(&packet(&format!("\0\x03\0\0{parameters}\0")));
         while !said.ends_with(b"Z\0\0\0\x05I") {
-            said.extend(server.receive().unwrap_or_else(|| panic!("{}", said.escape_ascii())));
+            said.extend(server.receive().ok_or_else(|| said.escape_ascii().to_string())?);
         }
-        (server, Greeting::parse(key, &said))
+        Ok((server, said))
     }
 
     /// Returns when the server has run all that it has received, and its process has ended.
