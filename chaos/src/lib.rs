@@ -9,7 +9,8 @@
 //! `cluster_under_test`, `unsupported` (what cannot be done on one kernel), `world` (a cluster with
 //! its faults and clients), `verdict` and `slack`. `runner` runs three kinds of experiments in such
 //! worlds: `scenario`, `explore` (random runs of user and platform actions) and `bench` (the
-//! comparison with Patroni). `cli` selects which kind to run.
+//! comparison with Patroni). `transactions` is an optional workload for `explore`. `cli` selects
+//! which kind to run.
 #![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 #![allow(clippy::disallowed_methods, reason = "it uses the real clock and real tasks")]
 
@@ -22,6 +23,7 @@ pub mod runner;
 mod scenario;
 pub mod slack;
 mod topology;
+pub mod transactions;
 pub mod unsupported;
 mod verdict;
 mod world;

@@ -72,7 +72,9 @@ fn report(plan: &Exploration, record: &Record) -> Report {
     let mut broken = rules::judge(record);
     let ending = match record.trouble.clone().or_else(|| rules::spoilt_by_busy_machine(record)) {
         // No trouble of the lab excuses two primaries or a lost row.
-        Some(why) if broken.iter().all(|it| it.rule != "R3") => Ending::Broken(why),
+        Some(why) if broken.iter().all(|it| !["R3", "R11"].contains(&it.rule)) => {
+            Ending::Broken(why)
+        }
         Some(_) | None if broken.is_empty() => Ending::Clean,
         Some(_) | None => Ending::Failed,
     };
@@ -91,6 +93,10 @@ fn report(plan: &Exploration, record: &Record) -> Report {
     let mut counts: Vec<_> = broken.iter().map(|it| (format!("broke {}", it.rule), 1)).collect();
     counts.push(("faults of a primary".into(), rounds.len() as u64));
     counts.push(("needless base backups".into(), record.needless_base_backups()));
+    if let Some(history) = &record.transactions {
+        counts.push(("committed transactions".into(), history.committed()));
+        counts.push(("transactions that lost their server".into(), history.interrupted()));
+    }
     let values = json!({
         "violations": broken, "promised": promised, "outages": outages, "rewinds": rewinds,
         "base_backups": base_backups, "commands": commands, "impossible": impossible,

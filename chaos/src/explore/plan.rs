@@ -43,6 +43,10 @@ pub struct Choice {
     /// Draw only this mode: `quorum-sync` or `async`.
     #[arg(long, conflicts_with = "plans")]
     pub mode: Option<Mode>,
+    /// Also run transactions through routers, and check their history. Draws only `quorum-sync`,
+    /// unless --mode is given.
+    #[arg(long, conflicts_with = "plans")]
+    pub transactions: bool,
 }
 
 impl Choice {
@@ -53,10 +57,11 @@ impl Choice {
         let modes = [Mode::QuorumSync, Mode::QuorumSync, Mode::Async];
         let layouts = [Three, Three, Three, Five, TwoAndWitness].into_iter();
         let all = layouts.flat_map(|layout| modes.map(|mode| (layout, mode)));
+        let only_mode = self.mode.or(self.transactions.then_some(Mode::QuorumSync));
         let is_chosen = |(layout, mode): &(Layout, Mode)| {
             let mut actions = catalog.actions.iter();
             self.layout.is_none_or(|it| it == *layout)
-                && self.mode.is_none_or(|it| it == *mode)
+                && only_mode.is_none_or(|it| it == *mode)
                 && actions.any(|(name, it)| self.asks_for(name) && it.fits(*layout, *mode))
         };
         all.filter(is_chosen).collect()
@@ -157,6 +162,9 @@ pub struct Exploration {
     /// While a fault lasts, no client writes through the socket on a server's own host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pause_side_writers: bool,
+    /// Clients also run transactions through routers (R11).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub transactions: bool,
     /// What is done before the first fault, in this order.
     #[serde(default, rename = "action")]
     pub steps: Vec<Step>,
@@ -205,6 +213,7 @@ impl Exploration {
             faults: vec![draw_fault(&faults, catalog, &stream)],
             steps,
             lasts: (choice.long && seed.is_multiple_of(LONG_EVERY)).then_some(LONG),
+            transactions: choice.transactions,
             ..Self::default()
         }
     }

@@ -12,6 +12,7 @@ use sim::report::Violation;
 
 use super::action::{Effect, FaultKind};
 use super::status::Promise;
+use crate::transactions::History;
 
 /// How much longer an outage can look than it was: a client writes every 50 ms, and tries to
 /// connect every 100 ms.
@@ -134,6 +135,8 @@ pub struct Record {
     pub failed_checks: Vec<FailedCheck>,
     /// What the simulator's oracle found.
     pub invariants: Vec<Violation>,
+    /// The routed transactions, if the plan has any and the cluster has healed.
+    pub transactions: Option<History>,
     /// What each node used, in the order of time.
     pub usage: BTreeMap<NodeId, Vec<Usage>>,
     /// The rewinds after the cluster was first ready.

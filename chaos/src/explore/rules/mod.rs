@@ -1,7 +1,8 @@
-//! Rules R1 to R8 and R10, one per file. They examine only the record of a run, never the live
+//! Rules R1 to R11, one per file. They examine only the record of a run, never the live
 //! cluster. R9 concerns backups, and is tested separately in `tests/node/backup/random.rs`.
 
 mod r10_verdict_is_true;
+mod r11_transactions_are_isolated;
 mod r1_promise_kept;
 mod r2_heals;
 mod r3_invariants;
@@ -43,6 +44,7 @@ pub fn judge(record: &Record) -> Vec<BrokenRule> {
         ("R7", r7_history_is_true::check(record)),
         ("R8", r8_no_worse_than_one_server::check(record)),
         ("R10", r10_verdict_is_true::check(record)),
+        ("R11", r11_transactions_are_isolated::check(record)),
     ];
     found.into_iter().filter_map(|(rule, what)| Some(BrokenRule { rule, what: what? })).collect()
 }

@@ -31,6 +31,7 @@ use crate::explore::plan::{CHANCES, Step};
 use crate::explore::record::{Record, Round, Span, longest_gap};
 use crate::explore::status::Promise;
 use crate::explore::{Catalog, Exploration, PlannedRun, rules};
+use crate::transactions::RoutedClients;
 use crate::verdict;
 use crate::world::{LABORATORY, POLL_INTERVAL, RECOVERY_LIMIT, World};
 
@@ -64,6 +65,7 @@ pub(super) struct Explorer<'a> {
     plan: &'a Exploration,
     catalog: &'a Catalog,
     gauges: Arc<Gauges>,
+    routed_clients: Option<RoutedClients>,
     record: Record,
     /// The actions and the current fault, in the order in which they were done.
     done: Vec<Done<'a>>,
@@ -90,8 +92,19 @@ impl<'a> Explorer<'a> {
         };
         record.prelude.is_privileged =
             plan.steps.iter().any(|step| catalog.named(&step.name).actor.is_privileged());
-        let (gauges, done, scripts_run, advice) = Default::default();
-        Self { world, program, plan, catalog, gauges, record, done, scripts_run, advice }
+        let (gauges, routed_clients, done, scripts_run, advice) = Default::default();
+        Self {
+            world,
+            program,
+            plan,
+            catalog,
+            gauges,
+            routed_clients,
+            record,
+            done,
+            scripts_run,
+            advice,
+        }
     }
 
     /// Does the run, counts the rows, reads the history, and asks the oracle. Returns the record
@@ -103,6 +116,10 @@ impl<'a> Explorer<'a> {
         world.evidence.lock().recovered = has_healed;
         let faults_over = world.stop_writing();
         world.evidence.lock().faults_over = faults_over;
+        if let Some(clients) = self.routed_clients.take().filter(|_| has_healed) {
+            let history = clients.finish(world).await.map(Some);
+            self.record.transactions = world.check("read the lists", history);
+        }
         let last = world.final_rows().await;
         if has_healed {
             self.record.history = Some(self.reported_outages().await);
@@ -113,9 +130,13 @@ impl<'a> Explorer<'a> {
         let hosts = world.all_hosts().into_iter();
         let mut logs = world.logs(hosts.flat_map(|node| [node, copies::copy_of(node)]));
         logs.push(("story".into(), self.story().into_bytes()));
+        logs.extend(RoutedClients::logs(world, self.record.transactions.as_ref()));
+        let acks = world.evidence.lock().acks.iter().map(|it| it.at).collect_vec();
+        let routed = self.record.transactions.iter().flat_map(|it| it.commit_times());
+        let all_commits = acks.into_iter().chain(routed).sorted().collect();
         let record = Record {
             commits: self.gauges.commits.lock().clone(),
-            all_commits: world.evidence.lock().acks.iter().map(|it| it.at).sorted().collect(),
+            all_commits,
             verdicts: self.gauges.verdicts.lock().clone(),
             stalls: self.gauges.stalls.lock().clone(),
             usage: self.gauges.usage.lock().clone(),
@@ -191,6 +212,11 @@ impl<'a> Explorer<'a> {
         self.note("the cluster is ready".into());
         self.world.begin();
         self.gauges.start(self.world);
+        if self.plan.transactions {
+            let clients = RoutedClients::start(self.world, self.program).await;
+            let failed = |why| format!("cannot start the routed clients: {why}");
+            self.routed_clients = Some(clients.map_err(failed)?);
+        }
         let limit = self.world.now() + FIRST_PROMISE;
         while !self.record.prelude.could_fail_over && self.world.now() < limit {
             sleep(POLL_INTERVAL).await;
