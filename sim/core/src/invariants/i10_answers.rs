@@ -63,8 +63,11 @@ impl Answers {
         findings: &mut Findings,
     ) {
         self.stopped_asking.insert(id, at);
+        // With small limits, one batch of Raft entries can both record a request and drop it.
+        let was_recorded = self.recorded.contains_key(&id)
+            || matches!(self.answers.get(&id), Some(RequestAnswer::Known(_)));
         let is_forgotten = matches!(answer, RequestAnswer::Known(RequestOutcome::Unknown(_)))
-            && self.recorded.contains_key(&id)
+            && was_recorded
             && !self.remembered.contains(&id);
         let answer = if is_forgotten { &RequestAnswer::Unknown } else { answer };
         let before = self.answers.insert(id, answer.clone());
@@ -140,7 +143,15 @@ impl Answers {
     /// requests.
     pub(super) fn finish(&self, at: Duration, settled: bool, findings: &mut Findings) {
         for (id, sent) in self.sent.iter().filter(|(id, _)| !self.given_up.contains(id)) {
+            // A request may have ended and been dropped within one batch of Raft entries.
             let recorded = self.recorded.get(id);
+            let is_dropped = !self.remembered.contains(id);
+            if is_dropped
+                && recorded == Some(&RequestOutcome::Pending)
+                && self.answers.contains_key(id)
+            {
+                continue;
+            }
             let what = match (self.answers.get(id), recorded) {
                 (None, _) => {
                     format!("request {id}, sent at {:.3}s, was never answered", sent.as_secs_f64())

@@ -30,6 +30,8 @@ pub(super) struct NoAbandonedCommit {
     acknowledged: (Epoch, Lsn),
     /// Since when the primary of this epoch has met the conditions.
     intact: Option<(Epoch, Duration)>,
+    /// The duration of new leases at the last check.
+    lease: Duration,
     /// The former primary whose commits the next election must keep, and for how long.
     protected: Option<(NodeId, Duration)>,
 }
@@ -54,6 +56,10 @@ impl NoAbandonedCommit {
             return;
         }
         let lease = Duration::from_millis(control.lease_ms());
+        if std::mem::replace(&mut self.lease, lease) > lease {
+            // The current lease was granted for longer, which would make it look more recent.
+            self.intact = None;
+        }
         let age_max = Duration::from_millis(control.settings.timing.suspect_ms * 3 / 4);
         let is_intact = server.is_some_and(|server| server.is_intact)
             && lease_end.is_some_and(|end| at + lease <= end + age_max);
@@ -108,6 +114,7 @@ mod tests {
         control.elected.last_primary = Some(NodeId(1));
         let mut check = NoAbandonedCommit {
             acknowledged: (epoch, Lsn(200)),
+            lease: Duration::ZERO,
             intact: Some((epoch, Duration::ZERO)),
             protected: None,
         };
