@@ -85,7 +85,7 @@ packages() {
 
 # Installs a program if it is missing. The second argument is its package, if that has another name.
 need() {
-    command -v "$1" >/dev/null || packages "${2:-$1}"
+    type -P "$1" >/dev/null || packages "${2:-$1}"
 }
 
 # ---- Checks
