@@ -4,6 +4,7 @@
 #
 #   TOUR_SEED=7        determines the order; default: a random seed
 #   TOUR_TASKS="a b"   runs only these tasks, in this order
+#   TOUR_PAIR=1        uses two database servers and a witness, with allow_single_copy
 #
 # Every function task_NAME is a task. It takes its commands from the manual, and has to check its own effect.
 # shellcheck disable=SC2029,SC2034,SC2154
@@ -12,6 +13,7 @@ declare -A prerequisite=([remove_members]=add_members)
 # These tasks must raise no alert above `info`.
 routine=" maintenance parameters configuration update_and_rollback rotate_secret "
 router=10.0.0.9
+as_pair='s/10.0.0.3}/10.0.0.3, pg_replica_witness: true}/; /^  vars:/a\    pg_replica_allow_single_copy: true'
 
 tour() {
     local seed=${TOUR_SEED:-$SRANDOM} tasks task number alerts=$PWD/deploy/monitoring/alerts.yml
@@ -22,7 +24,7 @@ tour() {
     for number in 1 2 3 9; do tour_host $number; done
     ssh root@10.0.0.1 'chown postgres /backup'
     become_user
-    run "create" < <(commands_below install/ansible.md '## Create a cluster')
+    run "create" < <(commands_below install/ansible.md '## Create a cluster' | sed "${TOUR_PAIR:+$as_pair}")
     as_dba "create role app login password 'app'; create table numbered (row int primary key); grant all on numbered to app"
     echo '    pg_replica_backup: {repository: /backup, cipher_pass: SECRET-PASSPHRASE}' >>inventory.yml
     follow applications/router.md 'With Ansible'

@@ -171,6 +171,11 @@ rules! {
     ignore_outdated_reports: SettleByLateReport,
     /// Commits keep waiting for confirmation even if too few standbys remain.
     never_degrade_to_async: DegradeWhenStandbysMissing,
+    /// Commits stop waiting for standbys only after Raft has recorded that the primary holds the
+    /// only copy.
+    record_single_copy_first: StopWaitingBeforeRecord,
+    /// L5: until a standby has caught up, no election takes place without the only copy.
+    await_single_copy: ElectBeforeCatchUp,
     /// L2: a lease is renewed only for the primary elected in the current epoch.
     renew_only_current_primary: RenewAfterEpochEnd,
     /// The applied control state is synced to disk before it is used.

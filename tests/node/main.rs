@@ -28,6 +28,7 @@ mod router;
 mod run;
 mod runner;
 mod security;
+mod single_copy;
 mod subscriber;
 mod supervision;
 mod unlogged;

@@ -53,10 +53,11 @@ impl Choice {
     /// The clusters to draw from, the usual ones several times. Empty if no action fits `only`.
     #[must_use]
     pub fn clusters(&self, catalog: &Catalog) -> Vec<(Layout, Mode)> {
-        use Layout::{Five, Three, TwoAndWitness};
+        use Layout::{Five, SingleCopy, Three, TwoAndWitness};
         let modes = [Mode::QuorumSync, Mode::QuorumSync, Mode::Async];
         let layouts = [Three, Three, Three, Five, TwoAndWitness].into_iter();
         let all = layouts.flat_map(|layout| modes.map(|mode| (layout, mode)));
+        let all = all.chain([(SingleCopy, Mode::QuorumSync); 3]);
         let only_mode = self.mode.or(self.transactions.then_some(Mode::QuorumSync));
         let is_chosen = |(layout, mode): &(Layout, Mode)| {
             let mut actions = catalog.actions.iter();
@@ -83,6 +84,8 @@ pub enum Layout {
     Five,
     /// Two members with data, and a witness.
     TwoAndWitness,
+    /// The same, with `allow_single_copy`.
+    SingleCopy,
 }
 
 impl Layout {
@@ -90,12 +93,12 @@ impl Layout {
         match self {
             Self::Three => 3,
             Self::Five => 5,
-            Self::TwoAndWitness => 2,
+            Self::TwoAndWitness | Self::SingleCopy => 2,
         }
     }
 
     pub(super) fn has(self, place: Place) -> bool {
-        place != Place::Witness || self == Self::TwoAndWitness
+        place != Place::Witness || self.servers() == 2
     }
 }
 
@@ -294,7 +297,7 @@ impl Exploration {
     /// What may follow from its actions.
     #[must_use]
     pub fn effects(&self, catalog: &Catalog) -> BTreeSet<Effect> {
-        let has_spare = self.layout.servers() > 2 || self.mode == Mode::Async;
+        let has_spare = self.layout != Layout::TwoAndWitness || self.mode == Mode::Async;
         let mut effects = BTreeSet::new();
         for step in &self.steps {
             let action = catalog.named(&step.name);
@@ -313,7 +316,9 @@ impl Exploration {
     #[must_use]
     pub fn cluster(&self) -> Plan {
         let (nodes, witnesses) = (self.layout.servers(), self.layout.has(Place::Witness).into());
-        plan_without_events(nodes, witnesses, self.mode, nodes)
+        let mut plan = plan_without_events(nodes, witnesses, self.mode, nodes);
+        plan.cluster.allow_single_copy = self.layout == Layout::SingleCopy;
+        plan
     }
 }
 
@@ -323,6 +328,7 @@ impl fmt::Display for Exploration {
             Layout::Three => "three",
             Layout::Five => "five",
             Layout::TwoAndWitness => "two and a witness",
+            Layout::SingleCopy => "two and a witness, single copy allowed",
         };
         write!(f, "{layout}, {}", self.mode)?;
         self.shapes.iter().try_for_each(|shape| write!(f, ", {shape}"))?;

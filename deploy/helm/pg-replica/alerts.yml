@@ -27,7 +27,7 @@ groups:
           description: Run `pg_replica status` on any member for details and a suggested command.
       # Each health check belongs to one of the next four alerts.
       - alert: DataAtRisk
-        expr: max by (scope, code, member) (pg_replica_health_check{code=~"CLUSTER_SPLIT|DISK_FULL|ARCHIVE_FAILING"})
+        expr: max by (scope, code, member) (pg_replica_health_check{code=~"CLUSTER_SPLIT|SINGLE_COPY|DISK_FULL|ARCHIVE_FAILING"})
         for: 5m
         labels:
           severity: critical
@@ -36,7 +36,7 @@ groups:
           summary: "{{ $labels.scope }} is failing the {{ $labels.code }} check{{ with $labels.member }} on {{ . }}{{ end }}."
           description: Run `pg_replica status` on any member for details and a suggested command.
       - alert: Degraded
-        expr: max by (scope, code, member) (pg_replica_health_check{severity!="notice", code!~"CLUSTER_SPLIT|DISK_FULL|ARCHIVE_FAILING|FAILOVER_PAUSED|RESTART_PENDING|POSTGRES_OUTDATED|SERVICE_OUTDATED|NO_RECOVERY_WINDOW"})
+        expr: max by (scope, code, member) (pg_replica_health_check{severity!="notice", code!~"CLUSTER_SPLIT|SINGLE_COPY|DISK_FULL|ARCHIVE_FAILING|FAILOVER_PAUSED|RESTART_PENDING|POSTGRES_OUTDATED|SERVICE_OUTDATED|NO_RECOVERY_WINDOW"})
         for: 2m
         labels:
           severity: warning

@@ -14,6 +14,8 @@ membersWereRemoved: false
 # With quorum-sync, a failover loses no commits. With async, commits are faster, but a failover may lose the most recent
 # ones.
 mode: quorum-sync
+# With quorum-sync, keep accepting writes while no standby is available. See docs/promises/guarantees.md.
+allowSingleCopy: false
 # How long a primary can keep accepting writes after losing contact with the other members.
 leaseMs: 2000
 # PostgreSQL parameters, such as `shared_buffers: 1GB`.

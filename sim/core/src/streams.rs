@@ -40,6 +40,8 @@ pub enum Concern {
     Sockets,
     /// What unauthenticated clients send.
     Strangers,
+    /// Whether a generated plan allows a single copy, and with which members.
+    Layout,
 }
 
 #[derive(Clone)]
@@ -101,6 +103,7 @@ impl Concern {
             Self::Variation => (9, 0),
             Self::Sockets => (10, 0),
             Self::Strangers => (11, 0),
+            Self::Layout => (12, 0),
         };
         assert!(node < 1 << 56, "a member's number fits the lower 56 bits of a stream's number");
         (kind << 56) | node

@@ -113,6 +113,9 @@ fn settings(config: &Config) -> String {
         Mode::Async => {
             format!("mode async, max_lag_bytes {}", config.settings.max_lag_bytes)
         }
+        Mode::QuorumSync if config.settings.allow_single_copy => {
+            "mode quorum-sync, single copy allowed".into()
+        }
         Mode::QuorumSync => "mode quorum-sync".into(),
     };
     format!("{mode}, lease {} ms", config.settings.timing.lease_ms)

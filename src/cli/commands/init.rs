@@ -49,6 +49,10 @@ pub(super) struct InitArgs {
     /// standbys.
     #[arg(long)]
     mode: Option<Mode>,
+    /// In quorum-sync mode, keep accepting writes while no standby is available. Recommended for
+    /// two database servers and a witness.
+    #[arg(long, conflicts_with_all = ["members", "join"])]
+    allow_single_copy: bool,
     /// File to write. An existing file is never overwritten.
     #[arg(long, value_name = "FILE", default_value = "pg_replica.toml")]
     output: PathBuf,
@@ -117,6 +121,7 @@ impl InitArgs {
             present,
             clients: self.clients.clone(),
             mode: self.mode,
+            allow_single_copy: self.allow_single_copy,
         }
     }
 

@@ -430,10 +430,12 @@ impl Config {
                     .into(),
             );
         }
-        if self.candidates() == 2 && !self.join && !self.entries.has("settings.mode") {
+        let settings = &self.settings;
+        let needs_standby = settings.mode == Mode::QuorumSync && !settings.allow_single_copy;
+        if self.candidates() == 2 && !self.join && needs_standby {
             warnings.push(
-                "only two members can become primary, so losing either can stop writes in the \
-                 default quorum-sync mode; set `mode` explicitly in [settings]"
+                "only two members can become primary, so losing either will stop writes; to keep \
+                 writing, set `allow_single_copy = true` in [settings]"
                     .into(),
             );
         }

@@ -49,12 +49,13 @@ impl Config {
 
     /// The cluster settings used at bootstrap.
     fn initial_settings(&self) -> Settings {
-        let SettingsConfig { mode, max_lag_bytes, wait_for_all, hba, timing } =
+        let SettingsConfig { mode, allow_single_copy, max_lag_bytes, wait_for_all, hba, timing } =
             self.settings.clone();
         let longest_lease_ms = timing.lease_ms;
         let parameters = self.postgres.parameters.clone();
         Settings {
             mode,
+            allow_single_copy,
             max_lag_bytes,
             wait_for_all,
             timing,

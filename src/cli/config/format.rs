@@ -143,6 +143,7 @@ pub struct PostgresConfig {
 #[serde(default)]
 pub struct SettingsConfig {
     pub mode: Mode,
+    pub allow_single_copy: bool,
     #[serde(deserialize_with = "value::bytes")]
     pub max_lag_bytes: u64,
     pub wait_for_all: bool,
@@ -262,8 +263,9 @@ impl Default for PostgresConfig {
 
 impl Default for SettingsConfig {
     fn default() -> Self {
-        let Settings { mode, max_lag_bytes, wait_for_all, hba, timing, .. } = Settings::default();
-        Self { mode, max_lag_bytes, wait_for_all, hba, timing }
+        let Settings { mode, allow_single_copy, max_lag_bytes, wait_for_all, hba, timing, .. } =
+            Settings::default();
+        Self { mode, allow_single_copy, max_lag_bytes, wait_for_all, hba, timing }
     }
 }
 

@@ -32,6 +32,8 @@ pub struct TemplateInput {
     pub clients: Vec<String>,
     /// The replication mode, or `None` to leave it unset.
     pub mode: Option<Mode>,
+    /// Whether to set `allow_single_copy`.
+    pub allow_single_copy: bool,
 }
 
 impl TemplateInput {
@@ -94,6 +96,9 @@ impl TemplateInput {
         ]);
         if let Some(mode) = self.mode {
             values.insert("settings.mode".into(), format!("\"{mode}\""));
+        }
+        if self.allow_single_copy {
+            values.insert("settings.allow_single_copy".into(), "true".into());
         }
         if self.joins() {
             values.insert("join".into(), "true".into());

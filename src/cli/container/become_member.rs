@@ -75,6 +75,8 @@ pub(crate) struct BecomeMemberArgs {
     /// Whether commits wait for standbys: async or quorum-sync.
     #[arg(long)]
     pub(super) mode: String,
+    #[arg(skip)]
+    pub(super) allow_single_copy: bool,
     /// Bootstrap the cluster from this member's database.
     #[arg(long)]
     pub(super) bootstrap: bool,
@@ -204,6 +206,7 @@ impl BecomeMemberArgs {
         // Containers do not pin `bin_dir`, because a later image may ship a different version.
         config.postgres.bin_dir = self.in_container.is_none().then(|| self.bin_dir.clone());
         config.settings.mode = self.mode.parse().map_err(|why| anyhow!("{mode}: {why}"))?;
+        config.settings.allow_single_copy = self.allow_single_copy;
         config.settings.timing.lease_ms = self.lease_ms;
         Ok(format!(
             "# Generated from {}. This file now takes precedence.\n# `pg_replica init` writes a \
@@ -301,6 +304,7 @@ mod tests {
             raft_port: 7401,
             lease_ms: 3000,
             mode: "quorum-sync".into(),
+            allow_single_copy: true,
             bootstrap: false,
             in_container,
         };
@@ -316,7 +320,7 @@ mod tests {
         state_dir = "/v/own/state"
         postgres.data_dir = "/v/main"
         postgres.listen = "db2, localhost"
-        settings = { mode = "quorum-sync", lease_ms = 3000 }
+        settings = { mode = "quorum-sync", allow_single_copy = true, lease_ms = 3000 }
     "#;
     const INITIAL_MEMBER: &str = r#"
         member = 2

@@ -72,6 +72,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         raft_port: PEERS_PORT,
         lease_ms,
         mode: environment.text_or("CLUSTER_MODE", Mode::default().name())?,
+        allow_single_copy: environment.is_true("CLUSTER_ALLOW_SINGLE_COPY"),
         bootstrap: is_first_primary,
         in_container: Some(in_container),
     };

@@ -80,6 +80,7 @@ fn end_lines(end: &RecoveryEnd) -> Vec<String> {
 fn settings_lines(cluster: &SavedCluster) -> Vec<String> {
     let settings = &cluster.settings;
     let mut lines = vec![format!("mode = {}", settings.mode)];
+    lines.extend(settings.allow_single_copy.then(|| "allow_single_copy = true".into()));
     for (name, value) in &settings.parameters {
         lines.push(format!("parameters.{name} = {}", loggable_value(name, value)));
     }

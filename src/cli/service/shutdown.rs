@@ -111,7 +111,7 @@ pub(super) async fn prepare(
         if timeout(REPLICATION_LIMIT, until_replicated(board, backend)).await.is_err() {
             tracing::warn!(
                 member = %node,
-                "no standby has the latest commits; a failover will lose them"
+                "no standby has the latest commits; a failover would lose them"
             );
         } else if switch_to_standby(board, backend).await {
             return;

@@ -130,7 +130,7 @@ pub fn primary(flush_lsn: u64) -> Observation {
         flush_lsn: Some(Lsn(flush_lsn)),
         replay_lsn: Some(Lsn(flush_lsn)),
         attached_standbys: [2, 3].map(attached).into(),
-        sync: cluster().sync.target().cloned().unwrap(),
+        sync: cluster().sync.setting().unwrap(),
         accepts_clients: true,
         details: Details {
             extension: Some(env!("CARGO_PKG_VERSION").into()),

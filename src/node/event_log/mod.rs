@@ -133,6 +133,8 @@ fn subject(event: &ClusterEvent) -> String {
         ClusterEvent::PrimaryElected { .. }
         | ClusterEvent::PrimaryPromoted { .. }
         | ClusterEvent::EpochEnded { .. }
+        | ClusterEvent::SingleCopyStarted { .. }
+        | ClusterEvent::SingleCopyEnded { .. }
         | ClusterEvent::WritesStopped { .. }
         | ClusterEvent::WritesResumed { .. } => "primary".into(),
         ClusterEvent::MemberAdded { member }

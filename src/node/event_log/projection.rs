@@ -139,6 +139,8 @@ impl Projection for ClusterHistory {
             }
             ClusterEvent::ClusterCreated { .. }
             | ClusterEvent::QuorumForced { .. }
+            | ClusterEvent::SingleCopyStarted { .. }
+            | ClusterEvent::SingleCopyEnded { .. }
             | ClusterEvent::MemberAdded { .. }
             | ClusterEvent::MemberCaughtUp { .. }
             | ClusterEvent::MemberChanged { .. }

@@ -26,6 +26,7 @@ use super::state::{
     ControlState, ElectedPrimary, Member, RequestOutcome, TIMELINES_MAX, TimelineRecord,
 };
 use super::switchover::SwitchoverKind;
+use super::sync_configs::SyncConfig;
 
 /// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
@@ -275,7 +276,7 @@ impl ControlState {
         let wal_end = reports.get(&primary).copied().flatten();
         self.recorded_position = self.recorded_position.max(wal_end);
         self.drop_obsolete_sync_configs(sync);
-        self.set_sync_target(sync.clone());
+        self.set_sync_target(sync.clone().into());
         self.switchover_after_election(after);
         self.elected = ElectedPrimary {
             epoch,
@@ -300,7 +301,7 @@ impl ControlState {
         let former = switchover.filter(|it| it.from == election.after).and_then(|it| it.former);
         let end = self.elected.shut_down_at.or(former.and_then(end_of));
         let has_all = end.is_some_and(|end| Some(end) <= end_of(election.primary));
-        self.has_had_primary() && !self.sync.relies_on_standbys() && !has_all
+        self.has_had_primary() && !self.sync.is_lossless() && !has_all
     }
 
     /// Checks the three conditions for a safe election. The former primary must be fenced (I1). The
@@ -446,24 +447,29 @@ impl ControlState {
         &mut self,
         epoch: Epoch,
         version: u64,
-        target: &SyncStandbys,
+        target: &SyncConfig,
         rules: Rules,
     ) -> Result<(), Refusal> {
         let primary = self.require_current_epoch(epoch)?;
         if version != self.sync.version {
             return Err(Refusal::SyncHasChanged);
         }
-        let checked = self.check_sync(target, primary, epoch, rules);
+        let checked = match target {
+            SyncConfig::Standbys(set) => self.check_sync(set, primary, epoch, rules),
+            SyncConfig::SingleCopy { .. } => self.check_single_copy(target, primary),
+        };
         if rules.never_degrade_to_async() {
             checked?;
         }
         if self.sync.target() == Some(target) {
             return refuse("the synchronous standbys are unchanged");
         }
+        let single_copy = self.sync.single_copy();
         if !rules.keep_old_sync_set_until_settled() {
             self.sync.configs.clear();
         }
         self.set_sync_target(target.clone());
+        self.note_single_copy(single_copy);
         Ok(())
     }
 
@@ -477,8 +483,10 @@ impl ControlState {
         if !self.sync.is_joint() {
             return refuse("no change to the synchronous standbys is pending");
         }
+        let single_copy = self.sync.single_copy();
         let target = self.sync.configs.pop();
         self.sync.configs = target.into_iter().collect();
+        self.note_single_copy(single_copy);
         self.sync.version += 1;
         Ok(())
     }
@@ -493,18 +501,19 @@ impl ControlState {
     ///   recorded. The standbys in `next` may be missing those commits until the change is settled.
     ///   If `next` is also asynchronous, the old set is redundant, because `next` itself shows that
     ///   standbys may be missing commits.
+    /// * A single copy is always kept, because it is recorded only after a promotion.
     fn drop_obsolete_sync_configs(&mut self, next: &SyncStandbys) {
         let timelines = &self.timelines;
-        self.sync.configs.retain(|old| {
-            if old.confirmations > 0 {
-                timelines.contains_key(&old.epoch)
-            } else {
-                next.confirmations > 0
+        self.sync.configs.retain(|old| match old {
+            SyncConfig::Standbys(set) if set.confirmations > 0 => {
+                timelines.contains_key(&set.epoch)
             }
+            SyncConfig::Standbys(_) => next.confirmations > 0,
+            SyncConfig::SingleCopy { .. } => true,
         });
     }
 
-    fn set_sync_target(&mut self, target: SyncStandbys) {
+    fn set_sync_target(&mut self, target: SyncConfig) {
         self.sync.configs.retain(|old| *old != target);
         self.sync.configs.push(target);
         self.sync.version += 1;

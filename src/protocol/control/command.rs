@@ -21,6 +21,7 @@ use super::release::Release;
 use super::settings::{Settings, SettingsChange};
 use super::state::{Member, RequestOutcome};
 use super::switchover::{to_member, with_data_loss};
+use super::sync_configs::SyncConfig;
 use super::upgrade::{UpgradePlan, UpgradeStep};
 use super::zones::{cascades_sentence, zone_sentence};
 
@@ -348,14 +349,14 @@ pub enum Command {
     },
     /// Starts a change of synchronous standbys. Until the change is settled, an election must
     /// satisfy both the old and the new set.
-    #[display("commits in epoch {} will wait for {}", epoch.0, awaited_standbys(target))]
+    #[display("commits in epoch {} will wait for {}", epoch.0, awaited_standbys(&target.setting()))]
     ProposeSync {
         /// The primary's epoch.
         epoch: Epoch,
         /// The expected current version of the synchronous standby configuration.
         version: u64,
         /// The new set.
-        target: SyncStandbys,
+        target: SyncConfig,
     },
     /// Completes a change of synchronous standbys. The target set now has every acknowledged
     /// commit, so the earlier sets are dropped.

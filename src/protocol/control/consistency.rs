@@ -7,6 +7,7 @@ use crate::rules::Rules;
 
 use super::outage::Writes;
 use super::state::{ControlState, ElectedPrimary, RequestOutcome};
+use super::sync_configs::SyncConfig;
 
 impl ControlState {
     /// Panics if the fields contradict each other. The check is skipped for mutants, because their
@@ -24,7 +25,7 @@ impl ControlState {
         if let Some(primary) = primary {
             assert!(last_primary == Some(primary) && end_reason.is_none());
             assert!(self.keeps_data(primary), "the primary is not a data member");
-            let target = self.sync.target().expect("an election sets the synchronous standbys");
+            let target = self.sync.setting().expect("an election sets the synchronous standbys");
             assert!(target.epoch == epoch && !target.standbys.contains(&primary));
         } else {
             assert_eq!(end_reason.is_some(), epoch > Epoch::default());
@@ -34,8 +35,8 @@ impl ControlState {
         let newest = self.last_timeline().map(|record| record.origin);
         assert_eq!(newest.as_ref(), self.timeline_history.last());
         assert!(newest.is_none_or(|origin| origin.epoch <= epoch && self.system_id.is_some()));
-        assert!(self.sync.configs.is_sorted_by_key(|set| set.epoch));
-        assert!(self.sync.configs.iter().all(|it| it.standbys.len() >= it.confirmations as usize));
+        assert!(self.sync.configs.is_sorted_by_key(SyncConfig::epoch));
+        assert!(self.sync.sets().all(|it| it.standbys.len() >= it.confirmations as usize));
         assert!(
             self.settings.longest_lease_ms >= self.lease_ms(),
             "L4: longest_lease_ms is shorter than the current lease"

@@ -9,6 +9,9 @@
 //! advanced must therefore have every acknowledged commit. In general, `ANY k (S)` requires `|S| -
 //! k + 1` reports.
 //!
+//! While the primary holds the only copy of its commits, only its own report can settle the two
+//! questions.
+//!
 //! [`missing_evidence`] is evaluated twice: by the Raft leader before it proposes an election
 //! (`ha::coordinator::election`), and by every member that applies the election (`apply`). The
 //! second check catches changes to the control state that were committed in between.
@@ -22,6 +25,7 @@ use crate::rules::Rules;
 
 use super::command::{FencingProof, list};
 use super::state::ControlState;
+use super::sync_configs::SyncConfig;
 
 /// What an election still needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +44,13 @@ pub enum MissingEvidence {
         barred: BTreeSet<NodeId>,
         /// A member of the set that is ahead of the candidate but is tagged `no_vote`.
         without_vote: Option<NodeId>,
+    },
+    /// L5: this member holds the only copy of some commits, and has no usable report.
+    SingleCopy {
+        /// The former primary.
+        member: NodeId,
+        /// L6: whether it has reported, but has lost WAL.
+        went_back: bool,
     },
     /// L4: the former primary can acknowledge commits without any standby. The election must
     /// therefore wait until the lease expires or the former primary reports that PostgreSQL has
@@ -70,10 +81,22 @@ impl fmt::Display for MissingEvidence {
                     );
                 }
                 f.write_str(
-                    "; start the missing members, or run `pg_replica failover --accept-data-loss` \
-                     to abandon any commits that exist only on those members",
+                    "; start the missing members, or run `pg_replica failover --to MEMBER \
+                     --accept-data-loss` to abandon any commits that exist only on those members",
                 )
             }
+            Self::SingleCopy { member, went_back: false } => write!(
+                f,
+                "{member} may have the only copy of the latest commits; bring {member} back to \
+                 lose nothing, or run `pg_replica failover --to MEMBER --accept-data-loss` to \
+                 resume writes without those commits"
+            ),
+            Self::SingleCopy { member, went_back: true } => write!(
+                f,
+                "{member} had the only copy of the latest commits, and has lost WAL since; give it \
+                 its current disk back, or run `pg_replica failover --to MEMBER \
+                 --accept-data-loss` to resume writes without those commits"
+            ),
             Self::LeaseOrStop => f.write_str("the former primary's lease may not have expired yet"),
         }
     }
@@ -103,16 +126,13 @@ pub fn missing_evidence(
     rules: Rules,
 ) -> Option<MissingEvidence> {
     let evidence = Evidence::new(control, chosen, reports, None, rules);
-    for set in &control.sync.configs {
+    for config in &control.sync.configs {
         // Unless its lease has expired or its server has stopped, the former primary is fenced only
         // when enough of its standbys have detached.
         let must_fence =
-            set.epoch == control.elected.epoch && *proof == FencingProof::StandbysDetached;
-        if must_fence && set.confirmations == 0 {
-            return Some(MissingEvidence::LeaseOrStop);
-        }
-        if !evidence.is_covered(set, must_fence) {
-            return Some(evidence.advice(set));
+            config.epoch() == control.elected.epoch && *proof == FencingProof::StandbysDetached;
+        if !evidence.is_covered(config, must_fence) {
+            return Some(evidence.advice(config));
         }
     }
     let has_stopped = |node| reports.get(&node).is_some_and(Option::is_some);
@@ -132,7 +152,7 @@ pub fn holds_without(
 ) -> bool {
     let evidence = Evidence::new(control, chosen, reports, Some(doubted), rules);
     // Only durability is in doubt here. Fencing is checked by `missing_evidence`.
-    control.sync.configs.iter().all(|set| evidence.is_covered(set, false))
+    control.sync.configs.iter().all(|config| evidence.is_covered(config, false))
 }
 
 /// The reports, evaluated for one particular candidate.
@@ -163,14 +183,24 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// I3: whether the candidate has every commit that was confirmed under `set`. The comments
-    /// below refer to this set as `ANY k (S)`. If `must_fence` is true, the reports must also show
-    /// that the set can no longer confirm commits.
-    fn is_covered(&self, set: &SyncStandbys, must_fence: bool) -> bool {
-        if set.confirmations == 0 {
+    /// I3: whether the candidate has every commit that was acknowledged under `config`. If
+    /// `must_fence` is true, the reports must also show that no further commit can be.
+    fn is_covered(&self, config: &SyncConfig, must_fence: bool) -> bool {
+        match config {
             // These commits were asynchronous, so only the limit on data loss (I4) applies.
-            return true;
+            SyncConfig::Standbys(set) if set.confirmations == 0 => !must_fence,
+            SyncConfig::Standbys(set) => self.has_confirmed_commits(set, must_fence),
+            SyncConfig::SingleCopy { .. } if !self.rules.await_single_copy() => !must_fence,
+            // The first two arguments below. A member that reports is no longer a primary, so this
+            // needs no assumption about leases.
+            SyncConfig::SingleCopy { epoch, primary } => {
+                *epoch < self.chosen.epoch || self.counts(*primary)
+            }
         }
+    }
+
+    /// The comments refer to `set` as `ANY k (S)`.
+    fn has_confirmed_commits(&self, set: &SyncStandbys, must_fence: bool) -> bool {
         // 1. The candidate has WAL from a later epoch. The primary that wrote this WAL already had
         //    every commit from earlier epochs when it was elected.
         let has_later_wal = set.epoch < self.chosen.epoch
@@ -214,7 +244,16 @@ impl<'a> Evidence<'a> {
 
     /// Explains to the operator why the reports from a synchronous set are insufficient. The result
     /// does not affect the election.
-    fn advice(&self, set: &SyncStandbys) -> MissingEvidence {
+    fn advice(&self, config: &SyncConfig) -> MissingEvidence {
+        let set = match config {
+            SyncConfig::Standbys(set) if set.confirmations > 0 => set,
+            &SyncConfig::SingleCopy { primary: member, .. } if self.rules.await_single_copy() => {
+                return MissingEvidence::SingleCopy { member, went_back: self.went_back(member) };
+            }
+            SyncConfig::Standbys(_) | SyncConfig::SingleCopy { .. } => {
+                return MissingEvidence::LeaseOrStop;
+            }
+        };
         let reported = || self.reports.keys().copied();
         let has_more = |node: &NodeId| self.end_of(*node) > Some(self.chosen);
         let mut ahead = set.standbys.iter().copied().filter(has_more);

@@ -98,6 +98,14 @@ pub enum ClusterEvent {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         overrun: Option<String>,
     },
+    /// No standby is available, so commits are stored only on this member.
+    SingleCopyStarted {
+        member: String,
+    },
+    /// Commits no longer depend on this member alone.
+    SingleCopyEnded {
+        member: String,
+    },
     MemberAdded {
         member: String,
     },

@@ -136,7 +136,9 @@ impl ControlState {
         // This fails harmlessly if the epoch has already ended.
         let _ = self.end_epoch(self.elected.epoch, &EndReason::MajorityLost, down);
         self.scheduled_switchover = None;
+        let single_copy = self.sync.single_copy();
         self.sync.configs.clear();
+        self.note_single_copy(single_copy);
         self.sync.version += 1;
     }
 

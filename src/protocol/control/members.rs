@@ -117,17 +117,33 @@ impl ControlState {
     /// that each have two data members, plus a witness at a third site. Commits normally wait for
     /// two standbys. If a data site is lost, Raft still has a majority, but the primary has only
     /// one standby left. Writes can continue only if the requirement is lowered to one
-    /// confirmation.
+    /// confirmation. A cluster that would continue without any standby also continues with one.
     #[must_use]
     pub fn least_confirmations(&self, rules: Rules) -> u32 {
         let witnesses = self.voters().into_iter().filter(|node| !self.keeps_data(*node)).count();
-        let spared = if rules.spare_one_standby_per_witness() {
+        let spared = if rules.spare_one_standby_per_witness() && !self.allows_single_copy() {
             u32::try_from(witnesses).unwrap_or(u32::MAX)
         } else {
             u32::MAX
         };
         let usual = self.confirmations();
         usual.saturating_sub(spared).max(usual.min(1))
+    }
+
+    /// Whether commits may continue on the primary alone while no standby is available.
+    #[must_use]
+    pub fn allows_single_copy(&self) -> bool {
+        self.settings.mode == Mode::QuorumSync && self.settings.allow_single_copy
+    }
+
+    /// The fewest standbys with which clients can still commit.
+    #[must_use]
+    pub fn fewest_standbys(&self) -> usize {
+        if self.allows_single_copy() {
+            0
+        } else {
+            self.least_confirmations(Rules::ALL_KEPT) as usize
+        }
     }
 
     /// The number of confirmations to require, given the number of available standbys.
@@ -224,7 +240,8 @@ impl ControlState {
         if may_be_needed && rules.refuse_to_remove_last_primary() {
             return refuse(format!(
                 "the cluster has no primary, and the next primary may need WAL from {node}; try \
-                 again after the failover, or run `pg_replica failover --accept-data-loss`"
+                 again after the failover, or run `pg_replica failover --to MEMBER \
+                 --accept-data-loss`"
             ));
         }
         if self.elected.primary == Some(node) && rules.refuse_to_remove_primary() {

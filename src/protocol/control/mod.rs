@@ -32,6 +32,7 @@ mod requests;
 mod settings;
 mod state;
 mod switchover;
+mod sync_configs;
 #[cfg(test)]
 mod tests;
 mod upgrade;
@@ -66,8 +67,9 @@ pub use settings::{
 };
 pub use state::{
     ControlState, ElectedPrimary, Member, MemberKind, MemberTags, RequestOutcome, RequestRecord,
-    SyncConfigs, TimelineRecord,
+    TimelineRecord,
 };
 pub use switchover::{PendingSwitchover, ScheduledSwitchover, SwitchoverKind};
+pub use sync_configs::{SyncConfig, SyncConfigs};
 pub use upgrade::{FormerArchive, FormerVersion, Upgrade, UpgradePlan, UpgradeStep};
 pub use zones::{InvalidZone, check_zone};

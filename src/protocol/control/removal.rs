@@ -22,7 +22,7 @@ impl ControlState {
     /// Whether `node` is in a recorded set of synchronous standbys.
     #[must_use]
     pub fn is_in_sync_sets(&self, node: NodeId) -> bool {
-        self.sync.configs.iter().any(|config| config.standbys.contains(&node))
+        self.sync.sets().any(|set| set.standbys.contains(&node))
     }
 
     /// Executes a request immediately, unless it is a removal that has to wait.

@@ -285,6 +285,10 @@ pub struct Settings {
     pub version: u64,
     /// When commits are acknowledged.
     pub mode: Mode,
+    /// In `quorum-sync` mode, whether commits continue on the primary alone while no standby is
+    /// available.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_single_copy: bool,
     /// Lease and failover timing.
     pub timing: Timing,
     /// L4: the longest lease that the cluster has ever used. A new Raft leader waits this long,
@@ -349,6 +353,7 @@ impl Settings {
             next.longest_lease_ms = next.longest_lease_ms.max(timing.lease_ms);
         }
         next.mode = change.mode.unwrap_or(next.mode);
+        next.allow_single_copy = change.allow_single_copy.unwrap_or(next.allow_single_copy);
         next.wait_for_all = change.wait_for_all.unwrap_or(next.wait_for_all);
         next.max_lag_bytes = change.max_lag_bytes.unwrap_or(next.max_lag_bytes);
         change_parameters(&mut next.parameters, &change.parameters)?;
@@ -371,6 +376,7 @@ impl Default for Settings {
         Self {
             version: 0,
             mode: Mode::default(),
+            allow_single_copy: false,
             longest_lease_ms: timing.lease_ms,
             timing,
             max_lag_bytes: 1 << 20,
@@ -391,6 +397,9 @@ pub struct SettingsChange {
     pub expected_version: Option<u64>,
     /// The new mode.
     pub mode: Option<Mode>,
+    /// The new value of [`Settings::allow_single_copy`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_single_copy: Option<bool>,
     /// The new durations.
     pub timing: Option<Timing>,
     /// The new limit on data loss in an automatic failover.
@@ -411,6 +420,7 @@ impl fmt::Display for SettingsChange {
         let Self {
             expected_version: _,
             mode,
+            allow_single_copy,
             timing,
             max_lag_bytes,
             wait_for_all,
@@ -420,6 +430,7 @@ impl fmt::Display for SettingsChange {
         } = self;
         let mut changes = Vec::new();
         changes.extend(mode.map(|mode| format!("mode {mode}")));
+        changes.extend(allow_single_copy.map(|allows| format!("allow_single_copy {allows}")));
         changes.extend(timing.as_ref().map(|t| format!("timing (lease_ms {})", t.lease_ms)));
         changes.extend(max_lag_bytes.map(|bytes| format!("max_lag_bytes {bytes}")));
         changes.extend(wait_for_all.map(|waits| format!("wait_for_all {waits}")));

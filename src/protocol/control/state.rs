@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::settings::{Mode, Settings};
 use crate::ids::{ClusterId, CommandId, Epoch, NodeId, StoreId, SystemId, WalPosition};
-use crate::postgres::{SyncStandbys, TimelineOrigin};
+use crate::postgres::TimelineOrigin;
 
 use super::access::Grant;
 use super::command::{ClusterRequest, EndReason};
@@ -19,6 +19,7 @@ use super::outage::Writes;
 use super::refusal::Refusal;
 use super::release::Release;
 use super::switchover::{PendingSwitchover, ScheduledSwitchover};
+use super::sync_configs::SyncConfigs;
 use super::upgrade::{FormerVersion, Upgrade};
 
 /// Number of recent requests whose outcomes are retained. The outcome of an older request is
@@ -131,45 +132,6 @@ pub struct TimelineRecord {
     pub primary: NodeId,
     /// The timeline, its epoch and the LSN at which it starts.
     pub origin: TimelineOrigin,
-}
-
-/// The sets of synchronous standbys that an election must satisfy (I3).
-///
-/// The last set is the target, which PostgreSQL should be using. An earlier set is kept until every
-/// commit acknowledged under that set is known to have reached the target standbys. See
-/// `ha::coordinator::sync_standbys` for an example.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SyncConfigs {
-    /// Incremented on every change.
-    pub version: u64,
-    /// The synchronous sets, oldest first. The list is never empty after the first election.
-    pub configs: Vec<SyncStandbys>,
-    /// The [`ControlState::version`] at which the target was set. Older reports do not prove that
-    /// the target is in effect. If the target changes from A to B and back to A, a delayed report
-    /// can show A while PostgreSQL is actually using B.
-    pub target_since: u64,
-}
-
-impl SyncConfigs {
-    /// The set that PostgreSQL should be using.
-    #[must_use]
-    pub fn target(&self) -> Option<&SyncStandbys> {
-        self.configs.last()
-    }
-
-    /// Whether every acknowledged commit was confirmed by standbys. This is `false` if any recorded
-    /// set is asynchronous, because the primary did not wait for standbys while that set was in
-    /// use.
-    #[must_use]
-    pub fn relies_on_standbys(&self) -> bool {
-        self.configs.iter().all(|config| config.confirmations > 0)
-    }
-
-    /// Whether a change of the synchronous standbys is pending.
-    #[must_use]
-    pub fn is_joint(&self) -> bool {
-        self.configs.len() > 1
-    }
 }
 
 /// The status of a request.
@@ -354,13 +316,13 @@ impl ControlState {
         !self.has_no_primary() && self.current_timeline().is_some()
     }
 
-    /// The duration to use for new leases. While all commits are synchronous, a failover does not
-    /// have to wait for the lease to expire. In that case a longer lease costs nothing, and it lets
-    /// the primary ride out more packet loss.
+    /// The duration to use for new leases. In quorum-sync mode, a failover does not have to wait
+    /// for the lease to expire. In that case a longer lease costs nothing, and it lets the primary
+    /// ride out more packet loss.
     #[must_use]
     pub fn lease_ms(&self) -> u64 {
         let configured = self.settings.timing.lease_ms;
-        let is_confirmed = self.sync.target().is_some() && self.sync.relies_on_standbys();
+        let is_confirmed = self.sync.target().is_some() && self.sync.is_lossless();
         if is_confirmed { configured.max(CONFIRMED_LEASE_MIN_MS) } else { configured }
     }
 
@@ -378,7 +340,7 @@ impl ControlState {
         recorded: Option<WalPosition>,
     ) -> bool {
         let step = (self.settings.max_lag_bytes / POSITION_STEPS_PER_MAX_LAG).max(1);
-        !self.sync.relies_on_standbys()
+        !self.sync.is_lossless()
             && recorded.is_none_or(|old| {
                 old.epoch < position.epoch || position.flush_lsn.ahead_of(old.flush_lsn) > step
             })

@@ -291,7 +291,9 @@ impl ControlState {
         // requires confirmation from all of them.
         let standbys = if self.confirmations() > 0 { standbys.clone() } else { BTreeSet::new() };
         let confirmations = u32::try_from(standbys.len()).unwrap_or(u32::MAX);
-        self.sync.configs = vec![SyncStandbys { epoch, confirmations, standbys }];
+        let single_copy = self.sync.single_copy();
+        self.sync.configs = vec![SyncStandbys { epoch, confirmations, standbys }.into()];
+        self.note_single_copy(single_copy);
         self.sync.version += 1;
         self.end_upgrade(RequestOutcome::Done(format!(
             "the cluster was upgraded to PostgreSQL {}",

@@ -23,7 +23,7 @@ pub(super) fn next_command(
     let on_its_host = |command: &str| (command.to_owned(), Some(member));
     let anywhere = |command: &str| (command.to_owned(), None);
     match finding.code {
-        Code::NoPrimary | Code::CommitsBlocked | Code::FailoverNotReady => {
+        Code::NoPrimary | Code::CommitsBlocked | Code::SingleCopy | Code::FailoverNotReady => {
             match cause(finding, all, view) {
                 Some(cause) => next_command(cause, all, view),
                 None => anywhere(WATCH),
@@ -86,7 +86,7 @@ fn cause<'a>(effect: &Finding, all: &'a [Finding], view: &ClusterView<'_>) -> Op
 }
 
 fn failover_may_lose_rows(view: &ClusterView<'_>) -> bool {
-    !view.has_sound_primary() && !view.control.sync.relies_on_standbys()
+    !view.has_sound_primary() && !view.control.sync.is_lossless()
 }
 
 /// Returns the advice that accompanies the suggested command.
@@ -114,16 +114,21 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
                 let summary = cause.code.summary(cause.member.as_slice(), observer);
                 &format!("The probable cause is that {summary}. {}", hint(cause, all, view))
             }
+            None if view.control.sync.single_copy().is_some() => {
+                "The election needs the former primary and its data, because it has the only copy \
+                 of the latest commits."
+            }
             None => "An election normally takes a few seconds.",
         },
         Code::CommitsBlocked if is_short_of_standbys(view) => {
-            "Start a standby. If that is not possible, run `pg_replica config set mode=async` to \
-             unblock writes. In async mode, a failover can lose commits."
+            "Start a standby. If that is not possible, run `pg_replica config set \
+             allow_single_copy=true` to unblock writes. New commits then exist only on the primary \
+             until a standby has caught up."
         }
         Code::CommitsBlocked | Code::PrimaryUnresponsive => {
-            "Check the primary's disks, its firewall and the standbys. The primary will be \
-             replaced automatically if a standby can safely take over. Otherwise, the last resort \
-             is `pg_replica failover --to MEMBER --accept-data-loss`, which can lose commits."
+            "Check the primary's disks, its firewall and the standbys. It will be replaced if a \
+             standby can safely take over. If no client can commit, the last resort is \
+             `pg_replica failover --to MEMBER --accept-data-loss`, which can lose commits."
         }
         Code::PrimaryReadOnly => {
             "If this is not intended, find where the parameter is set and reset it."
@@ -143,6 +148,11 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
             "Query another member. If the problem persists, check the network and the disks."
         }
         Code::ClusterSplit => "Immediately stop the members that were declared lost.",
+        Code::SingleCopy => &format!(
+            "Do not stop {member} until a standby has caught up. A standby that has failed \
+             repeatedly must also stream for 30 s. If {member} fails first, writes stop until it \
+             returns, or until you give up its latest commits."
+        ),
         Code::MemberDown => {
             "Start the host or container, or repair its network. Do not stop any other member."
         }
@@ -217,5 +227,6 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
 
 fn is_short_of_standbys(view: &ClusterView<'_>) -> bool {
     view.control.settings.mode == Mode::QuorumSync
+        && !view.control.allows_single_copy()
         && view.forecaster().standbys_alive() < view.control.confirmations() as usize
 }

@@ -22,6 +22,7 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
     }
     let mut findings = writes(view);
     findings.extend(view.running_primary().into_iter().flat_map(client_limits));
+    findings.extend(view.control.sync.single_copy().map(|it| HealthCode::SingleCopy.on(it, "")));
     findings.extend(failover(view));
     findings.extend(view.running_primary().and_then(|primary| recovery_window(view, primary)));
     findings.extend(clocks(view));

@@ -89,6 +89,7 @@ pub enum HealthCode {
     // Warning
     ClusterSplit,
     TooManyConnections,
+    SingleCopy,
     MemberDown,
     DiskFull,
     DiskFailing,
@@ -164,6 +165,7 @@ impl HealthCode {
             Self::NotAMember | Self::ViewStale | Self::PrimaryUnresponsive => Severity::Unknown,
             Self::ClusterSplit
             | Self::TooManyConnections
+            | Self::SingleCopy
             | Self::MemberDown
             | Self::DiskFull
             | Self::DiskFailing
@@ -215,6 +217,7 @@ impl HealthCode {
             Self::PrimaryUnresponsive => format!("the primary, {who}, may not be serving clients"),
             Self::ClusterSplit => "a second primary may be running".into(),
             Self::TooManyConnections => format!("the primary, {who}, is refusing new connections"),
+            Self::SingleCopy => format!("the latest commits exist only on {who}"),
             Self::MemberDown => format!("{who} {is} not responding"),
             Self::DiskFull => format!("{who} {is} out of disk space"),
             Self::DiskFailing => format!("a disk is failing on {who}"),

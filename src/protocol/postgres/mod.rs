@@ -204,7 +204,7 @@ pub struct AttachedStandby {
 ///
 /// The standby names include the epoch, so a standby that connected in an earlier epoch cannot
 /// confirm commits. Zero confirmations means asynchronous replication.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SyncStandbys {
     /// The epoch included in the standby names.
     pub epoch: Epoch,

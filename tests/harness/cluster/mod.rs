@@ -57,7 +57,8 @@ pub struct Cluster {
     pub account: Option<Account>,
     /// The number of initial members. A member with a higher number joins.
     initial: usize,
-    witnesses: Vec<usize>,
+    /// The members that store no data.
+    pub witnesses: Vec<usize>,
     settings: Vec<Settings>,
     running: BTreeMap<usize, Child>,
     /// Declared before `directory`, so that the hosts' disks are unmounted before it is deleted.

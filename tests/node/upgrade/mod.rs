@@ -112,6 +112,10 @@ impl UpgradeCluster {
         upgrade
     }
 
+    fn servers(&self) -> impl Iterator<Item = usize> {
+        MEMBERS.into_iter().filter(|host| !self.witnesses.contains(host))
+    }
+
     /// The major version that the application sees.
     fn running_version(&self) -> u32 {
         let version = self.sql("select current_setting('server_version_num')::int / 10000");
@@ -133,8 +137,8 @@ impl UpgradeCluster {
     #[track_caller]
     fn await_version_on_all_members(&self, major: u32) {
         within(LIMIT, &format!("all members have PostgreSQL {major}"), || {
-            MEMBERS.iter().all(|host| {
-                let version = fs::read_to_string(self.path(*host, "data/PG_VERSION"));
+            self.servers().all(|host| {
+                let version = fs::read_to_string(self.path(host, "data/PG_VERSION"));
                 version.is_ok_and(|version| version.trim() == major.to_string())
             })
         });
@@ -166,11 +170,11 @@ impl UpgradeCluster {
         let primary = self.primary();
         let expected = self.dba_sql(primary, CONTENTS);
         let end = self.psql(primary, "select pg_current_wal_flush_lsn()");
-        for host in self.standbys() {
+        for host in self.servers().filter(|host| *host != primary) {
             self.await_psql(host, &format!("select pg_last_wal_replay_lsn() >= '{end}'"), "t");
             assert_eq!(self.dba_sql(host, CONTENTS), expected, "the rows on n{host}");
         }
-        for host in MEMBERS {
+        for host in self.servers() {
             let mut amcheck = self.as_nodes(self.new.program("pg_amcheck"));
             exits_with(0, amcheck.args(["--heapallindexed", &self.superuser_url(host, "app")]));
         }
@@ -202,6 +206,14 @@ impl UpgradeCluster {
         written.assert_stored(self);
         assert_eq!(self.base_backups(), 0);
     }
+}
+
+#[test]
+#[ignore = "release check"]
+fn two_servers_and_a_witness_are_upgraded_in_quorum_sync_mode() {
+    let builder = Cluster::builder().witnesses(&[3]).set("settings.allow_single_copy=true");
+    let Some(mut cluster) = UpgradeCluster::start(builder) else { return };
+    cluster.cancel_and_upgrade(3);
 }
 
 #[test]

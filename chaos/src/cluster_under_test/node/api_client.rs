@@ -8,6 +8,7 @@ use pg_replica_node::api::requests::{AddMember, request_end};
 use pg_replica_node::api::{RequestEnd, Status};
 use pg_replica_node::http::{HttpError, HttpRequest};
 use pg_replica_protocol::control::RequestOutcome;
+use pg_replica_protocol::health::HealthCode;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -41,8 +42,7 @@ pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
             .collect(),
         paused: page.paused,
         is_switching: page.scheduled_switchover.is_some() || page.switchover.is_some(),
-        // The first primary accepts no writes before that.
-        lacks_sync_standby: false,
+        lacks_sync_standby: page.health.checks.iter().any(|it| it.code == HealthCode::SingleCopy),
     })
 }
 

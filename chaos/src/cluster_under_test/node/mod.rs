@@ -114,6 +114,7 @@ impl NodeCluster {
             config.settings = SettingsConfig {
                 hba: Vec::new(),
                 mode,
+                allow_single_copy: cluster.allow_single_copy,
                 max_lag_bytes,
                 wait_for_all: cluster.wait_for_all,
                 timing: cluster.timing.clone(),

@@ -14,6 +14,9 @@
 //! by the end of the run. While a change is pending, each witness may substitute for one standby,
 //! but at least one real standby is always required.
 //!
+//! **With `allow_single_copy`,** a commit may wait for no standby, but only while the control state
+//! records a single copy for its epoch. Such a commit must survive like any other.
+//!
 //! **Assumptions.** Rows may be lost if an operator accepted the loss by forcing a failover or a
 //! quorum. After a switch to `async` mode, earlier commits are covered by I4 instead.
 //!
@@ -22,7 +25,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{ControlState, MemberKind, Mode};
+use pg_replica_protocol::control::{ControlState, MemberKind, Mode, SyncConfig};
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::record::facts::{Acknowledged, Row, UnacknowledgedRow};
@@ -52,6 +55,8 @@ struct RequiredConfirmations {
     witnesses_now: u32,
     /// What the newest recorded set waits for, if there is one.
     recorded: Option<u32>,
+    /// The epochs for which a single copy is recorded, or was when they ended.
+    single_copies: BTreeSet<Epoch>,
 }
 
 impl RequiredConfirmations {
@@ -60,17 +65,23 @@ impl RequiredConfirmations {
         self.now = required_confirmations(state);
         let witnesses = voters(state).filter(|node| !state.keeps_data(*node)).count();
         let most = self.witnesses.entry(epoch).or_insert(self.witnesses_now);
+        let witnesses = if state.settings.allow_single_copy { usize::MAX } else { witnesses };
         self.witnesses_now = u32::try_from(witnesses).unwrap_or(u32::MAX);
         *most = self.witnesses_now.max(*most);
-        self.recorded = state.sync.target().map(|set| set.confirmations);
+        self.recorded = state.sync.setting().map(|set| set.confirmations);
         // One state can contain both an election and a change, if nobody saw the state between
         // them.
         let least = self.least.entry(epoch).or_insert(before);
         *least = self.now.min(*least);
         // The recorded sets only tell when a change is complete. The number is computed here.
-        let mut own = state.sync.configs.iter().filter(|config| config.epoch == epoch).peekable();
-        if own.peek().is_some() && own.all(|config| config.confirmations >= self.now) {
+        let own = || state.sync.configs.iter().filter(|config| config.epoch() == epoch);
+        if own().count() > 0 && own().all(|config| config.setting().confirmations >= self.now) {
             *least = self.now;
+        }
+        if own().any(|config| matches!(config, SyncConfig::SingleCopy { .. })) {
+            self.single_copies.insert(epoch);
+        } else if !state.has_no_primary() {
+            self.single_copies.remove(&epoch);
         }
     }
 
@@ -143,11 +154,15 @@ impl Durability {
         self.required.control(state);
     }
 
+    pub(super) fn is_single_copy(&self, epoch: Epoch) -> bool {
+        self.required.single_copies.contains(&epoch)
+    }
+
     /// A commit was acknowledged: it must have waited for enough standbys, and must not be lost.
     pub(super) fn acknowledged(&mut self, ack: &Acknowledged, findings: &mut Findings) {
         let least = self.required.least(ack.epoch);
         let confirmations = ack.sync.confirmations;
-        if confirmations < least {
+        if confirmations < least && !self.is_single_copy(ack.epoch) {
             let what = format!(
                 "{} acknowledged {} in {} after {confirmations} standby confirmations; the mode \
                  and the members require {least}",
@@ -320,6 +335,19 @@ mod tests {
     }
 
     #[test]
+    fn a_single_copy_needs_no_confirmation_while_it_is_recorded_but_must_survive() {
+        let (mut check, usual) = (Durability::default(), [any_one(1, &[2, 3])]);
+        let mut alone = quorum_sync(3, &usual);
+        alone.sync.configs.push(SyncConfig::SingleCopy { epoch: Epoch(1), primary: NodeId(1) });
+        check.control(ms(1), &quorum_sync(2, &usual));
+        check.control(ms(2), &alone);
+        assert_no_violation(&acknowledged(&mut check, &commit(3, 1, 1, 1)));
+        check.control(ms(4), &quorum_sync(4, &usual));
+        assert_violation(&acknowledged(&mut check, &commit(5, 1, 1, 2)), Invariant::I3, "after 0");
+        assert_violation(&next_primary(&mut check, 2, &[2]), Invariant::I3, "without 1 rows");
+    }
+
+    #[test]
     fn an_older_primary_that_restarts_may_lack_rows() {
         let mut check = Durability::default();
         check.acknowledged(&sync_commit(10, 1, 2, 1), &mut Findings::default());
@@ -347,7 +375,7 @@ mod tests {
     fn quorum_sync(version: u64, configs: &[SyncStandbys]) -> ControlState {
         let mut quorum_sync = state(version, 1, Some(1));
         quorum_sync.settings.mode = Mode::QuorumSync;
-        quorum_sync.sync.configs = configs.to_vec();
+        quorum_sync.sync.configs = configs.iter().cloned().map(Into::into).collect();
         quorum_sync
     }
 
@@ -439,7 +467,7 @@ mod tests {
         let mut check = Durability::default();
         check.acknowledged(&sync_commit(10, 1, 1, 1), &mut Findings::default());
         let mut changed = state(5, 1, Some(1));
-        changed.sync.configs = vec![asynchronous(1)];
+        changed.sync.configs = vec![asynchronous(1).into()];
         check.control(ms(20), &changed);
         assert_no_violation(&next_primary(&mut check, 2, &[]));
         let mut back = quorum_sync(6, &[any_one(2, &[1, 3])]);

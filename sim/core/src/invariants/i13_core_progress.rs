@@ -184,7 +184,14 @@ pub(crate) fn why_core_must_wait(control: &ControlState, data: &CoreData) -> Opt
     if usable.is_empty() {
         return Some("no member of the core has a usable copy of the database".into());
     }
-    if !control.sync.relies_on_standbys() {
+    if let Some(member) = control.sync.single_copy().filter(|it| !usable.contains(it)) {
+        return Some(format!("{member}, which is outside the core, holds the only copy"));
+    }
+    if control.allows_single_copy() && *since_last_commit < PAUSE_MAX {
+        // The members cannot tell this from a broken link to the only standby.
+        return Some("a primary outside the core is still serving other clients".into());
+    }
+    if !control.sync.is_lossless() {
         // A primary that is still serving some clients is kept, so that their commits are not lost.
         let is_growing = *missing_bytes > 0 && *since_last_commit < PAUSE_MAX;
         let is_too_much = *missing_bytes > control.settings.max_lag_bytes;
@@ -192,7 +199,7 @@ pub(crate) fn why_core_must_wait(control: &ControlState, data: &CoreData) -> Opt
             .then(|| format!("{missing_bytes} bytes of WAL exist only outside the core"));
     }
     let sound = usable - restarted;
-    let mut sets = control.sync.configs.iter();
+    let mut sets = control.sync.sets();
     let set =
         sets.find(|set| set.standbys.difference(&sound).count() >= set.confirmations as usize)?;
     Some(format!("commits confirmed by {set} may exist only outside the core"))

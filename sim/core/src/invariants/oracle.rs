@@ -388,7 +388,7 @@ impl Inner {
         match fact {
             Fact::Acknowledged(ack) => self.acknowledged(ack),
             Fact::Read { server, epoch, unacknowledged, sync, .. } => {
-                if sync.confirmations > 0 {
+                if sync.confirmations > 0 || self.durability.is_single_copy(*epoch) {
                     self.durability.read(at, *server, *epoch, unacknowledged);
                 }
             }
@@ -416,9 +416,12 @@ impl Inner {
         let findings = &mut self.findings;
         self.summary.acknowledged += 1;
         self.summary.first_acknowledgements.entry(ack.epoch).or_insert(ack.at);
+        // A single copy waits for no standby, but gets none of the exemptions of async mode.
+        let none = Exemptions::default();
+        let is_strict = self.durability.is_single_copy(ack.epoch);
         let overlaps = self.single_writer.acknowledged(
             ack,
-            &self.exemptions,
+            if is_strict { &none } else { &self.exemptions },
             &mut self.rare.reached,
             findings,
         );

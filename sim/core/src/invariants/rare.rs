@@ -57,6 +57,12 @@ impl RareStates {
         if ended && before.sync.is_joint() {
             self.reached.mark(RareState::FailoverDuringSyncStandbyChange);
         }
+        if ended && before.sync.single_copy() == before.elected.primary {
+            self.reached.mark(RareState::SingleCopyDeposed);
+        }
+        if before.sync.single_copy().is_some() && after.sync.single_copy().is_none() {
+            self.reached.mark(RareState::SingleCopyEnded);
+        }
         let same_members = before.members.keys().eq(after.members.keys());
         if before.has_no_primary() && before.has_had_primary() && !same_members {
             self.reached.mark(RareState::MembershipChangeDuringFailover);

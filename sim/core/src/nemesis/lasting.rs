@@ -130,6 +130,7 @@ impl<M: FaultInjector> Nemesis<'_, M> {
         let stays = |it: &&NodeId| core.contains(it) && **it != node;
         let confirmations = match cluster.mode {
             Mode::Async => 0,
+            Mode::QuorumSync if cluster.allow_single_copy => 0,
             Mode::QuorumSync => (data.clone().count() / 2).max(1),
         };
         voters.iter().filter(stays).count() * 2 > voters.len()

@@ -48,6 +48,10 @@ pub enum RareState {
     ElectionRefusedTooMuchLag,
     /// The primary failed while a change of the synchronous standbys was pending.
     FailoverDuringSyncStandbyChange,
+    /// An epoch ended while its primary held the only copy of some commits.
+    SingleCopyDeposed,
+    /// A standby caught up with a primary that had been the only copy.
+    SingleCopyEnded,
     /// Raft leadership was moved away from the primary's host.
     RaftLeaderMovedOffPrimary,
     /// A lease renewal reached the Raft leader through another member.

@@ -78,6 +78,9 @@ pub struct Cluster {
     pub nodes: u64,
     pub witnesses: u64,
     pub mode: Mode,
+    /// Whether the primary commits on its own while no standby is available.
+    #[serde(skip_serializing_if = "values::is_default")]
+    pub allow_single_copy: bool,
     pub commit_fence: bool,
     /// Whether the plan begins before the bootstrap, and not when the cluster is ready.
     pub before_bootstrap: bool,
@@ -121,6 +124,7 @@ impl Default for Cluster {
             nodes: 3,
             witnesses: 0,
             mode: Mode::Async,
+            allow_single_copy: false,
             commit_fence: true,
             before_bootstrap: false,
             existing: BTreeSet::new(),

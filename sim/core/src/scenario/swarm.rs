@@ -24,6 +24,9 @@ use super::guarantee::{
 };
 use super::plan::{Bounds, Overlap, Plan, PlanEvent};
 
+/// The share of the runs with `allow_single_copy` that have two data members and a witness.
+const PAIR_CHANCE: f64 = 0.8;
+
 #[derive(Clone, Debug)]
 pub struct Profile {
     /// Everything that is the same in all runs. It has no events.
@@ -41,6 +44,9 @@ pub(super) struct Swarm {
     commit_fence: Vec<bool>,
     max_lag: Vec<u64>,
     limit_divisor: Vec<u16>,
+    /// The chance that a run uses `quorum-sync` with `allow_single_copy`. Most such runs have two
+    /// data members and a witness.
+    single_copy: f64,
     /// When faults begin. `None`: at any time.
     start: Option<Span>,
     #[serde(rename = "fault")]
@@ -94,6 +100,13 @@ impl Profile {
         plan.cluster.mode = *draw.pick(&self.swarm.modes);
         plan.cluster.commit_fence = *draw.pick(&self.swarm.commit_fence);
         plan.cluster.max_lag_bytes = *draw.pick(&self.swarm.max_lag);
+        let layout = Streams::new(seed).stream(Concern::Layout);
+        if layout.chance(self.swarm.single_copy) {
+            (plan.cluster.mode, plan.cluster.allow_single_copy) = (Mode::QuorumSync, true);
+            if layout.chance(PAIR_CHANCE) {
+                (plan.cluster.nodes, plan.cluster.witnesses) = (2, 1);
+            }
+        }
         let mut members: Vec<NodeId> = plan.cluster.members().collect();
         for budget in &self.swarm.budgets {
             // Each run contains only some kinds of faults. A fault that happens in every run could
@@ -157,6 +170,7 @@ impl Profile {
         for (nodes, witnesses) in itertools::iproduct!(&swarm.nodes, &swarm.witnesses) {
             check_size(nodes.saturating_sub(base.cluster.no_vote.len() as u64), *witnesses)?;
         }
+        must_be((0.0..=1.0).contains(&swarm.single_copy), "single_copy", "between 0.0 and 1.0")?;
         let is_within = swarm.start.is_none_or(|Span(_, end)| end < base.duration);
         must_be(is_within, "start", "a range within the run")?;
         for (index, budget) in swarm.budgets.iter().enumerate() {

@@ -9,7 +9,7 @@ use pg_replica_node::runtime::{
     Addresses, NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
 };
 use pg_replica_protocol::control::{
-    HISTORY_MAX, Member, MemberKind, MemberTags, Release, Settings,
+    HISTORY_MAX, Member, MemberKind, MemberTags, Release, Settings, SyncConfig,
 };
 use pg_replica_protocol::ids::{NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{Process as ServerProcess, ServerRole};
@@ -218,6 +218,7 @@ impl World {
         let (server, guard) = self.equip(&host);
         let settings = Settings {
             mode: self.plan.cluster.mode,
+            allow_single_copy: self.plan.cluster.allow_single_copy,
             timing: self.plan.cluster.timing.clone(),
             max_lag_bytes: self.plan.cluster.max_lag_bytes,
             wait_for_all: self.plan.cluster.wait_for_all,
@@ -399,8 +400,10 @@ impl World {
         if !newest.primary_is_promoted() && last == Some(node) {
             return false;
         }
-        let configs = newest.sync.configs.iter();
-        let mut relied_on = configs.filter(|config| config.confirmations > 0).peekable();
+        if self.holds_single_copy(node) {
+            return false;
+        }
+        let mut relied_on = newest.sync.sets().filter(|set| set.confirmations > 0).peekable();
         if !newest.has_had_primary() || relied_on.peek().is_none() {
             return true;
         }
@@ -420,6 +423,12 @@ impl World {
                 primary.is_some_and(|primary| usable(&primary))
                     || silent < config.confirmations as usize
             })
+    }
+
+    /// Whether no other member is known to have this member's latest commits. No protocol can
+    /// survive the loss of that disk.
+    pub(super) fn holds_single_copy(&self, node: NodeId) -> bool {
+        self.oracle.newest().sync.single_copy() == Some(node)
     }
 
     /// Whether a majority of the voters is left without this host. If not, only `force-quorum`
@@ -498,7 +507,10 @@ impl World {
             .map(|position| position.flush_lsn)
             .unwrap_or_default();
         let newest = self.oracle.newest();
-        let synchronous = newest.sync.target().is_some_and(|target| target.confirmations > 0);
+        let synchronous = newest.sync.target().is_some_and(|target| match target {
+            SyncConfig::Standbys(set) => set.confirmations > 0,
+            SyncConfig::SingleCopy { .. } => true,
+        });
         let servers = members.iter().map(|member| {
             let server = &member.server;
             let position = server.position();

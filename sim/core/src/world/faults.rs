@@ -128,7 +128,7 @@ impl FaultInjector for World {
             .or(newest.elected.last_primary)
             .filter(exists);
         let before = newest.timelines.values().rev().map(|record| record.primary);
-        let target = newest.sync.target();
+        let target = newest.sync.setting();
         Roles {
             zones: self.plan.cluster.zones.clone(),
             outsiders: Vec::new(),
@@ -235,7 +235,8 @@ impl FaultInjector for World {
             return false;
         };
         let is_witness = whole_host && !self.keeps_data(node);
-        if !(data.is_some() || is_witness) || !self.others_have_their_data(node) {
+        let is_covered = self.others_have_their_data(node) && !self.holds_single_copy(node);
+        if !(data.is_some() || is_witness) || !is_covered {
             return false;
         }
         if whole_host {

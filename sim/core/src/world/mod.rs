@@ -228,6 +228,10 @@ fn start_clients(world: &Arc<World>, clients: &Workload) {
     world.start_routers();
 }
 
+/// How long a single copy may last after the recovery. A standby that was flapping has to stream
+/// for 30 s first.
+const SINGLE_COPY_LIMIT: Duration = Duration::from_secs(35);
+
 /// Waits for the recovery: first with a majority of the members, then with all of them.
 async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured) {
     if world.oracle.violations_total() > 0 {
@@ -271,6 +275,10 @@ async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured
         if true_now() > healed + OPERATOR_PATIENCE * world.plan.cluster.size {
             world.remove_barring_tag();
         }
+    }
+    let limit = true_now() + SINGLE_COPY_LIMIT;
+    while world.oracle.newest().sync.single_copy().is_some() && true_now() < limit {
+        sleep(CHECK_INTERVAL).await;
     }
     // Give the clients time for a write, so that `writable_after` can be judged.
     let patience = world.plan.expect.writable_after.unwrap_or_default();
@@ -381,7 +389,11 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     }
     let summary = world.oracle.summary();
     let before = (!world.plan.cluster.existing.is_empty()).then_some(FOREIGN_ROW);
-    let consistency = Consistency::of(&world.plan);
+    let consistency = match Consistency::of(&world.plan) {
+        // The simulated operator has followed the advice of `status`, and accepted the loss.
+        Consistency::Linearizable if summary.given_up_rows > 0 => Consistency::OneHistoryAtATime,
+        planned => planned,
+    };
     let of_clients: Option<Vec<Row>> =
         rows.map(|rows| rows.into_iter().filter(Row::is_direct).collect());
     let untrue = |history: &History| {

@@ -93,7 +93,7 @@ struct RenewalRequest {
 }
 
 fn lease_of(control: &ControlState) -> Duration {
-    let waits_for_standbys = control.sync.configs.iter().all(|set| set.confirmations > 0);
+    let waits_for_standbys = control.sync.sets().all(|set| set.confirmations > 0);
     let least = if waits_for_standbys { QUORUM_SYNC_LEASE_MIN } else { Duration::ZERO };
     control.settings.timing.lease().max(least)
 }

@@ -64,7 +64,7 @@ impl World {
 
     fn note_sync_standbys(&self, previous: &mut PreviousCheck) {
         let control = self.oracle.newest();
-        let lost = control.sync.target().is_some_and(|target| {
+        let lost = control.sync.setting().is_some_and(|target| {
             let down = lock(&self.down);
             target.confirmations > 0 && target.standbys.iter().any(|node| down.contains(node))
         });

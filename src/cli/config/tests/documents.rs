@@ -143,6 +143,7 @@ fn the_template_is_valid_and_has_every_key() {
             present: [].into(),
             clients: Vec::new(),
             mode: None,
+            allow_single_copy: false,
         });
         let config = read_text(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert_eq!((config.member.0, config.join), (member, member > 3));
@@ -165,6 +166,7 @@ fn a_template_for_several_hosts_has_their_addresses_and_certificates() {
         present: [].into(),
         clients: Vec::new(),
         mode: None,
+        allow_single_copy: false,
     });
     let config = read_text(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
     let peers: Vec<String> = config.members.values().map(|m| m.peers.to_string()).collect();
@@ -183,6 +185,7 @@ fn a_template_for_a_member_that_joins_has_its_own_address() {
         present: [(1, "db1".into())].into(),
         clients: Vec::new(),
         mode: None,
+        allow_single_copy: false,
     });
     let config = read_text(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
     let peers: Vec<String> = config.members.values().map(|m| m.peers.to_string()).collect();
@@ -199,6 +202,7 @@ fn the_template_is_valid_with_every_commented_key_set() {
         present: [].into(),
         clients: Vec::new(),
         mode: None,
+        allow_single_copy: false,
     });
     let is_key = |line: &str| {
         let name = line.strip_prefix("# ").and_then(|rest| rest.split_once(" = "));

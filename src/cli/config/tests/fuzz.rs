@@ -92,6 +92,7 @@ fn a_damaged_file_is_accepted_or_refused_with_one_line() {
         hosts: Vec::new(),
         clients: Vec::new(),
         mode: None,
+        allow_single_copy: false,
     };
     let template = template(&outline);
     let mut refused = 0;

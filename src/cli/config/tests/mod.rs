@@ -136,8 +136,8 @@ fn the_default_mode_is_refused_with_one_possible_primary_and_causes_a_warning_wi
     let one = VALID.replace("mode = \"async\"", "");
     assert!(read_text(&one).unwrap_err().what.contains("quorum-sync mode needs two"));
     let two = one.replace("no_failover = true", "");
-    assert!(read_text(&two).unwrap().warnings()[0].contains("can stop writes"));
-    assert!(read_text(&format!("{two}mode = 'quorum-sync'")).unwrap().warnings().is_empty());
+    assert!(read_text(&two).unwrap().warnings()[0].contains("will stop writes"));
+    assert!(read_text(&format!("{two}allow_single_copy = true")).unwrap().warnings().is_empty());
 }
 
 #[test]

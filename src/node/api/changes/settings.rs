@@ -30,6 +30,7 @@ pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
         "version": settings.version,
         "mode": settings.mode,
         "synchronous_mode": synchronous,
+        "allow_single_copy": settings.allow_single_copy,
         "max_lag_bytes": settings.max_lag_bytes,
         "maximum_lag_on_failover": settings.max_lag_bytes,
         "wait_for_all": settings.wait_for_all,
@@ -81,6 +82,7 @@ pub(super) fn change_to(wanted: &Settings, current: &Settings) -> SettingsChange
     SettingsChange {
         expected_version: Some(current.version),
         mode: changed(&wanted.mode, &current.mode),
+        allow_single_copy: changed(&wanted.allow_single_copy, &current.allow_single_copy),
         timing: changed(&wanted.timing, &current.timing),
         max_lag_bytes: changed(&wanted.max_lag_bytes, &current.max_lag_bytes),
         wait_for_all: changed(&wanted.wait_for_all, &current.wait_for_all),
@@ -173,10 +175,9 @@ fn read_setting(
         "max_lag_bytes" | "maximum_lag_on_failover" => {
             change.max_lag_bytes = Some(bytes_of(key, value)?);
         }
-        "wait_for_all" => {
-            let wrong = || format!("{key} must be true or false, not {value}");
-            change.wait_for_all = Some(value.as_bool().with_context(wrong)?);
-        }
+        "allow_single_copy" => change.allow_single_copy = Some(flag(key, value)?),
+        "synchronous_mode_strict" => change.allow_single_copy = Some(!flag(key, value)?),
+        "wait_for_all" => change.wait_for_all = Some(flag(key, value)?),
         "timing" => {
             change.timing = Some(timing(value, &current.timing)?);
             // The request replaces all the timing settings at once, so pin the version to avoid
@@ -218,12 +219,16 @@ fn read_setting(
         }
         other => {
             bail!(
-                "unknown setting {other:?}; valid settings are mode, max_lag_bytes, \
-                 wait_for_all, pause, timing, parameters, hba and backup"
+                "unknown setting {other:?}; valid settings are mode, allow_single_copy, \
+                 max_lag_bytes, wait_for_all, pause, timing, parameters, hba and backup"
             );
         }
     }
     Ok(())
+}
+
+fn flag(key: &str, value: &Value) -> anyhow::Result<bool> {
+    value.as_bool().with_context(|| format!("{key} must be true or false, not {value}"))
 }
 
 fn number(key: &str, value: &Value) -> anyhow::Result<u64> {
@@ -346,10 +351,11 @@ mod tests {
         assert_eq!(patched(json!({ "pause": null })).unwrap(), ClusterRequest::Resume);
         let both = change(json!({
             "synchronous_mode": "quorum",
+            "synchronous_mode_strict": false,
             "maximum_lag_on_failover": 33554432,
             "postgresql": { "parameters": { "work_mem": "8MB", "jit": false, "gone": null } },
         }));
-        assert_eq!(both.mode, Some(Mode::QuorumSync));
+        assert_eq!((both.mode, both.allow_single_copy), (Some(Mode::QuorumSync), Some(true)));
         assert_eq!(both.max_lag_bytes, Some(32 << 20));
         assert_eq!(both.parameters.get("jit"), Some(&Some("off".to_owned())));
         assert_eq!(both.parameters.get("gone"), Some(&None));

@@ -55,7 +55,7 @@ impl MemberFacts<'_> {
     }
 
     fn primary_waits_for(&self, report: &Report) -> Option<String> {
-        let needed = self.control.sync.target().map_or(0, |sync| sync.confirmations as usize);
+        let needed = self.control.sync.setting().map_or(0, |sync| sync.confirmations as usize);
         let connected = report.attached_standbys.iter();
         let connected = connected.filter(|it| is_synchronous(self.control, it.node)).count();
         if connected >= needed {
@@ -88,7 +88,11 @@ impl MemberFacts<'_> {
         }
         let is_quorum_sync = self.control.settings.mode == Mode::QuorumSync;
         if is_quorum_sync && !is_synchronous(self.control, self.node) {
-            all.push("enough WAL to become a synchronous standby".into());
+            let steady = match self.control.sync.single_copy() {
+                Some(_) => " (after repeated failures, also 30 s of streaming without a break)",
+                None => "",
+            };
+            all.push(format!("enough WAL to become a synchronous standby{steady}"));
         }
         if report.process == Process::Up {
             let slots = self.forecaster.missing_slots(report);

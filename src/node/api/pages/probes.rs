@@ -277,12 +277,11 @@ fn check_lag(
 /// confirmed.
 fn synchronous(snapshot: &Snapshot) -> ProbeResult {
     quorum(snapshot)?;
-    let all = snapshot
-        .control
-        .sync
-        .configs
-        .iter()
-        .all(|sync| sync.confirmations as usize >= sync.standbys.len());
+    if let Some(primary) = snapshot.control.sync.single_copy() {
+        return Err(anyhow!("the latest commits may exist only on {primary}"));
+    }
+    let all =
+        snapshot.control.sync.sets().all(|set| set.confirmations as usize >= set.standbys.len());
     if all {
         Ok(())
     } else {

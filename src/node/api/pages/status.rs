@@ -536,7 +536,8 @@ fn can_take_over(view: &ClusterView<'_>, node: NodeId) -> Option<bool> {
         return None;
     }
     let is_ready = |report| view.forecaster().blockers_of(report).is_empty();
-    Some(view.control.is_candidate(node) && view.report_of(node).is_some_and(is_ready))
+    let is_electable = view.control.is_candidate(node) && view.control.sync.single_copy().is_none();
+    Some(is_electable && view.report_of(node).is_some_and(is_ready))
 }
 
 fn role(view: &ClusterView<'_>, node: NodeId) -> MemberRole {
@@ -554,7 +555,7 @@ fn role(view: &ClusterView<'_>, node: NodeId) -> MemberRole {
 
 /// Whether this member's confirmations count towards the commit quorum.
 pub(super) fn is_synchronous(control: &ControlState, node: NodeId) -> bool {
-    let target = control.sync.target().filter(|sync| sync.epoch == control.elected.epoch);
+    let target = control.sync.setting().filter(|sync| sync.epoch == control.elected.epoch);
     target.is_some_and(|sync| sync.confirmations > 0 && sync.standbys.contains(&node))
 }
 

@@ -164,7 +164,7 @@ fn an_asynchronous_set_is_dropped_when_the_next_epoch_is_asynchronous_too() {
     end_epoch(&mut control, EndReason::Silent);
     elect(&mut control, 2);
     let current = control.elected.epoch;
-    assert!(control.sync.configs.iter().all(|config| config.epoch == current));
+    assert!(control.sync.configs.iter().all(|config| config.epoch() == current));
 }
 
 fn schedule(id: u64, from: Option<u64>, to: u64) -> Command {

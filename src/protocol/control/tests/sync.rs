@@ -10,7 +10,7 @@ fn set_mode(control: &mut ControlState, id: u64, mode: Mode) {
 }
 
 fn epochs(control: &ControlState) -> Vec<Epoch> {
-    control.sync.configs.iter().map(|config| config.epoch).collect()
+    control.sync.configs.iter().map(|config| config.epoch()).collect()
 }
 
 #[test]

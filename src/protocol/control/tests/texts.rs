@@ -19,6 +19,7 @@ fn lines<T: ToString>(texts: impl IntoIterator<Item = T>) -> String {
 
 fn requests() -> Vec<ClusterRequest> {
     let change = SettingsChange {
+        allow_single_copy: None,
         hba: Some(vec!["host all all all ldap ldapbindpasswd=secret".into()]),
         backup: [("s3_key_secret".into(), Some("secret".into()))].into(),
         expected_version: Some(3),
@@ -98,7 +99,7 @@ fn a_command_is_described_in_plain_words() {
         elect(&[2, 3], &sync, FencingProof::LeaseExpired),
         elect(&[1, 2], &asynchronous, FencingProof::PrimaryStopped),
         Command::Promoted { epoch, system_id: SystemId(7), history: vec![origin] },
-        Command::ProposeSync { epoch, version: 5, target: sync },
+        Command::ProposeSync { epoch, version: 5, target: sync.into() },
         Command::SettleSync { epoch, version: 6 },
         Command::Join { epoch, node: NodeId(4) },
         Command::NotePrimaryPosition { epoch, position },

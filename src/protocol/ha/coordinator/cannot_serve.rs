@@ -22,6 +22,9 @@
 //! | `quorum-sync` | the standbys, or everyone | It is replaced after 15 s. |
 //! | `quorum-sync` | the same, and a standby restarts | The same, once that one has caught up. |
 //!
+//! With `allow_single_copy`, the rows for `async` apply, because the primary needs no standby. In a
+//! cluster with two servers, one broken link is enough to cause symptom 2.
+//!
 //! None of this depends on the outage history, which `outage` keeps.
 
 use std::time::Duration;
@@ -115,9 +118,10 @@ impl Coordinator {
         let Trouble { why, lasts } = alive.unreachable(primary)?;
         let mut receivers = alive.reports().filter_map(|report| report.receiver);
         let is_connected = receivers.any(|it| it.upstream == primary && !it.is_forwarded);
-        let may_serve_clients = !self.control.sync.relies_on_standbys()
-            && !is_connected
-            && self.rules.keep_primary_that_clients_reach();
+        let needs_no_standby =
+            !self.control.sync.relies_on_standbys() || self.control.allows_single_copy();
+        let may_serve_clients =
+            needs_no_standby && !is_connected && self.rules.keep_primary_that_clients_reach();
         let idle = Duration::from_millis(alive.get(primary)?.idle_ms);
         let lasts = if may_serve_clients { lasts.min(idle) } else { lasts };
         // If the members cannot reach each other's ports either, only the clients can tell whether
@@ -154,17 +158,23 @@ impl Coordinator {
     ) -> Option<Successor> {
         let control = &self.control;
         let rules = Rules::ALL_KEPT;
+        // A primary that holds the only copy will report its own position once it has stepped down.
+        let single_copy = control.sync.single_copy().filter(|it| alive.contains(*it));
         let successors = alive.reporting_standbys().filter(|it| is_healthy(it)).map(|standby| {
             // A standby that is streaming catches up during the graceful step-down. While the
             // cluster is switching to quorum-sync mode, commits are already waiting for the lagging
             // standbys, so restarting the primary cannot make matters worse.
-            let stays_behind = control.settings.mode == Mode::Async
-                && standby.receiver.is_none()
-                && excess_lag(control, self.current.primary_position, standby, rules).is_some();
+            let primary_end = self.current.primary_position;
+            let is_too_far_behind = match control.settings.mode {
+                Mode::Async => excess_lag(control, primary_end, standby, rules).is_some(),
+                Mode::QuorumSync => single_copy.is_some() && standby.position < primary_end,
+            };
+            let stays_behind = is_too_far_behind && standby.receiver.is_none();
             // The final positions are not known yet, so assume that they are all the same.
             let end = standby.position.map(|own| WalPosition { flush_lsn: Lsn(u64::MAX), ..own });
             let trusted = alive.reporting_standbys().filter(|it| is_trusted(it));
-            let positions = trusted.map(|it| (it.node, end)).collect();
+            let positions = trusted.map(|it| it.node).chain(single_copy);
+            let positions = positions.map(|node| (node, end)).collect();
             let proof = FencingProof::LeaseExpired;
             let missing = missing_evidence(control, standby.node, &positions, &proof, rules);
             if stays_behind || missing.is_some() { Successor::NotYet } else { Successor::Ready }

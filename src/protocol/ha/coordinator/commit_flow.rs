@@ -3,7 +3,7 @@
 use derive_more::Display;
 use itertools::Itertools;
 
-use crate::control::ControlState;
+use crate::control::{ControlState, SyncConfig};
 use crate::ids::{Lsn, Moment};
 use crate::postgres::{Process, ServerRole};
 
@@ -84,9 +84,10 @@ pub(super) fn why_closed(report: &Report, control: &ControlState) -> Option<Comm
 /// considered until the primary reports which one is in effect.
 pub(super) fn confirmed_lsn(report: &Report, control: &ControlState) -> Option<Lsn> {
     let flushed = report.position?.flush_lsn;
-    let sets = control.sync.configs.iter().filter(|set| set.epoch == control.elected.epoch);
-    let is_known = sets.clone().any(|set| *set == report.sync);
-    let confirmed = sets.filter(|set| !is_known || **set == report.sync).filter_map(|set| {
+    let configs = control.sync.configs.iter().filter(|it| it.epoch() == control.elected.epoch);
+    let sets = configs.map(SyncConfig::setting);
+    let is_known = sets.clone().any(|set| set == report.sync);
+    let confirmed = sets.filter(|set| !is_known || *set == report.sync).filter_map(|set| {
         let Some(others) = set.confirmations.checked_sub(1) else { return Some(flushed) };
         let standbys = report.attached_standbys.iter();
         let standbys =

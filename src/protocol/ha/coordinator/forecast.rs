@@ -173,7 +173,7 @@ impl<'a> Forecaster<'a> {
         if is_lost(&control.voters()) || is_lost(raft_voters) {
             return ZoneLoss::NeedsForceQuorum;
         }
-        let needed = control.least_confirmations(Rules::ALL_KEPT) as usize;
+        let needed = control.fewest_standbys();
         let standbys = rest.alive.reporting_standbys().count();
         if !control.elected.primary.is_some_and(|primary| zone.contains(&primary)) {
             return if standbys >= needed { ZoneLoss::NothingLost } else { ZoneLoss::WritesWait };
@@ -181,11 +181,7 @@ impl<'a> Forecaster<'a> {
         if standbys <= needed || rest.election().is_err() {
             return ZoneLoss::WritesWait;
         }
-        if control.sync.relies_on_standbys() {
-            ZoneLoss::NothingLost
-        } else {
-            ZoneLoss::LastCommitsLost
-        }
+        if control.sync.is_lossless() { ZoneLoss::NothingLost } else { ZoneLoss::LastCommitsLost }
     }
 
     /// Simulates an election, assuming that the epoch ends now, the standbys detach at their
@@ -226,14 +222,22 @@ impl<'a> Forecaster<'a> {
 
     /// Why the `ready` standbys and the remaining voters would not be enough for a failover.
     fn shortage(&self, ready: usize) -> Option<String> {
-        let confirmations = self.control.least_confirmations(Rules::ALL_KEPT) as usize;
+        let confirmations = self.control.fewest_standbys();
         if ready == 0 {
             return Some("no standby is ready to become primary".into());
+        }
+        if self.control.sync.single_copy().is_some() {
+            return Some("commits are not waiting for a standby again yet".into());
         }
         if ready <= confirmations {
             // Suggest a new member only if there are too few in total. If a standby is just not
             // ready, it is reported separately and usually recovers on its own.
             let lacks_members = self.standbys().count() <= confirmations;
+            if lacks_members && confirmations == 1 {
+                let why = "losing either data member will stop writes; add a third, or run \
+                           `pg_replica config set allow_single_copy=true`";
+                return Some(why.into());
+            }
             let advice = if lacks_members { "; add another data member" } else { "" };
             return Some(format!(
                 "quorum-sync mode needs {} standbys (one to promote and {confirmations} to confirm \
@@ -335,7 +339,8 @@ impl<'a> Forecaster<'a> {
         let successor = self.successor_for_shutdown()?;
         let others = self.alive.standbys().filter(|it| it.node != successor && !it.leaving);
         let confirming = others.filter(|report| self.can_confirm(report)).count();
-        (confirming >= self.control.confirmations() as usize).then_some(successor)
+        let has_enough = confirming >= self.control.confirmations() as usize;
+        (has_enough || self.control.allows_single_copy()).then_some(successor)
     }
 
     /// Describes the other members' failed logins to this member's PostgreSQL server.
@@ -398,9 +403,10 @@ impl<'a> Forecaster<'a> {
         let is_ready = |standby: NodeId| {
             // The Raft leader removes a standby from the synchronous set when it stops confirming
             // commits.
-            let sync = control.sync.target().filter(|sync| sync.confirmations > 0);
-            let is_dropped = control.is_sync_candidate(standby)
-                && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
+            let sync = control.sync.setting().filter(|sync| sync.confirmations > 0);
+            let is_dropped = control.sync.single_copy().is_some()
+                || control.is_sync_candidate(standby)
+                    && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
             let streams = |it: &&Report| it.receiver.is_some() && it.has_caught_up && !is_dropped;
             rest.alive.get(standby).filter(streams).is_some_and(|report| {
                 if self.is_primary(node) {
@@ -410,7 +416,12 @@ impl<'a> Forecaster<'a> {
                 }
             })
         };
-        let needed = control.confirmations() as usize + usize::from(self.is_primary(node));
+        let mut needed = control.confirmations() as usize + usize::from(self.is_primary(node));
+        if control.allows_single_copy() {
+            // Maintenance may leave a single copy only if the cluster has no further standby.
+            let others = self.standbys().filter(|it| *it != node && !control.joining.contains(it));
+            needed = needed.min(others.count());
+        }
         let ready = self.standbys().filter(|it| is_ready(*it)).count();
         (ready < needed).then(|| {
             let why = absent(&mut self.standbys(), &is_ready);

@@ -50,6 +50,8 @@ pub(in crate::ha) use election::Election;
 pub use election::ElectionBlocker;
 pub(in crate::ha) use election::LostEpoch;
 pub use forecast::{Forecast, Forecaster, ZoneLoss};
+#[cfg(test)]
+pub(in crate::ha) use sync_standbys::Absence;
 pub(in crate::ha) use sync_standbys::SyncProgress;
 
 /// After a local failure, a former primary ranks below otherwise equal candidates for this long.

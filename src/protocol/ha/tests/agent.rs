@@ -88,7 +88,7 @@ fn an_elected_primary_without_a_lease_is_not_promoted() {
 #[test]
 fn a_lease_counts_only_once_the_guard_is_armed() {
     let control = second_elected();
-    let target = control.sync.target().cloned().expect("a target");
+    let target = control.sync.setting().expect("a target");
     let mut bench = Bench::new(2, control);
     hears_leader(&mut bench, 0, 3);
     detach(&mut bench, 2);
@@ -426,7 +426,7 @@ fn synchronous_standbys_are_reported_only_if_no_others_can_come_into_force() {
     let both = primary(&control, 100);
     let version = control.sync.version;
     let target = sync_standbys(&control, 1, &[2]);
-    let narrow = Command::ProposeSync { epoch: Epoch(1), version, target: target.clone() };
+    let narrow = Command::ProposeSync { epoch: Epoch(1), version, target: target.clone().into() };
     do_it(&mut control, &narrow);
     let alone = Observation { sync: target.clone(), ..both };
     let mut bench = Bench::new(1, control);

@@ -20,7 +20,7 @@ fn decide_after(control: &ControlState, holder_heard_ms: u64, silent_ms: u64) ->
     let mut primary = detached(1, 100);
     primary.detached = None;
     primary.leased = true;
-    primary.sync = control.sync.target().cloned().expect("a target");
+    primary.sync = control.sync.setting().expect("a target");
     coordinator.on_report(primary, at(holder_heard_ms));
     for node in [2, 3] {
         coordinator.on_report(standby_of_first(node, silent_ms), at(5_000));
@@ -69,7 +69,7 @@ fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
         let mut primary = detached(1, 100);
         primary.detached = None;
         primary.leased = true;
-        primary.sync = control.sync.target().cloned().expect("a target");
+        primary.sync = control.sync.setting().expect("a target");
         let mut reports = |at_ms, report| {
             coordinator.on_report(report, at(at_ms));
         };
@@ -248,7 +248,7 @@ fn the_primary_position_is_noted_until_quorum_sync_is_settled() {
     control.settings.mode = Mode::QuorumSync;
     let target = sync_standbys(&control, 1, &[2, 3]);
     let version = control.sync.version;
-    do_it(&mut control, &Command::ProposeSync { epoch: Epoch(1), version, target });
+    do_it(&mut control, &Command::ProposeSync { epoch: Epoch(1), version, target: target.into() });
     let noted = |control: &ControlState| {
         let mut coordinator = leading(control);
         let mut primary = detached(1, 100);
@@ -276,7 +276,7 @@ fn a_new_raft_leader_hears_from_the_voters_how_much_the_primary_has_written() {
     let mut primary = detached(1, 100);
     primary.detached = None;
     primary.leased = true;
-    primary.sync = control.sync.target().cloned().expect("a target");
+    primary.sync = control.sync.setting().expect("a target");
     let position = position(1, 9_000_000);
     let told = Report { primary_position: Some(position), ..standby_of_first(2, 10) };
     for report in [told, primary] {

@@ -157,7 +157,7 @@ pub(super) fn streaming_from(upstream: u64, epoch: u64, flush_lsn: u64) -> Obser
 pub(super) fn primary(control: &ControlState, flush_lsn: u64) -> Observation {
     Observation {
         role: ServerRole::Primary,
-        sync: control.sync.target().cloned().expect("a target"),
+        sync: control.sync.setting().expect("a target"),
         ..standby(flush_lsn)
     }
 }

@@ -156,7 +156,7 @@ fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u6
         let change = coordinator.next_raft_change(NodeId(2), at(ms), &raft);
         if let Some(Action::ChangeVoters { voters }) = change {
             steps.push(voters.iter().map(|node| node.0).collect());
-            raft.learners = &control.members.keys().copied().collect() - &voters;
+            raft.learners = &control.members.keys().copied().collect::<BTreeSet<_>>() - &voters;
             raft.voters = voters;
         }
     }

@@ -34,7 +34,7 @@ fn run(control: &mut ControlState, ms: u64, streams: &[(u64, u64)]) {
             role: ServerRole::Primary,
             leased: true,
             version: control.version,
-            sync: control.sync.target().cloned().expect("a set"),
+            sync: control.sync.setting().expect("a set"),
             attached_standbys: streams.iter().map(attached).collect(),
             ..detached(1, 100)
         };
@@ -81,7 +81,7 @@ fn a_standby_confirms_again_if_the_others_do_not_catch_up() {
     let mut control = removing(&[2]);
     run(&mut control, 6_000, &[(2, 100), (3, 100), (4, 99), (5, 99)]);
     assert!(is_refused(&control, 2));
-    assert_eq!(control.sync.configs[..], [sync_standbys(&control, 1, &[2, 3, 4, 5])]);
+    assert_eq!(control.sync.configs[..], [sync_standbys(&control, 1, &[2, 3, 4, 5]).into()]);
 }
 
 #[test]

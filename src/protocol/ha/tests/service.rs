@@ -357,7 +357,7 @@ fn commits_wait_for_the_new_synchronous_standbys_once_the_primary_has_them() {
     let mut control = with_primary(5, Mode::QuorumSync);
     do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
     let absent = sync_standbys(&control, 1, &[4, 5]);
-    control.sync.configs.push(absent.clone());
+    control.sync.configs.push(absent.clone().into());
     let closed_for = |in_force| {
         let mut coordinator = leading(&control);
         let report = Report { sync: in_force, ..healthy(3).remove(0) };
@@ -441,7 +441,7 @@ fn the_forecast_limits_the_lag_until_a_change_to_quorum_sync_is_settled() {
     let epoch = Epoch(1);
     let version = control.sync.version;
     let target = sync_standbys(&control, 1, &[2, 3]);
-    do_it(&mut control, &Command::ProposeSync { epoch, version, target });
+    do_it(&mut control, &Command::ProposeSync { epoch, version, target: target.into() });
     assert!(writes_continue(&control, near, &healthy(3)));
     assert!(
         !writes_continue(&control, far, &healthy(3)),
@@ -607,7 +607,7 @@ fn the_only_synchronous_standby_may_not_stop() {
     let version = control.sync.version;
     let target = sync_standbys(&control, 1, &[2]);
     do_it(&mut control, &Command::WritesResumed { epoch, up_ms: 0, absent: [].into() });
-    do_it(&mut control, &Command::ProposeSync { epoch, version, target });
+    do_it(&mut control, &Command::ProposeSync { epoch, version, target: target.into() });
     let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
     let is_needed = |node| forecaster.why_needed(NodeId(node), &control.voters()).is_some();
     assert_eq!([2, 3].map(is_needed), [true, false]);

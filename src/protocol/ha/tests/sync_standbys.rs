@@ -5,7 +5,7 @@ use crate::control::{ClusterRequest, Command, ControlState, Member, Mode};
 use crate::ha::Report;
 use crate::ha::coordinator::SyncProgress;
 use crate::ids::{CommandId, Epoch, Lsn, NodeId, StoreId};
-use crate::postgres::AttachedStandby;
+use crate::postgres::{AttachedStandby, ServerRole};
 use crate::rules::Rules;
 
 /// The report of a primary whose WAL ends at `end`, and the LSN that each standby has confirmed.
@@ -19,7 +19,7 @@ fn report(
     report.detached = None;
     report.version = control.version;
     if current_version {
-        report.sync = control.sync.target().cloned().expect("a target");
+        report.sync = control.sync.setting().expect("a target");
     }
     report.attached_standbys = streams
         .iter()
@@ -64,7 +64,7 @@ fn a_lost_standby_leaves_the_set_in_two_steps() {
     let settled = step(&mut watch, &mut control, 3_500, (true, 500, &[(2, 300)]));
     assert!(matches!(settled, Some(Command::SettleSync { .. })));
     assert_eq!(control.sync.configs.len(), 1);
-    assert_eq!(control.sync.configs[0].standbys, [NodeId(2)].into());
+    assert_eq!(control.sync.configs[0].setting().standbys, [NodeId(2)].into());
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_standby_that_returns_does_not_wait_for_a_pending_change() {
     }
     step(&mut watch, &mut control, 3_300, (false, 100, &[(3, 100)]));
     let expected = [sync_standbys(&control, 1, &[2]), sync_standbys(&control, 1, &[2, 3])];
-    assert_eq!(control.sync.configs[..], expected);
+    assert_eq!(control.sync.configs[..], expected.map(Into::into));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_change_survives_a_new_leader_at_any_step() {
             }
         }
         assert_eq!(control.sync.configs.len(), 1, "interrupted at {interrupted}");
-        assert_eq!(control.sync.configs[0].standbys, [NodeId(2)].into());
+        assert_eq!(control.sync.configs[0].setting().standbys, [NodeId(2)].into());
     }
 }
 
@@ -114,7 +114,7 @@ fn commits_wait_for_a_standby_tagged_no_sync_only_if_there_is_no_other() {
     let mut control = with_primary(3, Mode::QuorumSync);
     let mut watch = SyncProgress::default();
     let both: &[(u64, u64)] = &[(2, 100), (3, 100)];
-    let standbys = |control: &ControlState| control.sync.target().expect("a set").standbys.clone();
+    let standbys = |control: &ControlState| control.sync.setting().expect("a set").standbys;
     step(&mut watch, &mut control, 0, (true, 100, both));
     control.members.get_mut(&NodeId(3)).expect("a member").tags.no_sync = true;
     step(&mut watch, &mut control, 100, (true, 100, both));
@@ -134,7 +134,7 @@ fn commits_wait_for_a_standby_tagged_no_sync_only_if_there_is_no_other() {
 fn a_standby_tagged_no_sync_leaves_the_set_only_when_another_one_has_caught_up() {
     let mut control = with_primary(3, Mode::QuorumSync);
     let mut watch = SyncProgress::default();
-    let standbys = |control: &ControlState| control.sync.target().expect("a set").standbys.clone();
+    let standbys = |control: &ControlState| control.sync.setting().expect("a set").standbys;
     control.members.get_mut(&NodeId(3)).expect("a member").tags.no_sync = true;
     step(&mut watch, &mut control, 0, (true, 100, &[(3, 100)]));
     assert_eq!(standbys(&control), [NodeId(2), NodeId(3)].into());
@@ -148,7 +148,7 @@ fn the_set_is_never_smaller_than_the_required_confirmations() {
     let mut watch = SyncProgress::default();
     step(&mut watch, &mut control, 0, (true, 100, &[]));
     step(&mut watch, &mut control, 10_000, (true, 100, &[]));
-    let target = control.sync.target().expect("a target");
+    let target = control.sync.setting().expect("a target");
     assert!(target.standbys.len() >= target.confirmations as usize);
     assert_eq!(target.confirmations, 2);
 }
@@ -179,14 +179,14 @@ fn an_outdated_report_of_the_same_set_settles_nothing() {
     for ms in [0, 3_100, 3_200] {
         step(&mut watch, &mut control, ms, (true, 100, only_two));
     }
-    assert_eq!(control.sync.configs[..], [sync_standbys(&control, 1, &[2])]);
+    assert_eq!(control.sync.configs[..], [sync_standbys(&control, 1, &[2]).into()]);
     let late = report(&control, true, 100, only_two);
 
     let both: &[(u64, u64)] = &[(2, 100), (3, 100)];
     for ms in [3_300, 3_400] {
         step(&mut watch, &mut control, ms, (true, 100, both));
     }
-    assert_eq!(control.sync.configs[..], [sync_standbys(&control, 1, &[2, 3])]);
+    assert_eq!(control.sync.configs[..], [sync_standbys(&control, 1, &[2, 3]).into()]);
     // n3 fails after being the only standby to confirm the WAL up to 900.
     for ms in [3_500, 6_600] {
         step(&mut watch, &mut control, ms, (true, 900, only_two));
@@ -207,7 +207,7 @@ fn writes_continue_while_a_dead_member_is_replaced() {
     for ms in [0, 3_100, 3_200] {
         step(&mut watch, &mut control, ms, (true, 100, only_two));
     }
-    assert_eq!(control.sync.configs[0].standbys, [NodeId(2)].into());
+    assert_eq!(control.sync.configs[0].setting().standbys, [NodeId(2)].into());
     let member = control.members[&NodeId(2)].clone();
     let member = Member {
         address: "n4".into(),
@@ -227,6 +227,36 @@ fn writes_continue_while_a_dead_member_is_replaced() {
     for ms in [3_600, 3_700] {
         step(&mut watch, &mut control, ms, (true, 9 << 20, near));
     }
-    let target = control.sync.target().expect("a target");
+    let target = control.sync.setting().expect("a target");
     assert_eq!((target.confirmations, target.standbys.len()), (1, 2), "{target}");
+}
+
+#[test]
+fn a_standby_that_has_stalled_commits_twice_must_be_steady_before_they_wait_for_it_again() {
+    let mut control = with_primary(3, Mode::QuorumSync);
+    control.settings.allow_single_copy = true;
+    let mut watch = SyncProgress::default();
+    let mut is_single_copy_at = |seconds: u64, streams: &[(u64, u64)]| {
+        // Enough steps to propose a change and to settle it.
+        for _ in 0..3 {
+            let report =
+                Report { role: ServerRole::Primary, ..report(&control, true, 100, streams) };
+            let now = at(seconds * 1_000);
+            let command = watch.next_step(now, &control, &report, &[].into(), Rules::ALL_KEPT);
+            if let Some(command) = command {
+                do_it(&mut control, &command);
+            }
+        }
+        control.sync.single_copy().is_some()
+    };
+    let (gone, behind, back): (&[_], &[_], &[_]) = (&[], &[(2, 99)], &[(2, 100)]);
+    assert!(!is_single_copy_at(0, gone), "it may only be restarting");
+    assert!(is_single_copy_at(4, gone));
+    assert!(is_single_copy_at(5, behind), "it has not made any progress");
+    assert!(!is_single_copy_at(6, back));
+
+    assert!(!is_single_copy_at(10, gone) && is_single_copy_at(14, gone));
+    assert!(is_single_copy_at(15, back) && is_single_copy_at(40, gone));
+    assert!(is_single_copy_at(41, back) && is_single_copy_at(70, back));
+    assert!(!is_single_copy_at(71, back));
 }

@@ -119,7 +119,7 @@ fn an_upstream_that_may_be_configured_is_removed_before_a_promotion() {
         &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down: Default::default() },
     );
     elect_second(&mut control);
-    let target = control.sync.target().cloned().expect("a target");
+    let target = control.sync.setting().expect("a target");
     bench.step(100, Event::Control(Arc::new(control)));
     renew_lease(&mut bench, 105, 110, 2);
     arm_as_asked(&mut bench, 111);

@@ -27,6 +27,8 @@ pg_replica_show_values: false
 
 # Cluster-wide settings. Every run applies them, overwriting any manual changes.
 pg_replica_mode: quorum-sync
+# Keep accepting writes while no standby is available. Recommended for two database servers and a witness.
+pg_replica_allow_single_copy: false
 # The networks from which clients may connect, with TLS and a password.
 pg_replica_clients: []
 # pg_hba.conf entries.

@@ -61,8 +61,8 @@
       holds: "{{ not (pg_replica_host.absent and pg_replica_host.started and has_all_hosts) or pg_replica_host.read_replica or pg_replica_voters | length >= 3 }}"
       otherwise: Fewer than three voters would remain. Add a replacement for this member.
     - about: settings
-      holds: "{{ pg_replica_settings.keys() | intersect(['mode', 'hba', 'parameters', 'backup']) | length == 0 }}"
-      otherwise: Some keys in pg_replica_settings have their own variables. Use pg_replica_mode, pg_replica_hba, pg_replica_parameters and pg_replica_backup.
+      holds: "{{ pg_replica_settings.keys() | intersect(['mode', 'allow_single_copy', 'hba', 'parameters', 'backup']) | length == 0 }}"
+      otherwise: Some keys in pg_replica_settings have their own variables. Use pg_replica_mode, pg_replica_allow_single_copy, pg_replica_hba, pg_replica_parameters and pg_replica_backup.
     - about: state
       holds: "{{ pg_replica_host.number != '' or not pg_replica_host.started }}"
       otherwise: This host has state in /var/lib/pg_replica, but its configuration file is missing. Restore the file, or rename the directory to replace the member.

@@ -7,6 +7,7 @@
   vars:
     named:
       mode: "{{ pg_replica_mode }}"
+      allow_single_copy: "{{ pg_replica_allow_single_copy | bool }}"
       hba: "{{ pg_replica_hba }}"
       parameters: "{{ pg_replica_parameters }}"
       backup: "{{ pg_replica_backup }}"

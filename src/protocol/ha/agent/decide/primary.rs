@@ -275,7 +275,14 @@ impl Situation<'_> {
     }
 
     fn sync_standbys(&self) -> Option<SyncStandbys> {
-        self.cx.control.sync.target().filter(|sync| sync.epoch == self.cx.epoch()).cloned()
+        let Self { cx, seen, .. } = *self;
+        if !cx.rules.record_single_copy_first()
+            && seen.accepts_clients
+            && seen.attached_standbys.is_empty()
+        {
+            return Some(SyncStandbys { epoch: cx.epoch(), ..SyncStandbys::default() });
+        }
+        cx.control.sync.setting().filter(|sync| sync.epoch == cx.epoch())
     }
 }
 

@@ -60,7 +60,7 @@ impl Agent {
     /// Whether this member has just stepped down in a switchover, and the new primary has enough
     /// other standbys to confirm commits.
     pub(super) fn is_spare_old_primary(&self, cx: &Context) -> bool {
-        let has_enough = cx.control.sync.target().is_some_and(|sync| {
+        let has_enough = cx.control.sync.setting().is_some_and(|sync| {
             let others = sync.standbys.iter().filter(|standby| **standby != cx.me);
             others.count() >= sync.confirmations as usize
         });

@@ -87,7 +87,7 @@ pub enum ElectionBlocker {
     #[display(
         "no primary can be elected yet: the Raft leader has not heard from {} since the primary \
          failed, so it cannot tell how much WAL would be lost; check pg_replica and the network on \
-         those members, or run `pg_replica failover --accept-data-loss`",
+         those members, or run `pg_replica failover --to MEMBER --accept-data-loss`",
         _0.iter().join(", ")
     )]
     UnheardVoters(BTreeSet<NodeId>),

@@ -12,6 +12,9 @@ use super::Coordinator;
 /// How often the positions are recorded. Each update costs an fsync on every member.
 const NOTE_WAL_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The smallest WAL page size with which PostgreSQL can be built.
+const PAGE_BYTES_MIN: u64 = 1 << 10;
+
 impl Coordinator {
     /// I4: in async mode, records the primary's position so that a future Raft leader can tell how
     /// much a failover would lose.
@@ -44,12 +47,20 @@ impl Coordinator {
             .filter_map(|(node, last)| Some((*node, last.report.replay_lsn?)))
             .filter(|(_, replayed)| replayed.epoch == epoch && replayed.flush_lsn > start_lsn)
             .collect();
-        known.insert(primary, *known.values().max()?);
+        let of_standbys = known.values().max().copied();
+        known.insert(primary, of_standbys.max(self.end_of_single_copy(primary))?);
         known.retain(|node, position| self.control.known_wal.get(node) < Some(position));
         if known.is_empty() {
             return None;
         }
         self.current.noted_wal_at = now;
         Some(Command::NoteKnownWal { epoch, known })
+    }
+
+    /// The primary's own flush position, if it holds the only copy. PostgreSQL flushes either to
+    /// the end of a record or to the end of a page, so any other position will survive a crash.
+    fn end_of_single_copy(&self, primary: NodeId) -> Option<WalPosition> {
+        self.control.sync.single_copy().filter(|member| *member == primary)?;
+        self.current.primary_position.filter(|end| !end.flush_lsn.0.is_multiple_of(PAGE_BYTES_MIN))
     }
 }

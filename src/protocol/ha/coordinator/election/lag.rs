@@ -33,7 +33,7 @@ impl Election<'_> {
     pub(super) fn check_lag(&self, best: NodeId) -> Result<(), ElectionBlocker> {
         let control = self.control;
         let rules = self.rules;
-        if control.sync.relies_on_standbys() || self.is_forced() || !rules.enforce_max_lag() {
+        if control.sync.is_lossless() || self.is_forced() || !rules.enforce_max_lag() {
             return Ok(());
         }
         // These voters may have renewed the lease without involving this leader. If so, the primary
@@ -68,8 +68,7 @@ pub(in crate::ha) fn excess_lag(
     } else {
         last_known.flush_lsn.ahead_of(own.flush_lsn)
     };
-    (behind > control.settings.max_lag_bytes && !control.sync.relies_on_standbys())
-        .then_some(behind)
+    (behind > control.settings.max_lag_bytes && !control.sync.is_lossless()).then_some(behind)
 }
 
 /// Returns how many bytes of WAL a member is missing, up to `last_known`. `own` is the member's WAL
