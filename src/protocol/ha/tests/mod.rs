@@ -8,6 +8,8 @@ mod coordinator;
 mod election;
 mod failures;
 mod fixtures;
+#[cfg(feature = "sim")]
+mod model;
 mod outages;
 mod raft_members;
 mod removal;
