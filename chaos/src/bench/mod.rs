@@ -47,9 +47,11 @@ pub enum Replication {
     Async,
     /// Commits wait for one of two standbys.
     Quorum,
+    /// Two servers and a witness. Commits wait for the standby while it is available.
+    Pair,
 }
 
-/// What happens to the primary.
+/// What happens, usually to the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Incident {
@@ -73,6 +75,8 @@ pub enum Incident {
     IsolatedWithClients,
     /// It receives from the other members, but cannot send to them.
     OneWay,
+    /// The host of the only standby is lost at once.
+    StandbyLost,
     /// An operator requests a switchover.
     Switchover,
     /// Nothing happens, and no client writes.
@@ -113,8 +117,13 @@ impl Replication {
     fn mode(self) -> Mode {
         match self {
             Self::Async => Mode::Async,
-            Self::Quorum => Mode::QuorumSync,
+            Self::Quorum | Self::Pair => Mode::QuorumSync,
         }
+    }
+
+    /// A pair is measured only with the loss of either host.
+    fn is_tried_with(self, fault: Incident) -> bool {
+        fault == Incident::HostLost || (self == Self::Pair) == (fault == Incident::StandbyLost)
     }
 }
 
@@ -132,6 +141,7 @@ impl Incident {
         Some(match self {
             // They differ in the world: see `WorldOptions::crashed_hosts_answer`.
             Self::HostLost | Self::AllKilled => crash(Process::Host),
+            Self::StandbyLost => Fault::Crash { process: Process::Host, target: Target::Standby },
             Self::PostgresKilled => crash(Process::Postgres),
             Self::NodeKilled => crash(Process::Node),
             Self::NodeFrozen => freeze(Process::Node),
@@ -172,6 +182,7 @@ impl Selection {
         let Self { runs, runners, replications, faults } = self;
         iproduct!(1..=*runs, or_all(faults), or_all(replications), or_all(runners))
             .map(|(run, &fault, &replication, &runner)| Trial { runner, replication, fault, run })
+            .filter(|trial| trial.replication.is_tried_with(trial.fault))
     }
 }
 

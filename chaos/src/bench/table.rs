@@ -40,9 +40,12 @@ pub(super) fn write(
         commits.join(" and ")
     );
     let quorum = "Synchronous: one of two standbys (`quorum-sync`; Patroni's `quorum`)";
-    for (replication, title) in
-        [(Replication::Async, "Asynchronous"), (Replication::Quorum, quorum)]
-    {
+    let pair = "Two servers and a witness (`allow_single_copy`; Patroni's `synchronous_mode`)";
+    for (replication, title) in [
+        (Replication::Async, "Asynchronous"),
+        (Replication::Quorum, quorum),
+        (Replication::Pair, pair),
+    ] {
         if cells.keys().any(|(how, fault, _)| *how == replication && *fault != Incident::Idle) {
             let _ = write!(text, "## {title}\n\n");
             write_faults(&mut text, &cells, replication, runs);
@@ -134,7 +137,9 @@ fn write_phases(text: &mut String, cells: &Cells<'_>) {
         };
         let Some(medians) = (0..4).map(median).collect::<Option<Vec<_>>>() else { continue };
         let (fault, mode, count) = (fault_name(*fault), replication.mode(), failovers.len());
-        let _ = writeln!(lines, "| {fault} | `{mode}` | {count} | {} |", medians.join(" | "));
+        let layout = if *replication == Replication::Pair { ", two servers" } else { "" };
+        let _ =
+            writeln!(lines, "| {fault} | `{mode}`{layout} | {count} | {} |", medians.join(" | "));
     }
     if !lines.is_empty() {
         let _ = writeln!(
@@ -195,6 +200,7 @@ fn fault_name(fault: Incident) -> &'static str {
         Incident::Isolated => "isolated",
         Incident::IsolatedWithClients => "isolated with half of the clients",
         Incident::OneWay => "can receive from the other members, but not send",
+        Incident::StandbyLost => "standby's host lost",
         Incident::Switchover => "planned switchover",
         Incident::Idle => "nothing",
     }

@@ -15,7 +15,7 @@ use sim::streams::lock;
 use tokio::time::sleep;
 
 use super::figures::{self, Measurements};
-use super::{Incident, Manager, Trial, name};
+use super::{Incident, Manager, Replication, Trial, name};
 use crate::cluster_under_test::node::raft_history;
 use crate::cluster_under_test::{ClusterKind, LogDetail, PatroniTiming};
 use crate::runner::{Ending, Experiment, Report};
@@ -87,7 +87,10 @@ impl Trial {
     pub(super) fn plan(self) -> Plan {
         let event =
             self.fault.fault().map(|fault| PlanEvent { at: self.warm_up(), fault, lasts: None });
-        let cluster = world::plan_without_events(HOSTS, 0, self.replication.mode(), 4);
+        let is_pair = self.replication == Replication::Pair;
+        let (witnesses, mode) = (u32::from(is_pair), self.replication.mode());
+        let mut cluster = world::plan_without_events(HOSTS - witnesses, witnesses, mode, 4);
+        cluster.cluster.allow_single_copy = is_pair;
         Plan { seed: self.run.into(), events: event.into_iter().collect(), ..cluster }
     }
 
@@ -137,7 +140,10 @@ impl Trial {
     /// Keeps the fault until another server has acknowledged a write, and the result is known. The
     /// same server counts too, if the fault allows it to recover.
     async fn wait_for_failover(self, world: &World) {
-        let in_place = matches!(self.fault, Incident::PostgresKilled | Incident::PostgresFrozen);
+        let in_place = matches!(
+            self.fault,
+            Incident::PostgresKilled | Incident::PostgresFrozen | Incident::StandbyLost
+        );
         let Some(hit) = world.primary() else { return };
         let fault_at = world.evidence.lock().last_fault_at;
         let serves = || figures::serves_again(&world.evidence.lock().acks, hit, fault_at, in_place);

@@ -65,6 +65,7 @@ impl PatroniCluster {
         let PatroniTiming { ttl, loop_wait, retry_timeout } = self.timing;
         let synchronous = match self.setup.plan.cluster.mode {
             Mode::Async => json!("off"),
+            Mode::QuorumSync if self.setup.plan.cluster.allow_single_copy => json!("on"),
             Mode::QuorumSync => json!("quorum"),
         };
         let access = ["local all all trust", "host all,replication all 10.77.0.0/16 trust"];
@@ -163,10 +164,11 @@ impl ClusterUnderTest for PatroniCluster {
         let mut patroni = service_command(&self.program);
         patroni.arg(self.directory(node).join("patroni.yml"));
         let etcd_log = self.directory(node).join("etcd.log");
-        Ok(vec![
-            self.as_service(patroni, &self.node_log(node))?,
-            self.as_service(self.etcd(node), &etcd_log)?,
-        ])
+        let etcd = self.as_service(self.etcd(node), &etcd_log)?;
+        if !self.setup.plan.cluster.keeps_data(node) {
+            return Ok(vec![etcd]);
+        }
+        Ok(vec![self.as_service(patroni, &self.node_log(node))?, etcd])
     }
 
     fn process_kind(&self, command_line: &[&str]) -> Option<Process> {
@@ -188,10 +190,11 @@ impl ClusterUnderTest for PatroniCluster {
     }
 
     fn view(&self, node: NodeId) -> Reply<'_, ClusterView> {
-        let synchronous = self.setup.plan.cluster.mode == Mode::QuorumSync;
+        let cluster = &self.setup.plan.cluster;
+        let servers = cluster.members().filter(|it| cluster.keeps_data(*it)).collect_vec();
         Box::pin(async move {
             let page = request_json(node, Method::GET, "/cluster", json!(null)).await?.1;
-            parse_view(&page, &self.setup.plan.cluster.members().collect::<Vec<_>>(), synchronous)
+            parse_view(&page, &servers, cluster.mode == Mode::QuorumSync)
         })
     }
 
