@@ -389,11 +389,11 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     }
     let summary = world.oracle.summary();
     let before = (!world.plan.cluster.existing.is_empty()).then_some(FOREIGN_ROW);
-    let consistency = match Consistency::of(&world.plan) {
+    let mut consistency = Consistency::of(&world.plan);
+    if consistency == Consistency::Linearizable && summary.given_up_rows > 0 {
         // The simulated operator has followed the advice of `status`, and accepted the loss.
-        Consistency::Linearizable if summary.given_up_rows > 0 => Consistency::OneHistoryAtATime,
-        planned => planned,
-    };
+        consistency = Consistency::OneHistoryAtATime;
+    }
     let of_clients: Option<Vec<Row>> =
         rows.map(|rows| rows.into_iter().filter(Row::is_direct).collect());
     let untrue = |history: &History| {
