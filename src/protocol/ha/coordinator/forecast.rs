@@ -464,7 +464,13 @@ impl<'a> Forecaster<'a> {
         cannot_report(report).is_none()
             && self.other_timeline(report).is_none()
             && self.too_far_behind(report).is_none()
-            && !self.alive.is_unresponsive(report.node)
+            && !(self.alive.is_unresponsive(report.node) && self.can_elect_without_unresponsive())
+    }
+
+    /// The election leaves out the unresponsive standbys only if it does not need their WAL.
+    fn can_elect_without_unresponsive(&self) -> bool {
+        let others = self.alive.reports().filter(|it| !self.alive.is_unresponsive(it.node));
+        Self::new(self.control, others, self.primary_position).election().is_ok()
     }
 
     fn other_timeline(&self, report: &Report) -> Option<String> {

@@ -397,6 +397,23 @@ fn the_forecast_counts_the_standby_that_has_to_confirm() {
 }
 
 #[test]
+fn the_forecast_counts_an_unreachable_standby_whose_wal_the_election_needs() {
+    let unreachable = |reports: &mut Vec<Report>| {
+        for other in reports.iter_mut().filter(|it| it.node != NodeId(2)) {
+            other.failed_checks = vec![dead(login(2), 20_000)];
+        }
+    };
+    let mut control = with_primary(3, Mode::QuorumSync);
+    control.settings.allow_single_copy = true;
+    let mut reports = healthy(3);
+    unreachable(&mut reports);
+    let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
+    assert!(matches!(forecaster.forecast(&control.voters()), Forecast::Blockers(_)));
+    assert_eq!(blockers(3, Mode::Async, unreachable), "");
+    assert_eq!(blockers(5, Mode::QuorumSync, unreachable), "");
+}
+
+#[test]
 fn the_forecast_counts_the_wal_that_the_confirming_standby_lacks() {
     let at_speed = |megabytes: u64| {
         move |all: &mut Vec<Report>| {
