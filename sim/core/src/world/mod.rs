@@ -521,6 +521,8 @@ impl World {
         if cut_off.len() > most {
             return Vec::new();
         }
+        // Without the holder of a single copy, the cluster has to wait (I3).
+        left.retain(|node| !self.holds_single_copy(*node));
         while cut_off.len() < most {
             let index = self.draw(self.plan.events.len(), left.len());
             cut_off.push(left.remove(index));
