@@ -34,7 +34,8 @@ pub enum EndReason {
     #[display("the primary stopped responding")]
     Silent,
     /// The primary's heartbeats reached the Raft leader, but the responses were lost, so the lease
-    /// was not renewed. Also used if the primary has lost its lease twice within a minute.
+    /// was not renewed. Also used if the primary loses its lease within a minute of a crash or of
+    /// another lost lease.
     #[display("the primary could not renew its lease")]
     CannotRenew,
     /// The elected member was not promoted in time.

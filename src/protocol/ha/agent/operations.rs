@@ -74,11 +74,12 @@ impl Retry {
         self.crashes.iter().all(|at| at.is_some_and(|at| now.since(at) < CRASH_WINDOW))
     }
 
-    /// A lease that is lost once may be due to a problem elsewhere. If it is lost again soon
-    /// afterwards, this member's own links are the likely cause.
+    /// A lease that is lost once may be due to a problem elsewhere. If it is lost soon after
+    /// another lost lease or a crash, this member is the likely cause.
     pub(super) fn keeps_losing_lease(&self, epoch: Epoch, now: Moment) -> bool {
-        let [Some((last, _)), Some((_, before))] = self.lost_leases else { return false };
-        last == epoch && now.since(before) < CRASH_WINDOW
+        let [Some((last, _)), before] = self.lost_leases else { return false };
+        let failed_at = before.map(|(_, at)| at).max(self.crashes[0]);
+        last == epoch && failed_at.is_some_and(|at| now.since(at) < CRASH_WINDOW)
     }
 
     fn note_lost_lease(&mut self, epoch: Epoch, now: Moment) {
