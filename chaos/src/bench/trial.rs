@@ -88,7 +88,8 @@ impl Trial {
         let event =
             self.fault.fault().map(|fault| PlanEvent { at: self.warm_up(), fault, lasts: None });
         let is_pair = self.replication == Replication::Pair;
-        let (witnesses, mode) = (u32::from(is_pair), self.replication.mode());
+        let witnesses = u32::from(is_pair);
+        let mode = self.replication.mode();
         let mut cluster = world::plan_without_events(HOSTS - witnesses, witnesses, mode, 4);
         cluster.cluster.allow_single_copy = is_pair;
         Plan { seed: self.run.into(), events: event.into_iter().collect(), ..cluster }

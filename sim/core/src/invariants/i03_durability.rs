@@ -336,7 +336,8 @@ mod tests {
 
     #[test]
     fn a_single_copy_needs_no_confirmation_while_it_is_recorded_but_must_survive() {
-        let (mut check, usual) = (Durability::default(), [any_one(1, &[2, 3])]);
+        let mut check = Durability::default();
+        let usual = [any_one(1, &[2, 3])];
         let mut alone = quorum_sync(3, &usual);
         alone.sync.configs.push(SyncConfig::SingleCopy { epoch: Epoch(1), primary: NodeId(1) });
         check.control(ms(1), &quorum_sync(2, &usual));

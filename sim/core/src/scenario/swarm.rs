@@ -102,9 +102,11 @@ impl Profile {
         plan.cluster.max_lag_bytes = *draw.pick(&self.swarm.max_lag);
         let layout = Streams::new(seed).stream(Concern::Layout);
         if layout.chance(self.swarm.single_copy) {
-            (plan.cluster.mode, plan.cluster.allow_single_copy) = (Mode::QuorumSync, true);
+            plan.cluster.mode = Mode::QuorumSync;
+            plan.cluster.allow_single_copy = true;
             if layout.chance(PAIR_CHANCE) {
-                (plan.cluster.nodes, plan.cluster.witnesses) = (2, 1);
+                plan.cluster.nodes = 2;
+                plan.cluster.witnesses = 1;
             }
         }
         let mut members: Vec<NodeId> = plan.cluster.members().collect();

@@ -228,8 +228,8 @@ fn start_clients(world: &Arc<World>, clients: &Workload) {
     world.start_routers();
 }
 
-/// How long a single copy may last after the recovery. A standby that was flapping has to stream
-/// for 30 s first.
+/// How long a run waits after the recovery for a single copy to end. A standby that was flapping
+/// has to stream for 30 s first.
 const SINGLE_COPY_LIMIT: Duration = Duration::from_secs(35);
 
 /// Waits for the recovery: first with a majority of the members, then with all of them.

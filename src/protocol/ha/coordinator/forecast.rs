@@ -404,9 +404,9 @@ impl<'a> Forecaster<'a> {
             // The Raft leader removes a standby from the synchronous set when it stops confirming
             // commits.
             let sync = control.sync.setting().filter(|sync| sync.confirmations > 0);
-            let is_dropped = control.sync.single_copy().is_some()
-                || control.is_sync_candidate(standby)
-                    && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
+            let is_left_out = control.is_sync_candidate(standby)
+                && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
+            let is_dropped = is_left_out || control.sync.single_copy().is_some();
             let streams = |it: &&Report| it.receiver.is_some() && it.has_caught_up && !is_dropped;
             rest.alive.get(standby).filter(streams).is_some_and(|report| {
                 if self.is_primary(node) {

@@ -276,9 +276,8 @@ fn best_set(
     let stays = |node: &NodeId| Some(*node) != leaving;
     standbys.retain(|node| control.is_sync_candidate(*node) && stays(node));
     // A standby tagged `no_sync` leaves the set only once the others can confirm commits.
-    if caught_up(control, report).filter(|it| standbys.contains(it)).count()
-        < confirmations as usize
-    {
+    let ready = caught_up(control, report).filter(|it| standbys.contains(it)).count();
+    if ready < confirmations as usize {
         standbys.extend(current.standbys.intersection(connected).copied().filter(stays));
     }
     if confirmations < control.confirmations() {
@@ -317,7 +316,8 @@ fn member_to_join(control: &ControlState, report: &Report) -> Option<NodeId> {
 
 /// The standbys that are streaming and have nearly all of the primary's WAL.
 fn caught_up(control: &ControlState, report: &Report) -> impl Iterator<Item = NodeId> {
-    let (end, standbys) = (end_of(report), streaming(control, report).into_iter());
+    let end = end_of(report);
+    let standbys = streaming(control, report).into_iter();
     standbys.filter(move |(_, flush_lsn)| is_near(end, *flush_lsn)).map(|(node, _)| node)
 }
 

@@ -60,7 +60,9 @@ impl Coordinator {
     /// The primary's own flush position, if it holds the only copy. PostgreSQL flushes either to
     /// the end of a record or to the end of a page, so any other position will survive a crash.
     fn end_of_single_copy(&self, primary: NodeId) -> Option<WalPosition> {
-        self.control.sync.single_copy().filter(|member| *member == primary)?;
+        if self.control.sync.single_copy() != Some(primary) {
+            return None;
+        }
         self.current.primary_position.filter(|end| !end.flush_lsn.0.is_multiple_of(PAGE_BYTES_MIN))
     }
 }

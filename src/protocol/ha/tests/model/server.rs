@@ -86,7 +86,9 @@ impl Server {
             self.reported = Some(FinalPosition { end: self.wal.end(), has_caught_up });
         } else if control.elected.primary == Some(me) {
             self.lead(control, rules);
-        } else if let Some(upstream) = upstream.filter(|_| control.primary_is_promoted()) {
+        } else if let Some(upstream) = upstream
+            && control.primary_is_promoted()
+        {
             self.wal.rewind_to(upstream);
             self.role = Role::Standby(control.elected.epoch);
         }

@@ -129,8 +129,9 @@ impl World {
 
     pub(super) fn possible_steps(&self, rules: Rules) -> Vec<Step> {
         let mut steps = Vec::new();
-        let writers = self.open_primaries().filter(|_| self.left.commits > 0);
-        steps.extend(writers.map(|(node, ..)| Step::Write(node)));
+        if self.left.commits > 0 {
+            steps.extend(self.open_primaries().map(|(node, ..)| Step::Write(node)));
+        }
         let standbys = self.each_server().filter(|(_, it)| matches!(it.role, Role::Standby(_)));
         steps.extend(standbys.map(|(node, _)| Step::Stream(node)));
         if self.left.failovers == 0 && self.control.primary_is_promoted() {
@@ -160,10 +161,13 @@ impl World {
         if self.left.crashes == 0 {
             return Vec::new();
         }
+        let without_loss = Step::Crash(node, records, None);
+        if self.loss.is_some() {
+            return vec![without_loss];
+        }
         let losses = iproduct!(1..records, [Loss::OfRecordedWal, Loss::Unnoticed]);
-        let losses = losses.filter(|_| self.loss.is_none());
         let losses = losses.map(|(kept, loss)| Step::Crash(node, kept, Some(loss)));
-        losses.chain([Step::Crash(node, records, None)]).collect()
+        losses.chain([without_loss]).collect()
     }
 
     fn possible_commands(&self, rules: Rules) -> Vec<Command> {
@@ -297,8 +301,11 @@ impl World {
     }
 
     fn report_of_primary(&self) -> Option<PrimaryReport> {
+        if self.control.has_no_primary() {
+            return None;
+        }
         let epoch = self.control.elected.epoch;
-        let (node, server) = self.primary_of(epoch).filter(|_| !self.control.has_no_primary())?;
+        let (node, server) = self.primary_of(epoch)?;
         let Role::Primary { sync, version } = server.role.clone() else { return None };
         let confirmed = self.standbys_in(epoch).map(|(node, it)| (node, it.wal.end().flush_lsn));
         let confirmed = confirmed.collect();
