@@ -4,8 +4,8 @@
 MODULE_big = pg_replica
 OBJS = commit_fence.o commit_marker.o confirmation.o drain.o hand_over.o lease.o message_file.o \
 	node_api.o object_references.o observer.o pg_replica.o private_structures.o process_ids.o \
-	reserved_names.o routed_session.o server_state.o session_pins.o session_settings.o shutdown.o \
-	statement_shapes.o stored_key.o unlogged_tables.o walsenders.o
+	routed_session.o server_state.o session_pins.o session_settings.o sessions.o shutdown.o \
+	statement_shapes.o stored_key.o unlogged_tables.o
 EXTENSION = pg_replica
 # One script for the first version, and one for each upgrade: pg_replica--0.1.0--0.2.0.sql.
 DATA = $(wildcard pg_replica--*.sql)

@@ -23,7 +23,7 @@
 #include "executor/executor.h"
 #include "lease.h"
 #include "miscadmin.h"
-#include "replication/walsender.h"
+#include "sessions.h"
 #include "tcop/utility.h"
 #include "utils/backend_status.h"
 #include "utils/guc.h"
@@ -170,8 +170,8 @@ check_result(XLogRecPtr end, bool is_commit)
 	/* Background processes have no client. */
 	if (MyProcPort == NULL)
 		return;
-	/* The nodes' sessions are walsenders. A Unix socket does not show that the port is reachable. */
-	if (!am_walsender && MyBEEntry->st_clientaddr.addr.ss_family != AF_UNIX && !is_unconfirmed)
+	/* A commit over a Unix socket does not show that the port is reachable. */
+	if (!is_internal_session && MyBEEntry->st_clientaddr.addr.ss_family != AF_UNIX && !is_unconfirmed)
 		pg_atomic_fetch_add_u64(&commit_facts->count, 1);
 	/* This precedes the check of the lease, so the observer cannot miss an acknowledged commit. */
 	note_commit_end(end);

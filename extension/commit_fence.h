@@ -21,7 +21,4 @@ extern CommitFacts *commit_facts __attribute__((visibility("hidden")));
 extern void define_commit_fence_settings(void);
 extern void install_commit_fence(void);
 
-/* reserved_names.c */
-extern void install_reserved_names(void);
-
 #endif

@@ -21,6 +21,7 @@
 #include "replication/syncrep.h"
 #include "replication/walsender.h"
 #include "replication/walsender_private.h"
+#include "sessions.h"
 #include "storage/proc.h"
 #include "utils/guc.h"
 #include "utils/wait_event.h"
@@ -95,11 +96,8 @@ note_unconfirmed(XLogRecPtr end)
 {
 	uint64		known = pg_atomic_read_u64(unconfirmed_end);
 
-	/*
-	 * Skip the node's own sessions, which are walsenders. The node retries abandoned event log
-	 * writes.
-	 */
-	if (am_walsender)
+	/* The node retries an abandoned write to the event log, so no client has to wait for it. */
+	if (is_internal_session)
 		return;
 	while (known < end && !pg_atomic_compare_exchange_u64(unconfirmed_end, &known, end))
 		continue;
@@ -207,8 +205,8 @@ await_visible_commits(void)
 {
 	XLogRecPtr	end = pg_atomic_read_u64(unconfirmed_end);
 
-	/* A standby has to log in before it can confirm anything. */
-	if (MyProcPort == NULL || am_walsender || !IsNormalProcessingMode() || RecoveryInProgress())
+	/* A standby has to log in before it can confirm anything, and may need the nodes to rewind it first. */
+	if (MyProcPort == NULL || am_walsender || is_internal_session || !IsNormalProcessingMode() || RecoveryInProgress())
 		return;
 	for (int64 waited_ms = 0; needs_standbys(); waited_ms += POLL_MS)
 	{

@@ -1,11 +1,12 @@
 /*
- * The observer: a background worker that tells the node the state of the server.
+ * The observer: a background worker that tells the node the state of the server, and does what a failover needs done
+ * inside it.
  *
  * A query would be the obvious way, but any role can make queries fail, for example by queueing for a lock on
  * pg_class. This worker connects to no database, so it needs no login, catalog, heavyweight lock or connection slot,
  * and pg_terminate_backend() cannot reach it.
  *
- * The node sends one byte on a private Unix socket, and the worker replies with one line of JSON (server_state.c).
+ * The node sends one byte on a private Unix socket, and the worker replies with one line of JSON.
  * Replying on request, rather than publishing periodically, guarantees that an observation shows the effect of
  * everything that the node did before it asked. Elections rely on that for the WAL position of a detached standby.
  */
@@ -15,9 +16,14 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include "access/xlog.h"
+#if PG_VERSION_NUM >= 150000
+#include "access/xlogrecovery.h"
+#endif
 #include "miscadmin.h"
 #include "postmaster/bgworker_internals.h"
 #include "postmaster/interrupt.h"
+#include "sessions.h"
 #include "storage/ipc.h"
 #include "storage/latch.h"
 #include "utils/guc.h"
@@ -26,6 +32,15 @@
 
 /* The worker exits early only on an external signal or when it runs out of resources. */
 #define RESTART_SECONDS 1
+
+/* The same as in src/host/postgres/process/observer.rs. */
+typedef enum Request
+{
+	STATE = '?',
+	TERMINATE_CLIENT_BACKENDS = 'c',
+	TERMINATE_ALL_SESSIONS = 'a',
+	RESUME_REPLAY = 'r',
+} Request;
 
 PGDLLEXPORT void pg_replica_observer_main(Datum unused);
 
@@ -99,6 +114,37 @@ reload_if_requested(void)
 	}
 }
 
+/* Returns whether replay was paused. */
+static bool
+resume_replay(void)
+{
+	bool		was_paused = RecoveryInProgress() && GetRecoveryPauseState() != RECOVERY_NOT_PAUSED;
+
+	if (was_paused)
+		SetRecoveryPause(false);
+	return was_paused;
+}
+
+static void
+run_request(Request request, StringInfo reply)
+{
+	switch (request)
+	{
+		case STATE:
+			append_server_state(reply);
+			break;
+		case TERMINATE_CLIENT_BACKENDS:
+			appendStringInfo(reply, "%d", terminate_client_backends());
+			break;
+		case TERMINATE_ALL_SESSIONS:
+			appendStringInfo(reply, "%d", terminate_all_sessions());
+			break;
+		case RESUME_REPLAY:
+			appendStringInfoString(reply, resume_replay() ? "true" : "false");
+			break;
+	}
+}
+
 /* Returns false if the connection is no longer usable, in which case the node opens another. */
 static bool
 answer_request(StringInfo reply)
@@ -108,8 +154,10 @@ answer_request(StringInfo reply)
 	if (recv(node, &request, 1, MSG_DONTWAIT) != 1)
 		return false;
 	reload_if_requested();
+	/* The node asks several times a second, so this needs no timer of its own. */
+	terminate_stalled_logins();
 	resetStringInfo(reply);
-	append_server_state(reply);
+	run_request(request, reply);
 	appendStringInfoChar(reply, '\n');
 	return send(node, reply->data, reply->len, MSG_NOSIGNAL) == reply->len;
 }

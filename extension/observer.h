@@ -13,9 +13,4 @@ extern void install_observer(void);
 /* server_state.c */
 extern void append_server_state(StringInfo json);
 
-/* walsenders.c */
-extern void define_walsender_setting(void);
-extern void install_walsender_hooks(void);
-extern void copy_walsender_name(int pid, char name[NAMEDATALEN]);
-
 #endif

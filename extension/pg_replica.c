@@ -12,6 +12,7 @@
 #include "observer.h"
 #include "private_structures.h"
 #include "router.h"
+#include "sessions.h"
 #include "shutdown.h"
 #include "utils/guc.h"
 
@@ -84,10 +85,9 @@ _PG_init(void)
 		install_structure_checks();
 		map_lease_file(lease_file);
 		install_commit_fence();
-		install_reserved_names();
 		install_routed_sessions();
 		install_short_shutdown();
-		install_walsender_hooks();
+		install_session_hooks();
 		install_observer();
 		next_emit_log = emit_log_hook;
 		emit_log_hook = on_log_message;

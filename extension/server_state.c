@@ -25,6 +25,7 @@
 #include "replication/slot.h"
 #include "replication/walreceiver.h"
 #include "replication/walsender_private.h"
+#include "sessions.h"
 #include "storage/proc.h"
 #include "utils/guc.h"
 #include "utils/json.h"

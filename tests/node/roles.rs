@@ -12,7 +12,7 @@ fn cluster() -> Option<(Cluster, usize)> {
         .set("postgres.hba=['host all,replication all samenet trust']")
         .start()?;
     let primary = cluster.primary();
-    cluster.await_psql(primary, "create user capture replication; create user walsender", "");
+    cluster.await_psql(primary, "create user capture replication", "");
     Some((cluster, primary))
 }
 
@@ -28,7 +28,6 @@ fn no_client_can_pass_for_a_standby() {
     assert_eq!(run("replication=true&application_name=backup", show), "backup\n");
     assert_contains(&run("replication=true&application_name=PG_replica_n2_e1", show), "reserved");
     assert_contains(&run("replication=database", set), "reserved");
-    assert_contains(&run("user=walsender", show), "rename the role");
 }
 
 #[test]

@@ -47,6 +47,7 @@ fn supervision_causes_no_work_per_commit_and_little_per_idle_second() {
     cluster.sql("create table numbers (n int)");
     let supervisors = processes(&cluster, cluster.primary(), |title| {
         title.contains("pg_replica observer")
+            || title.contains(" replica_keeper ")
             || (title.contains("walsender replica_") && !title.contains("streaming"))
     });
     assert!(supervisors.len() >= 4, "found only {supervisors:?}");

@@ -52,7 +52,6 @@ fn locked_views_and_damaged_roles_stop_no_failover() {
             "alter role replica_streamer nologin noreplication password 'other'",
             "alter role replica_streamer valid until '2000-01-01'",
             "alter role replica_keeper nosuperuser nologin",
-            "drop role replica_spare",
         ];
         run_as_superuser(&cluster, 1, "postgres", &damage).await;
         assert_eq!(cluster.server(1).observe().await.unwrap().process, Process::Up);
@@ -68,14 +67,14 @@ fn locked_views_and_damaged_roles_stop_no_failover() {
 fn a_role_that_a_user_has_created_under_the_nodes_name_gets_no_rights() {
     run(1, false, async |cluster| {
         cluster.bootstrap_with_standbys(&[]).await;
-        let planted = "drop role replica_spare; create role app createrole; set role app; \
-             create role replica_spare; grant replica_spare to app";
+        let planted = "drop role replica_keeper; create role app createrole; set role app; \
+             create role replica_keeper; grant replica_keeper to app";
         run_as_superuser(&cluster, 1, "postgres", &[planted]).await;
         cluster.server(1).maintain(&[].into(), &[].into()).await.unwrap();
         let superusers = "select rolname::text, pg_has_role('app', oid, 'member') from pg_roles \
-             where rolsuper and rolname like 'replica_spare%'";
+             where rolsuper and rolname like 'replica_keeper%'";
         let row = cluster.client(1).await.unwrap().query_one(superusers, &[]).await.unwrap();
-        assert_eq!((row.get(0), row.get(1)), ("replica_spare", false));
+        assert_eq!((row.get(0), row.get(1)), ("replica_keeper", false));
     });
 }
 
@@ -95,7 +94,6 @@ fn a_server_restarts_although_roles_and_databases_were_damaged() {
                 "postgres",
                 &[
                     "alter role replica_keeper password 'other'",
-                    "alter role replica_spare password 'other'",
                     "alter database postgres set session_preload_libraries = missing",
                     "alter database postgres set default_transaction_read_only = on",
                     if has_triggers { trigger } else { "" },
@@ -111,6 +109,25 @@ fn a_server_restarts_although_roles_and_databases_were_damaged() {
             server.accept_clients().await.unwrap();
             assert_eq!(server.observe().await.unwrap().process, Process::Up, "{statements:?}");
         }
+    });
+}
+
+#[test]
+fn maintenance_that_keeps_failing_is_reported_until_it_succeeds() {
+    run(1, false, async |mut cluster| {
+        cluster.bootstrap_with_standbys(&[]).await;
+        cluster.restart_node(1);
+        run_as_superuser(&cluster, 1, "postgres", &["alter role replica_keeper nologin"]).await;
+        let server = cluster.server(1);
+        let error = async || server.observe().await.unwrap().details.maintenance_error;
+        for _ in 0..3 {
+            assert_eq!(error().await, None);
+            server.maintain(&[].into(), &[].into()).await.unwrap_err();
+        }
+        assert!(error().await.unwrap().reveal().contains("not permitted to log in"));
+        run_as_superuser(&cluster, 1, "postgres", &["alter role replica_keeper login"]).await;
+        server.maintain(&[].into(), &[].into()).await.unwrap();
+        assert_eq!(error().await, None);
     });
 }
 
@@ -254,7 +271,6 @@ fn logins_that_never_finish_stop_no_failover() {
             (0..52).for_each(|_| drop(tokio::spawn(never_finish_logins(cluster.address(node)))));
         }
         cluster.sleep(Duration::from_secs(1)).await;
-        // This node has no session that it could have kept.
         cluster.restart_node(3);
         cluster.wait_until(3, "answers", |seen| seen.process == Process::Up).await;
         fail_over(&cluster).await;

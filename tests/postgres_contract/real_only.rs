@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId};
-use pg_replica_protocol::postgres::{PostgresError, Process, ServerRole, StartMode, StopMode};
+use pg_replica_protocol::postgres::{
+    Check, ClientLimit, PostgresError, Process, ServerRole, StartMode, StopMode,
+};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
@@ -279,10 +281,16 @@ fn a_full_connection_table_does_not_stop_the_node() {
         while let Some(client) = cluster.client(1).await {
             clients.push(client);
         }
-        assert_eq!(clients.len(), 10);
+        assert_eq!(clients.len(), 9, "the node has one session");
         let mut cluster = cluster;
         cluster.restart_node(1);
-        assert_eq!(cluster.server(1).observe().await.unwrap().process, Process::Up);
+        while clients.len() < 10 {
+            clients.extend(cluster.client(1).await);
+        }
+        cluster.server(1).check(&Check::OwnLogin).await.unwrap();
+        let seen = cluster.server(1).observe().await.unwrap();
+        assert_eq!(seen.process, Process::Up);
+        assert_eq!(seen.details.client_limits, [ClientLimit::Connections]);
         cluster.add_standby(2, 1, 1).await;
         cluster.server(1).set_sync_standbys(&sync(1, 1, &[2])).await.unwrap();
         drop(clients);
@@ -532,7 +540,7 @@ fn a_rewind_gets_connections_although_clients_have_taken_all() {
         while let Some(client) = cluster.client_as(2, "app").await {
             clients.push(client);
         }
-        assert_eq!(clients.len(), 97, "three of 100 are reserved");
+        assert!(clients.len() >= 95, "three of 100 are reserved, and the node may have two");
         primary.rewind(&cluster.upstream(2, 2)).await.unwrap();
         assert!(clients.iter().any(Client::is_closed));
         cluster.start_with_upstream(1, &cluster.upstream(2, 2)).await;

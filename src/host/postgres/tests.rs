@@ -29,9 +29,8 @@ fn frozen(name: &str) -> String {
 
 #[test]
 fn the_names_are_frozen() {
-    let names: [&str; 11] = [
+    let names: [&str; 10] = [
         names::NODE_ROLE,
-        names::SPARE_ROLE,
         names::REPLICATION_ROLE,
         names::DRILL_ROLE,
         DATABASE,

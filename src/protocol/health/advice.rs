@@ -43,6 +43,7 @@ pub(super) fn next_command(
         | Code::MemberBlocked
         | Code::RepairFailing
         | Code::LoginFailing
+        | Code::MaintenanceFailing
         | Code::EventLogFailing
         | Code::Other => on_its_host(READ_LOG),
         Code::MemberUnfit
@@ -169,7 +170,10 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
             "Fix the underlying problem. If the data directory is damaged, rebuild the standby \
              with `pg_replica reinit {member}`."
         ),
-        Code::MemberBlocked | Code::RepairFailing | Code::EventLogFailing => {
+        Code::MemberBlocked
+        | Code::RepairFailing
+        | Code::MaintenanceFailing
+        | Code::EventLogFailing => {
             "pg_replica will continue automatically once the underlying problem is fixed."
         }
         Code::MemberUnfit => {

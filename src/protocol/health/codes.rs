@@ -58,6 +58,12 @@ impl Severity {
 /// `status` lists checks in this order and uses the first one as its headline, so causes must come
 /// before their effects. For example, if a standby has stopped because its disk is full, the full
 /// disk is listed first.
+///
+/// The codes are not only for display: some of them steer elections. The coordinator treats a
+/// member differently if its report has a code for which [`Self::blocks_member`] is true, or
+/// [`Self::ParametersRejected`], and it chooses the target of a switchover by the codes that
+/// `Forecast::blockers_of` returns. Reporting a problem under another code can therefore change
+/// which member becomes the primary.
 #[derive(
     Clone,
     Copy,
@@ -113,6 +119,7 @@ pub enum HealthCode {
     ClockSkew,
     ServiceOutdated,
     PostgresOutdated,
+    MaintenanceFailing,
     EventLogFailing,
     // Notice
     BackupWarning,
@@ -189,6 +196,7 @@ impl HealthCode {
             | Self::ClockSkew
             | Self::ServiceOutdated
             | Self::PostgresOutdated
+            | Self::MaintenanceFailing
             | Self::EventLogFailing
             | Self::Other => Severity::Warning,
             Self::BackupWarning
@@ -241,6 +249,7 @@ impl HealthCode {
             Self::ClockSkew => format!("the clock is out of sync on {who}"),
             Self::ServiceOutdated => format!("{who} {is} running an outdated pg_replica"),
             Self::PostgresOutdated => format!("{who} {is} running outdated binaries"),
+            Self::MaintenanceFailing => format!("routine maintenance is failing on {who}"),
             Self::EventLogFailing => format!("{who} cannot write to the event log"),
             Self::Other => format!("a health check added in a newer release is failing on {who}"),
             Self::BackupWarning => "the backups need attention".into(),

@@ -64,6 +64,9 @@ fn server(report: &Report) -> Vec<Finding> {
         let detail = diagnostic!("{} was replaced after PostgreSQL started", file);
         findings.push(HealthCode::PostgresOutdated.quoting(report.node, detail));
     }
+    if let Some(why) = &details.maintenance_error {
+        findings.push(HealthCode::MaintenanceFailing.quoting(report.node, why.clone()));
+    }
     let mut add = |code: HealthCode, detail: String| findings.push(code.on(report.node, detail));
     if !details.pending_restart.is_empty() {
         add(HealthCode::RestartPending, details.pending_restart.join(", "));

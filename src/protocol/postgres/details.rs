@@ -33,6 +33,9 @@ pub struct Details {
     /// A binary or library that has been replaced on disk since the server loaded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_binary: Option<Diagnostic>,
+    /// Why the periodic maintenance of slots, settings and roles keeps failing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance_error: Option<Diagnostic>,
     /// Reasons why an otherwise healthy server is rejecting connections or writes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_limits: Vec<ClientLimit>,
@@ -61,6 +64,7 @@ impl Details {
         let mut messages = Vec::new();
         messages.extend(&mut self.broken_file);
         messages.extend(&mut self.replaced_binary);
+        messages.extend(&mut self.maintenance_error);
         if let Some(backup) = &mut self.backup {
             messages.extend(&mut backup.problem);
             messages.extend(&mut backup.warnings);

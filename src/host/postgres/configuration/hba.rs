@@ -15,7 +15,7 @@ use pg_replica_protocol::ids::NodeId;
 
 use super::distrust::Distrust;
 use super::instance::PostgresInstance;
-use super::names::{DATABASES, DRILL_ROLE, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
+use super::names::{DATABASES, DRILL_ROLE, NODE_ROLE, REPLICATION_ROLE};
 use super::user_files::UserFile;
 
 /// This comment appears in `hba.conf` while all clients are being rejected.
@@ -31,7 +31,7 @@ const NODE_MAP: &str = "pg_replica_node";
 /// Writes both files. PostgreSQL reads them when it starts or reloads.
 pub(crate) fn write(instance: &PostgresInstance, accepts_clients: bool) -> io::Result<()> {
     let own = |role: &str| format!("{NODE_MAP} \"{}\" {role}\n", instance.user);
-    let mut maps = [NODE_ROLE, SPARE_ROLE, REPLICATION_ROLE].map(own).concat();
+    let mut maps = [NODE_ROLE, REPLICATION_ROLE].map(own).concat();
     let upgrade_login =
         fs::read_to_string(instance.upgrade_login_file()).map(|it| format!("\"{it}\""));
     maps.extend(upgrade_login.as_deref().map(own));
@@ -93,16 +93,16 @@ fn text(clients: &str, accepts_clients: bool) -> String {
     let mut text = format!(
         "# Written by pg_replica, which overwrites changes. To change who may connect, run\n\
          # `pg_replica config set hba=RULE`.\n\
-         local all {NODE_ROLE},{SPARE_ROLE} peer map={NODE_MAP}\n\
+         local all {NODE_ROLE} peer map={NODE_MAP}\n\
          hostssl replication {REPLICATION_ROLE} all cert map={MEMBERS_MAP}\n\
          hostssl {databases} {REPLICATION_ROLE} all cert map={MEMBERS_MAP}\n\
          local all {REPLICATION_ROLE} reject\n\
          local replication {REPLICATION_ROLE} peer map={NODE_MAP}\n\
-         local replication {NODE_ROLE},{SPARE_ROLE} reject\n\
+         local replication {NODE_ROLE} reject\n\
          host all {REPLICATION_ROLE} all reject\n\
          host replication {REPLICATION_ROLE} all reject\n\
-         host all {NODE_ROLE},{SPARE_ROLE} all reject\n\
-         host replication {NODE_ROLE},{SPARE_ROLE} all reject\n"
+         host all {NODE_ROLE} all reject\n\
+         host replication {NODE_ROLE} all reject\n"
     );
     if accepts_clients {
         text += &format!("hostssl postgres {DRILL_ROLE} all cert map={MEMBERS_MAP}\n{clients}");

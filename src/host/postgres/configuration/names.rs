@@ -5,8 +5,6 @@ use pg_replica_protocol::ids::{Epoch, NodeId};
 
 /// The role that the node uses on its own host. (PostgreSQL reserves names that begin with `pg_`.)
 pub const NODE_ROLE: &str = "replica_keeper";
-/// The fallback role for when [`NODE_ROLE`] cannot log in.
-pub(crate) const SPARE_ROLE: &str = "replica_spare";
 /// The role that members use to stream, copy and rewind from each other.
 pub(crate) const REPLICATION_ROLE: &str = "replica_streamer";
 /// The role that `pg_replica drill` connects as. It is an ordinary client role, but authenticates

@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
+use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE};
 use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
 use crate::postgres::programs::error_lines;
@@ -36,7 +36,7 @@ const RESERVED_NAME: &str = "pg_replica reserves this name; update clients that 
 
 /// The required definitions of the roles.
 pub(crate) struct Roles {
-    all: [OwnRole; 3],
+    all: [OwnRole; 2],
 }
 
 struct OwnRole {
@@ -48,8 +48,8 @@ struct OwnRole {
 
 impl Roles {
     pub(crate) fn of(instance: &PostgresInstance) -> Self {
-        let superuser = |name| OwnRole {
-            name,
+        let node = OwnRole {
+            name: NODE_ROLE,
             is_superuser: true,
             member_of: Vec::new(),
             settings: vec![NO_LIBRARIES],
@@ -61,7 +61,7 @@ impl Roles {
         settings.extend((instance.installation.major() >= 17).then_some(("event_triggers", "off")));
         let replication =
             OwnRole { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
-        Self { all: [superuser(NODE_ROLE), superuser(SPARE_ROLE), replication] }
+        Self { all: [node, replication] }
     }
 
     /// Restores any roles that have been dropped or altered. This works only on a primary, and
@@ -70,7 +70,7 @@ impl Roles {
         let mut failed = None;
         for role in &self.all {
             // Continue after an error. An open transaction may have locked this role, but the other
-            // roles can still be restored.
+            // one can still be restored.
             failed = role.restore(client).await.err().or(failed);
         }
         failed.map_or(Ok(()), Err)
@@ -201,7 +201,7 @@ pub(super) async fn create_roles(
     instance: &PostgresInstance,
     single_user: Command,
 ) -> Result<(), PostgresError> {
-    let what = format!("create the roles {NODE_ROLE}, {SPARE_ROLE} and {REPLICATION_ROLE}");
+    let what = format!("create the roles {NODE_ROLE} and {REPLICATION_ROLE}");
     let warnings = run_single_user(single_user, &statements_for_roles(instance), &what).await?;
     for warning in warnings.iter().filter(|warning| warning.contains(RESERVED_NAME)) {
         tracing::warn!("{warning}");

@@ -95,6 +95,11 @@ impl HealthChecker {
                 let _ = timeout(QUERIES_TIMEOUT, self.end_waits_for_catalogs()).await;
                 Err(failure)
             }
+            // The next primary would have the same clients, and a failover needs no session.
+            Err(SessionError::Refused(SqlState::TOO_MANY_CONNECTIONS, _)) => {
+                *self.client_limits.lock() = vec![ClientLimit::Connections];
+                check_writable_after_promotion(self.server.instance())
+            }
             Err(error) => Err(failure_of_login(error)),
         }
     }

@@ -10,7 +10,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::postgres::process::session::{LentSession, SessionError};
+use crate::postgres::process::session::{CachedSession, SessionError};
 
 use super::ManagedServer;
 
@@ -48,7 +48,7 @@ impl ShutdownCheckpoint {
     }
 }
 
-async fn prepare_shutdown(client: LentSession) -> Result<(), SessionError> {
+async fn prepare_shutdown(client: CachedSession) -> Result<(), SessionError> {
     for _ in 0..CHECKPOINTS_MAX {
         let begun = Instant::now();
         client.execute("checkpoint", Duration::MAX).await?;

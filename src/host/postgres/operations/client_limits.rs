@@ -17,7 +17,7 @@ const IS_OUT_OF_TRANSACTION_IDS: &str = "exists (select from pg_database \
 
 /// `reserved_connections` was added in PostgreSQL 16.
 const IS_OUT_OF_CONNECTIONS: &str = "(select count(*) from pg_stat_get_activity(null) \
-         where backend_type = 'client backend') \
+         where backend_type = 'client backend' and pid <> pg_backend_pid()) \
      >= current_setting('max_connections')::int \
          - current_setting('superuser_reserved_connections')::int \
          - coalesce(current_setting('reserved_connections', true), '0')::int";

@@ -4,8 +4,8 @@ use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::settings::ServerSettings;
-use crate::postgres::process::client_processes;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, make_room};
+use crate::postgres::process::postmaster::terminate_silent_connections;
+use crate::postgres::process::session::LOCAL_TIMEOUT;
 
 use super::ManagedServer;
 
@@ -27,10 +27,9 @@ pub(super) async fn reject_clients(server: &ManagedServer) -> Result<(), Postgre
         reload_id
     };
     server.reloaded(reload_id).await?;
-    client_processes::end_backends(&server.instance().data).await?;
-    // The other standbys are about to need connection slots. Clients terminated here cannot log in
-    // again.
-    make_room(&server.instance().data).await;
+    server.observer().terminate_client_backends().await?;
+    // The other standbys are about to connect.
+    terminate_silent_connections(&server.instance().data);
     Ok(())
 }
 

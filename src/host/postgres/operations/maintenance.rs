@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use parking_lot::Mutex;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::{Lsn, NodeId};
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -15,6 +17,31 @@ use super::restore_access::{
     RESTORE_TIMEOUT, end_distrusted_sessions, evict_clients_from_member_slots, restore_access,
 };
 use super::restore_settings::restore_settings;
+
+/// A lock or a failover can make a run or two fail, which does no harm.
+const HARMLESS_FAILURES_MAX: u32 = 2;
+
+/// The number of consecutive runs that have failed, and the latest error.
+#[derive(Default)]
+pub(super) struct MaintenanceFailures(Mutex<Option<(u32, Diagnostic)>>);
+
+impl MaintenanceFailures {
+    pub(super) fn note(&self, result: &Result<(), PostgresError>) {
+        let mut failures = self.0.lock();
+        let earlier = failures.take().map_or(0, |(count, _)| count);
+        *failures = result.as_ref().err().map(|why| (earlier + 1, why.to_diagnostic()));
+    }
+
+    pub(super) fn clear(&self) {
+        *self.0.lock() = None;
+    }
+
+    /// The latest error, once there have been enough failures to report it.
+    pub(super) fn persistent(&self) -> Option<Diagnostic> {
+        let (count, why) = self.0.lock().clone()?;
+        (count > HARMLESS_FAILURES_MAX).then_some(why)
+    }
+}
 
 impl OsPostgres {
     pub(super) async fn do_maintenance(
@@ -42,7 +69,7 @@ impl OsPostgres {
         let access = access.and(end_distrusted_sessions(self.instance(), &client, members).await);
         let access = access.and(evict_clients_from_member_slots(&client).await);
         let restored = restore_settings(self.server(), &client).await;
-        let replay = restart_if_parameters_too_low(self.instance(), &client).await;
+        let replay = restart_if_parameters_too_low(self.server(), &client).await;
         let archive = self.0.archive.maintain(&client).await;
         let slots = self.0.member_slots.maintain(&client, members, cascaded).await;
         let user_slots = self.0.user_slots.maintain(self).await;

@@ -23,7 +23,7 @@ use crate::postgres::process::lease_file::LeaseFile;
 use crate::postgres::process::observer::ObserverClient;
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
 use crate::postgres::process::session::{
-    KeptSessions, LentSession, Session, SessionError, connect_to_host, wait_for_postmaster,
+    CachedSession, Session, SessionCache, SessionError, connect_to_host, wait_for_postmaster,
 };
 use crate::postgres::process::{server, stuck_startup};
 
@@ -34,7 +34,7 @@ const RELOADS_MAX: u32 = 5;
 pub(crate) struct ManagedServer {
     instance: PostgresInstance,
     observer: ObserverClient,
-    sessions: KeptSessions,
+    session: SessionCache,
     lease_file: LeaseFile,
     /// The most recently written settings.
     settings: Mutex<ServerSettings>,
@@ -63,7 +63,7 @@ impl ManagedServer {
         Self {
             observer: ObserverClient::new(instance.observer_socket()),
             instance,
-            sessions: KeptSessions::default(),
+            session: SessionCache::default(),
             lease_file,
             settings: Mutex::new(settings),
             loaded_id: Mutex::default(),
@@ -93,15 +93,14 @@ impl ManagedServer {
         self.lease_file.create(epoch)
     }
 
-    pub(super) fn renew_sessions(&self) {
-        self.sessions.renew(&self.instance);
+    /// Returns a session on the local server. It fails whenever a client's login could, so no
+    /// step of a failover may depend on it.
+    pub(crate) async fn session(&self) -> Result<CachedSession, SessionError> {
+        self.session.get(self.instance()).await
     }
 
-    /// Borrows a session on the local server. Pooled sessions are already logged in. They keep
-    /// working even if a role or database is altered, or if the server runs out of connection
-    /// slots.
-    pub(crate) async fn session(&self) -> Result<LentSession, SessionError> {
-        self.sessions.lend(self.instance()).await
+    pub(super) fn close_session(&self) {
+        self.session.close();
     }
 
     /// Returns the lease file, opening it if necessary. The file may not be open yet if a previous

@@ -70,6 +70,7 @@ use check::HealthChecker;
 use checkpoint::ShutdownCheckpoint;
 use copy::DirectoryBuilder;
 use copy_user_slots::UserSlotCopier;
+use maintenance::MaintenanceFailures;
 pub(super) use managed_server::ManagedServer;
 use member_slots::MemberSlots;
 use operation_lock::OperationLock;
@@ -99,6 +100,7 @@ struct PostgresParts {
     sync_standbys: SyncStandbyChanger,
     checkpoint: ShutdownCheckpoint,
     checker: HealthChecker,
+    maintenance_failures: MaintenanceFailures,
     archive: ArchiveKeeper,
     member_slots: MemberSlots,
     user_slots: UserSlotCopier,
@@ -127,6 +129,7 @@ impl OsPostgres {
             operations: OperationLock::default(),
             killing: tokio::sync::Mutex::default(),
             observer: ServerObserver::default(),
+            maintenance_failures: MaintenanceFailures::default(),
             promotion_time: PromotionTime::default(),
             unlogged_size: UnloggedSize::default(),
             directory: Arc::new(DirectoryBuilder::new(server.clone(), upstream.clone())),
@@ -287,8 +290,12 @@ impl OsPostgres {
             // PostgreSQL finishes the promotion.
             run_unlogged_step(self.instance(), UnloggedStep::Finish).await?;
         }
-        if seen.server.is_some() {
-            self.server().renew_sessions();
+        if seen.process == Process::Stopping {
+            // A smart shutdown waits for all sessions.
+            self.server().close_session();
+        }
+        if seen.process != Process::Up {
+            self.0.maintenance_failures.clear();
         }
         self.0.unlogged_size.update(&self.instance().data, &seen);
         let details = Details {
@@ -302,6 +309,7 @@ impl OsPostgres {
             backup: self.0.backups.backup_state().clone(),
             replaced_binary: self.0.binaries.replaced().map(Diagnostic::private),
             client_limits: self.0.checker.client_limits(),
+            maintenance_error: self.0.maintenance_failures.persistent(),
             ..seen.details
         };
         let progress = copying.or(of_server);
@@ -379,7 +387,9 @@ impl Postgres for OsPostgres {
         members: &BTreeSet<NodeId>,
         cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> Result<(), PostgresError> {
-        self.do_maintenance(members, cascaded).await
+        let result = self.do_maintenance(members, cascaded).await;
+        self.0.maintenance_failures.note(&result);
+        result
     }
 
     async fn checkpoint(&self) -> Result<(), PostgresError> {

@@ -20,7 +20,7 @@ use crate::postgres::data_directory::adopted_unlogged::{self, UnloggedStep};
 use crate::postgres::files::{blocking, replace_file_unsynced, transient};
 use crate::postgres::process::postmaster::{PostmasterStatus, postmaster};
 use crate::postgres::process::session::{SessionError, connect};
-use crate::postgres::process::{POLL_INTERVAL, client_processes, pending_promotion, stuck_startup};
+use crate::postgres::process::{POLL_INTERVAL, pending_promotion, stuck_startup};
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{timelines_with_history, write_missing_before};
 
@@ -116,7 +116,7 @@ impl OsPostgres {
         if !keeps_sessions {
             // Terminate any clients that were in the middle of logging in when we started rejecting
             // connections.
-            client_processes::end_backends(&self.instance().data).await?;
+            server.observer().terminate_client_backends().await?;
         }
         drop(tokio::spawn(async move {
             if keeps_sessions {
@@ -141,8 +141,8 @@ impl OsPostgres {
             sleep(CONFLICT_INTERVAL).await;
             let seen = self.observation().await;
             if seen.is_ok_and(|seen| seen.replay_hold == Some(ReplayHold::Query)) {
-                let ended = client_processes::end_all(&self.instance().data).await;
-                if ended > 0 {
+                let ended = self.server().observer().terminate_all_sessions().await;
+                if let Ok(ended @ 1..) = ended {
                     tracing::warn!(
                         "terminated {ended} client sessions because a query was delaying the \
                          promotion"
@@ -225,7 +225,7 @@ async fn free_lock_table(server: &ManagedServer) {
             Err(SessionError::Refused(code, why)) if code == SqlState::OUT_OF_MEMORY => why,
             Ok(_) | Err(_) => return,
         };
-        let ended = client_processes::end_all(&server.instance().data).await;
+        let Ok(ended) = server.observer().terminate_all_sessions().await else { return };
         tracing::warn!(
             "terminated {ended} client sessions because logins failed after the promotion: {why}"
         );
@@ -238,12 +238,15 @@ async fn free_lock_table(server: &ManagedServer) {
 async fn prepare_for_rejoins(server: &ManagedServer) {
     let Ok(session) = server.session().await else { return };
     restore_access_now(server, &session).await;
+    drop(session);
     // Delay the checkpoint only if the `pg_checkpoint` role exists. That role lets a member request
     // the checkpoint itself if it needs to rewind in the meantime.
     if server.instance().installation.has_checkpoint_role() {
         sleep(CHECKPOINT_DELAY).await;
     }
-    let _ = session.execute("checkpoint", Duration::MAX).await;
+    if let Ok(session) = server.session().await {
+        let _ = session.execute("checkpoint", Duration::MAX).await;
+    }
 }
 
 /// The newest timeline, if it was created in this epoch.

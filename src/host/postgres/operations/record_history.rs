@@ -81,7 +81,7 @@ pub(super) async fn write_history(
     let end = written.unwrap_or_else(|_| Err(too_late("PostgreSQL did not respond in time")))?;
     // I11: entries are removed from the control state once they are in the event log, so this write
     // must survive any failover. The node polls for confirmation instead of committing
-    // synchronously, because a blocked commit would occupy a walsender slot.
+    // synchronously, because a blocked commit would occupy a connection slot.
     let confirmed = async {
         while !is_confirmed(&postgres.observation().await?, end) {
             sleep(CONFIRM_INTERVAL).await;

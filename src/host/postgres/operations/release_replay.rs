@@ -7,9 +7,7 @@ use std::time::Duration;
 use pg_replica_protocol::postgres::{PostgresError, ReplayHold};
 use tokio::time::sleep;
 
-use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::process::client_processes;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, literal};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, literal};
 use crate::postgres::wal::control_file::ControlFile;
 
 use super::ManagedServer;
@@ -24,7 +22,7 @@ pub(super) async fn remove_replay_hold(
     let Some(hold) = hold else { return Ok(()) };
     let done = match hold {
         ReplayHold::Paused => {
-            let was_paused = resume(&*server.session().await?).await?;
+            let was_paused = server.observer().resume_replay().await?;
             was_paused.then(|| "resumed WAL replay".to_owned())
         }
         ReplayHold::Delayed => {
@@ -34,7 +32,7 @@ pub(super) async fn remove_replay_hold(
         ReplayHold::Query => {
             // Cancelling the query is not enough, because its transaction would keep its snapshot
             // and locks.
-            let ended = client_processes::end_all(&server.instance().data).await;
+            let ended = server.observer().terminate_all_sessions().await?;
             (ended > 0).then(|| format!("terminated {ended} client sessions"))
         }
     };
@@ -52,13 +50,13 @@ pub(super) async fn remove_replay_hold(
 /// parameter such as `max_connections`. Resuming replay makes the standby shut down, and the node
 /// then restarts it with the primary's values.
 pub(super) async fn restart_if_parameters_too_low(
-    instance: &PostgresInstance,
+    server: &ManagedServer,
     session: &Session,
 ) -> Result<(), PostgresError> {
-    if !session.row(IS_PAUSED, LOCAL_TIMEOUT).await?.is_true(0) {
+    if !server.observer().state().await?.standby().is_some_and(|standby| standby.is_paused) {
         return Ok(());
     }
-    for (name, minimum) in ControlFile::read(instance).await?.standby_minimums {
+    for (name, minimum) in ControlFile::read(server.instance()).await?.standby_minimums {
         let is_lower = format!("select current_setting({})::bigint < {minimum}", literal(name));
         if session.row(&is_lower, LOCAL_TIMEOUT).await?.is_true(0) {
             tracing::warn!(
@@ -66,21 +64,9 @@ pub(super) async fn restart_if_parameters_too_low(
                  replay cannot continue with a lower value. Set it for all members with \
                  `pg_replica config set parameters.{name}={minimum}`"
             );
-            resume(session).await?;
+            server.observer().resume_replay().await?;
             break;
         }
     }
     Ok(())
-}
-
-const IS_PAUSED: &str =
-    "select case when pg_is_in_recovery() then pg_is_wal_replay_paused() else false end";
-
-/// Resumes replay, and returns whether it had been paused.
-async fn resume(session: &Session) -> Result<bool, SessionError> {
-    let is_paused = session.row(IS_PAUSED, LOCAL_TIMEOUT).await?.is_true(0);
-    if is_paused {
-        session.execute("select pg_wal_replay_resume()", LOCAL_TIMEOUT).await?;
-    }
-    Ok(is_paused)
 }

@@ -1,7 +1,6 @@
 //! The running server: its processes, its log, the node's sessions on it, and the state recorded
 //! for its current run.
 
-pub(super) mod client_processes;
 pub(super) mod kill;
 pub(super) mod lease_file;
 pub(super) mod observer;

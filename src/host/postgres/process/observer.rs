@@ -1,7 +1,7 @@
 //! The connection to the observer, which is the extension's background worker
 //! (`extension/observer.c`).
 //!
-//! The node uses this connection instead of SQL to observe the server, including throughout a
+//! The node uses this connection instead of SQL to observe the server, and for every step of a
 //! failover. The connection needs no login, catalog, lock or connection slot, so no client can
 //! block it.
 
@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pg_replica_protocol::diagnostic;
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
@@ -22,6 +23,16 @@ use super::{POLL_INTERVAL, poll_pause};
 /// How long to wait for the observer to start. It is forked during server startup, so it should
 /// respond as soon as it gets CPU time.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Each request is a single byte.
+#[derive(Clone, Copy)]
+#[repr(u8)]
+enum Request {
+    State = b'?',
+    TerminateClientBackends = b'c',
+    TerminateAllSessions = b'a',
+    ResumeReplay = b'r',
+}
 
 pub(crate) struct ObserverClient {
     socket: PathBuf,
@@ -37,7 +48,28 @@ impl ObserverClient {
 
     /// Returns the server's state, sampled after this call was made.
     pub(crate) async fn state(&self) -> Result<ServerState, SessionError> {
-        let reply = timeout(LOCAL_TIMEOUT, self.request())
+        self.call(Request::State).await
+    }
+
+    /// Terminates the clients' ordinary sessions, and returns how many there were. Replication
+    /// connections and backups continue.
+    pub(crate) async fn terminate_client_backends(&self) -> Result<usize, SessionError> {
+        self.call(Request::TerminateClientBackends).await
+    }
+
+    /// Terminates every session that could hold a lock or a snapshot, and returns the number of
+    /// clients among them.
+    pub(crate) async fn terminate_all_sessions(&self) -> Result<usize, SessionError> {
+        self.call(Request::TerminateAllSessions).await
+    }
+
+    /// Resumes WAL replay, and returns whether it had been paused.
+    pub(crate) async fn resume_replay(&self) -> Result<bool, SessionError> {
+        self.call(Request::ResumeReplay).await
+    }
+
+    async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, SessionError> {
+        let reply = timeout(LOCAL_TIMEOUT, self.request(request))
             .await
             .map_err(|_| SessionError::TimedOut(LOCAL_TIMEOUT))?
             .map_err(|error| no_connection(&error, &self.socket.display().to_string()))?;
@@ -75,24 +107,27 @@ impl ObserverClient {
         }
     }
 
-    async fn request(&self) -> io::Result<Vec<u8>> {
+    async fn request(&self, request: Request) -> io::Result<Vec<u8>> {
         let mut kept = self.connection.lock().await;
         // The cached connection fails if the server has been restarted.
         if let Some(mut connection) = kept.take()
-            && let Ok(reply) = request_on(&mut connection).await
+            && let Ok(reply) = request_on(&mut connection, request).await
         {
             *kept = Some(connection);
             return Ok(reply);
         }
         let mut connection = BufReader::new(UnixStream::connect(&self.socket).await?);
-        let reply = request_on(&mut connection).await?;
+        let reply = request_on(&mut connection, request).await?;
         *kept = Some(connection);
         Ok(reply)
     }
 }
 
-async fn request_on(connection: &mut BufReader<UnixStream>) -> io::Result<Vec<u8>> {
-    connection.write_all(b"?").await?;
+async fn request_on(
+    connection: &mut BufReader<UnixStream>,
+    request: Request,
+) -> io::Result<Vec<u8>> {
+    connection.write_u8(request as u8).await?;
     let mut reply = Vec::new();
     connection.read_until(b'\n', &mut reply).await?;
     if !reply.ends_with(b"\n") {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::guard::{command_line, is_server_process, server_processes};
+use crate::guard::{children, command_line, is_server_process, server_processes};
 
 use super::title::Title;
 
@@ -66,6 +66,23 @@ pub(super) fn kill_orphaned_loggers(data: &Path) {
         for logger in processes {
             // An error means that the process has already exited.
             let _ = kill_process(logger, Signal::KILL);
+        }
+    }
+}
+
+/// Terminates the connections that have not even sent a user name, if there are many. They occupy
+/// no slot, but the postmaster rejects everyone once it has twice as many children as slots. Such a
+/// child still has the postmaster's command line.
+pub(crate) fn terminate_silent_connections(data: &Path) {
+    const SILENT_MAX: usize = 64;
+    let Some(server) = postmaster(data) else { return };
+    let of_postmaster = command_line(server.pid);
+    let mut silent = children(server.pid).unwrap_or_default();
+    silent.retain(|child| command_line(*child) == of_postmaster);
+    if silent.len() > SILENT_MAX {
+        for child in silent {
+            // An error means that the process has already exited.
+            let _ = kill_process(child, Signal::TERM);
         }
     }
 }

@@ -19,7 +19,8 @@ use rustix::net::sockopt::{
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
@@ -27,13 +28,10 @@ use tokio_postgres::{Config, NoTls};
 
 use crate::postgres::configuration::conninfo::host_and_port;
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
-use crate::postgres::process::POLL_INTERVAL;
+use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE};
 
-use super::turns::Turn;
-use super::unfinished_logins::{has_room_for_node, make_room};
-use super::walsender_stream::{Replication, WalsenderStream, WalsenderTls};
-use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError};
+use super::walsender_stream::{Replication, WalsenderTls};
+use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError, limits};
 
 /// How long transmitted data may remain unacknowledged before the kernel closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +78,7 @@ const READ_WRITE: &str = "-c default_transaction_read_only=off";
 const BEGIN: &str = "select pg_backend_pid(), \
      (select set_config('role', rolname, false) from pg_authid where oid = 10 and rolsuper)";
 
-/// Logs in to the local server. Operations use a pooled session instead ([`super::KeptSessions`]).
+/// Logs in to the local server. Most operations use [`super::SessionCache`] instead.
 pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, SessionError> {
     // The node may have to restore its roles before the server has a lease.
     let options = &format!("{READ_WRITE} -c pg_replica.commit_fence=off");
@@ -114,7 +112,7 @@ pub(crate) async fn connect_to_temporary_server(
 ) -> Result<Session, SessionError> {
     let mut config = superuser_config(instance, superuser, "");
     config.dbname(database);
-    open(config, USER_DATABASE, unix_stream(socket).await?, NoTls).await
+    open(config, USER_DATABASE, unix_stream(socket).await?, NoTls, None).await
 }
 
 /// Logs in to the local event log database. Commits in this session require a lease, just like
@@ -166,17 +164,40 @@ async fn connect_to_member(
     let login = |database| async move {
         // Wait for any pending replication login first. If that login is hanging, ours would also
         // hang and tie up another connection slot.
-        drop(Turn::wait(instance.node, server, NO_DATABASE).await);
-        let turn = Turn::wait(instance.node, server, database).await;
-        turn.run(dial_member(instance, (host, port), database).await?).await
+        drop(limits::remote_login(instance, server, NO_DATABASE).await);
+        connect_within_limit(instance, (host, port), database).await
     };
     in_any_database(databases, REMOTE_TIMEOUT, REMOTE_TIMEOUT / 2, login).await
 }
 
+async fn connect_within_limit(
+    instance: &PostgresInstance,
+    (host, port): (&str, u16),
+    database: &'static str,
+) -> Result<Session, SessionError> {
+    let permit = limits::remote_login(instance, &address_of(host, port), database).await;
+    let login = dial_member(instance, (host, port), database).await?;
+    run_to_completion(async move {
+        let session = login.await;
+        drop(permit);
+        session
+    })
+    .await
+}
+
+/// Runs a login even if its caller gives up, so that a stuck backend keeps counting towards the
+/// limits.
+async fn run_to_completion(
+    login: impl Future<Output = Result<Session, SessionError>> + Send + 'static,
+) -> Result<Session, SessionError> {
+    let result = tokio::spawn(login).await;
+    result.unwrap_or_else(|error| Err(SessionError::Failed(Diagnostic::private(error))))
+}
+
 /// Logs in to another member's server as a WAL receiver does. This is the only kind of remote login
 /// needed during a failover. The connection does not require a database or any grants, and only
-/// accepts replication commands such as `SHOW`. It does not wait for a [`Turn`], because that would
-/// delay the failover.
+/// accepts replication commands such as `SHOW`. It does not wait for earlier logins, because that
+/// would delay the failover.
 pub(crate) async fn connect_for_streaming(
     instance: &PostgresInstance,
     upstream: &Upstream,
@@ -195,18 +216,16 @@ async fn connect_through_node(
 ) -> Result<Session, SessionError> {
     let mut config = config(instance, &upstream.to_string(), READ_WRITE);
     config.application_name(format!("pg_replica {}", instance.node));
-    open(config, NO_DATABASE, unix_stream(&instance.forwarding_socket()).await?, NoTls).await
+    open(config, NO_DATABASE, unix_stream(&instance.forwarding_socket()).await?, NoTls, None).await
 }
 
-/// Like [`connect_for_streaming`], but waits for a [`Turn`] so that periodic checks cannot pile up.
-/// The caller must apply a timeout.
+/// Like [`connect_for_streaming`], but waits for earlier logins, so that periodic checks cannot pile
+/// up. The caller must apply a timeout.
 pub(crate) async fn check_streaming(
     instance: &PostgresInstance,
     address: &str,
 ) -> Result<Session, SessionError> {
-    let (host, port) = parse_address(address)?;
-    let turn = Turn::wait(instance.node, &address_of(host, port), NO_DATABASE).await;
-    turn.run(dial_member(instance, (host, port), NO_DATABASE).await?).await
+    connect_within_limit(instance, parse_address(address)?, NO_DATABASE).await
 }
 
 /// Waits until the postmaster has handled all signals sent before this call. The postmaster handles
@@ -269,7 +288,7 @@ async fn in_any_database<F: Future<Output = Result<Session, SessionError>>>(
             Either::Right((Err(_), first)) => first.await,
         };
     };
-    if matches!(&result, Err(SessionError::Refused(code, _)) if !is_about_role(code)) {
+    if matches!(&result, Err(SessionError::Refused(code, _)) if !concerns_all_databases(code)) {
         for database in &databases[1..] {
             if let Ok(session) = login(database).await {
                 return Ok(session);
@@ -279,10 +298,10 @@ async fn in_any_database<F: Future<Output = Result<Session, SessionError>>>(
     result
 }
 
-/// Whether the error concerns the role: it does not exist, is not allowed to log in, or failed
-/// authentication.
-fn is_about_role(code: &SqlState) -> bool {
-    code.code().starts_with("28")
+/// Whether every database would refuse the login as well, because the role cannot log in or the
+/// server has no free connection slot.
+fn concerns_all_databases(code: &SqlState) -> bool {
+    code.code().starts_with("28") || *code == SqlState::TOO_MANY_CONNECTIONS
 }
 
 async fn connect_locally(
@@ -290,39 +309,12 @@ async fn connect_locally(
     database: &str,
     options: &str,
 ) -> Result<Session, SessionError> {
-    if !has_room_for_node(&instance.data).await {
-        return Err(SessionError::Failed(
-            "too many of pg_replica's earlier sessions are still hanging".into(),
-        ));
-    }
-    loop {
-        let why = match connect_locally_as(instance, NODE_ROLE, database, options).await {
-            Err(why) => why,
-            session => return session,
-        };
-        let SessionError::Refused(code, _) = &why else { return Err(why) };
-        if is_about_role(code) || *code == SqlState::INSUFFICIENT_PRIVILEGE {
-            return connect_locally_as(instance, SPARE_ROLE, database, options).await;
-        }
-        if *code != SqlState::TOO_MANY_CONNECTIONS || !make_room(&instance.data).await {
-            return Err(why);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-async fn connect_locally_as(
-    instance: &PostgresInstance,
-    role: &str,
-    database: &str,
-    options: &str,
-) -> Result<Session, SessionError> {
-    let mut config = superuser_config(instance, role, options);
+    let mut config = superuser_config(instance, NODE_ROLE, options);
     config.application_name("pg_replica node").dbname(database);
     let database = DATABASES.into_iter().find(|own| *own == database).unwrap_or(USER_DATABASE);
-    let turn = Turn::wait(instance.node, &instance.socket_file().to_string_lossy(), database).await;
-    let stream = WalsenderStream::new(local_stream(instance).await?, Replication::Database);
-    let mut session = turn.run(open(config, database, stream, NoTls)).await?;
+    let permit = limits::local_session(instance, database).await;
+    let login = open(config, database, local_stream(instance).await?, NoTls, Some(permit));
+    let mut session = run_to_completion(login).await?;
     let backend = session.row(BEGIN, LOCAL_TIMEOUT).await?.number(0).and_then(Pid::from_raw);
     session.backend = backend.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     Ok(session)
@@ -369,7 +361,7 @@ async fn dial_member(
     let tls = tls.map_err(|error| SessionError::Failed(Diagnostic::private(error)))?;
     let replication =
         if database == NO_DATABASE { Replication::Physical } else { Replication::Database };
-    Ok(open(config, database, stream, WalsenderTls(tls, replication)))
+    Ok(open(config, database, stream, WalsenderTls(tls, replication), None))
 }
 
 /// Detects a host that disappears while the node is waiting for a long-running statement.
@@ -403,11 +395,13 @@ fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
     config
 }
 
+/// Logs in, and holds `permit` for as long as the connection is open.
 async fn open<S, T>(
     mut config: Config,
     database: &'static str,
     stream: S,
     tls: T,
+    permit: Option<OwnedSemaphorePermit>,
 ) -> Result<Session, SessionError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -421,6 +415,7 @@ where
     let connection = tokio::spawn(async move {
         // If the connection breaks, the next query reports it.
         let _ = connection.await;
+        drop(permit);
     });
     Ok(Session::new(client, connection, database))
 }

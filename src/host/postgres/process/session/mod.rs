@@ -1,20 +1,17 @@
 //! The node's SQL sessions, used for maintenance and test logins. Observations and failovers use
 //! [`super::observer`] instead.
 //!
-//! - Sessions use walsender slots, which ordinary clients cannot exhaust (`walsender_stream`).
-//!   Stalled logins are evicted from these slots (`unfinished_logins`), and the node's own logins
-//!   cannot pile up (`turns`).
-//! - Two sessions stay open in case logins stop working (`kept`).
-//! - A login can fall back to other roles and databases, and overrides user settings (`login`). The
-//!   primary's node restores the roles and their privileges (`data_directory::roles`).
+//! - On the local server, the node logs in as a superuser, like any administrator. If that fails,
+//!   maintenance is retried, and `status` reports the problem.
+//! - On other members, it uses replication connections (`walsender_stream`), because a rewind, a
+//!   base backup and the login checks have to work when clients have exhausted `max_connections`.
 //! - Every query has a timeout, and an abandoned session is terminated to free its slot.
 //! - Queries call functions such as `pg_show_all_settings()`, because clients can lock the
 //!   corresponding views.
 
-mod kept;
+mod cache;
+mod limits;
 mod login;
-mod turns;
-mod unfinished_logins;
 mod walsender_stream;
 
 use std::fmt::Display;
@@ -35,13 +32,12 @@ use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 
 use crate::postgres::configuration::names::TEMPLATE;
 
-pub(crate) use kept::{KeptSessions, LentSession};
+pub(crate) use cache::{CachedSession, SessionCache};
 pub(crate) use login::{
     check_streaming, connect, connect_for_check, connect_for_copy, connect_for_streaming,
     connect_to_database, connect_to_event_log, connect_to_host, connect_to_temporary_server, greet,
     greet_member, no_connection, session_options, wait_for_postmaster,
 };
-pub(crate) use unfinished_logins::make_room;
 
 /// The timeout for requests to the local server.
 pub(crate) const LOCAL_TIMEOUT: Duration = OBSERVE_TIMEOUT;
@@ -49,10 +45,6 @@ pub(crate) const LOCAL_TIMEOUT: Duration = OBSERVE_TIMEOUT;
 /// The timeout for requests to another member's server. It allows for the first packet being lost
 /// twice, since TCP retransmits after one second and again two seconds later.
 pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Tests whether a session still has its privileges. PostgreSQL silently hides the activity of
-/// other processes from an unprivileged session.
-const HAS_PRIVILEGES: &str = "pg_has_role('pg_read_all_stats', 'usage')";
 
 /// How long a session connected to [`TEMPLATE`] may be reused. `CREATE DATABASE` waits only 5 s for
 /// such sessions to disconnect.
@@ -129,8 +121,8 @@ impl From<SessionError> for PostgresError {
     }
 }
 
-/// One of the node's own connections. The backend is a walsender, which supports only the simple
-/// query protocol. Queries therefore take no parameters and return text.
+/// One of the node's own connections. On another member, the backend is a walsender, which supports
+/// only the simple query protocol. Queries therefore take no parameters and return text.
 ///
 /// Dropping the session closes the connection. A backend that is waiting for synchronous standbys
 /// would not notice the disconnect, and would keep its connection slot. If a query is still running
@@ -215,15 +207,15 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let is_busy = *self.unanswered.get_mut() > 0;
-        // Let an idle remote connection close gracefully, or the server would log a TLS error each
-        // time.
-        if is_busy || self.backend.is_some() {
-            self.connection.abort();
+        // An idle connection closes gracefully once the client has been dropped.
+        if *self.unanswered.get_mut() == 0 {
+            return;
         }
-        if is_busy && let Some(backend) = &self.backend {
-            // An error means that the process has already exited.
-            let _ = pidfd_send_signal(backend, Signal::TERM);
+        match &self.backend {
+            // The connection stays open until the backend has exited, so that it counts towards
+            // the limit. An error means that the backend has already exited.
+            Some(backend) => drop(pidfd_send_signal(backend, Signal::TERM)),
+            None => self.connection.abort(),
         }
     }
 }

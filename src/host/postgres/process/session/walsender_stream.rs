@@ -47,7 +47,7 @@ enum StartupMessage {
 }
 
 impl<S> WalsenderStream<S> {
-    pub(super) fn new(inner: S, replication: Replication) -> Self {
+    fn new(inner: S, replication: Replication) -> Self {
         Self { inner, startup: StartupMessage::Expected(replication) }
     }
 }

@@ -1,0 +1,240 @@
+/*
+ * Records whose session each server process runs, so that the observer can name the walsenders and terminate clients.
+ *
+ * PostgreSQL offers this information only as part of a copy of all of pg_stat_activity, which is expensive with
+ * hundreds of sessions, and which identifies a role by an OID that only the catalogs can resolve.
+ */
+#include "sessions.h"
+
+#include <signal.h>
+#include <sys/mman.h>
+
+#include "access/xact.h"
+#include "client_hooks.h"
+#include "miscadmin.h"
+#include "postmaster/postmaster.h"
+#include "replication/walsender.h"
+#include "replication/walsender_private.h"
+#include "setting_hooks.h"
+#include "storage/proc.h"
+#include "utils/wait_event.h"
+
+#define STANDBY_PREFIX "pg_replica_n"
+
+/* The number of walsenders that may be waiting for a password. Members use certificates instead. */
+#define STALLED_LOGINS_MAX 10
+
+/* PostgreSQL gives the first PGPROCs to ordinary backends, and those just below MaxBackends to walsenders. */
+#define FIRST_WALSENDER (MaxBackends - max_wal_senders)
+
+typedef struct Session
+{
+	/* The last process that authenticated in this PGPROC. If another one owns it now, that one is still logging in. */
+	int			pid;
+	bool		is_internal;
+	NameData	application_name;
+} Session;
+
+/* In shared memory: one entry for each PGPROC. */
+static Session *sessions;
+
+bool		is_internal_session;
+
+static bool never_streams;
+
+static GucStringCheckHook usual_name_check;
+static GucStringAssignHook usual_name_assignment;
+static ClientAuthentication_hook_type next_authentication;
+
+static Session *
+my_session(void)
+{
+	return &sessions[MyProc - ProcGlobal->allProcs];
+}
+
+/* Unlike the PGPROC's own pid, this one is cleared on exit in every version. */
+static int
+owner_of(int index)
+{
+	return *(volatile int *) &ProcGlobal->allProcs[index].procLatch.owner_pid;
+}
+
+static void
+on_authentication(struct Port *port, int status)
+{
+	if (next_authentication)
+		next_authentication(port, status);
+	if (status != STATUS_OK)
+		return;
+	is_internal_session = strcmp(port->user_name, "replica_keeper") == 0 ||
+		strcmp(port->user_name, "replica_streamer") == 0;
+	my_session()->is_internal = is_internal_session;
+	NameStr(my_session()->application_name)[0] = '\0';
+	pg_write_barrier();
+	my_session()->pid = MyProcPid;
+}
+
+/*
+ * PostgreSQL identifies a synchronous standby only by its application_name, so any role with REPLICATION could
+ * impersonate one and confirm commits that no member has received (invariant I3). This hook runs however the name is
+ * set: in the startup packet or its options, by ALTER ROLE, or by SET.
+ */
+static bool
+check_name(char **name, void **extra, GucSource source)
+{
+	if (am_walsender && !is_internal_session && pg_strncasecmp(*name, STANDBY_PREFIX, strlen(STANDBY_PREFIX)) == 0)
+	{
+		GUC_check_errdetail("Names that begin with \"%s\" are reserved for the cluster's standbys.", STANDBY_PREFIX);
+		return false;
+	}
+	return usual_name_check(name, extra, source);
+}
+
+static void
+assign_name(const char *name, void *extra)
+{
+	if (am_walsender && MyProc != NULL)
+		strlcpy(NameStr(my_session()->application_name), name, NAMEDATALEN);
+	usual_name_assignment(name, extra);
+}
+
+/* The name is empty if the process has exited. A standby sets its name once, before it starts streaming. */
+void
+copy_walsender_name(int pid, char name[NAMEDATALEN])
+{
+	name[0] = '\0';
+	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
+	{
+		if (owner_of(i) != pid)
+			continue;
+		pg_read_barrier();
+		memcpy(name, NameStr(sessions[i].application_name), NAMEDATALEN);
+		pg_read_barrier();
+		name[owner_of(i) == pid ? NAMEDATALEN - 1 : 0] = '\0';
+		return;
+	}
+}
+
+/* Returns the process if it has authenticated as is_internal says, and otherwise zero. */
+static int
+authenticated_owner_of(int index, bool is_internal)
+{
+	int			pid = sessions[index].pid;
+
+	pg_read_barrier();
+	return sessions[index].is_internal == is_internal && owner_of(index) == pid ? pid : 0;
+}
+
+static bool
+terminate(int pid)
+{
+	return pid > 0 && kill(pid, SIGTERM) == 0;
+}
+
+/* Terminates the clients' ordinary sessions, including those that are logging in. Returns how many there were. */
+int
+terminate_client_backends(void)
+{
+	int			count = 0;
+
+	for (int i = 0; i < MaxConnections; i++)
+	{
+		int			pid = owner_of(i);
+
+		if (pid != authenticated_owner_of(i, true))
+			count += terminate(pid);
+	}
+	return count;
+}
+
+/*
+ * Terminates every session that could be holding a lock or a snapshot, which includes the clients' walsenders, and an
+ * administrator who has logged in with the node's role. Returns the number of clients.
+ */
+int
+terminate_all_sessions(void)
+{
+	int			count = terminate_client_backends();
+
+	for (int i = 0; i < MaxConnections; i++)
+		terminate(authenticated_owner_of(i, true));
+	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
+		count += terminate(authenticated_owner_of(i, false));
+	return count;
+}
+
+/* Returns the process if it is waiting for its client's password, and otherwise zero. */
+static int
+stalled_owner_of(int index)
+{
+	int			pid = owner_of(index);
+	uint32		wait_event = *(volatile uint32 *) &ProcGlobal->allProcs[index].wait_event_info;
+
+	pg_read_barrier();
+	return wait_event == WAIT_EVENT_CLIENT_READ && pid != sessions[index].pid ? pid : 0;
+}
+
+/*
+ * PostgreSQL assigns a walsender slot before it authenticates the client. Anyone who can reach the port could therefore
+ * occupy all the slots, and keep the standbys from connecting to a new primary.
+ */
+void
+terminate_stalled_logins(void)
+{
+	int			count = 0;
+
+	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
+		count += stalled_owner_of(i) != 0;
+	if (count <= STALLED_LOGINS_MAX)
+		return;
+	ereport(LOG, (errmsg("terminating %d stalled replication logins that could lock out the standbys", count),
+				  errhint("Restrict the port to trusted hosts.")));
+	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
+		terminate(stalled_owner_of(i));
+}
+
+#if PG_VERSION_NUM < 160000
+/*
+ * A node queries other members over replication connections. Before PostgreSQL 16, every WAL flush wakes every
+ * walsender, even an idle one. A walsender is skipped only if its slot in shared memory has no latch. No hook runs when
+ * the slot is assigned, so the session's first statement clears the latch.
+ */
+static void
+stop_wakeups(XactEvent event, void *unused)
+{
+	if (!never_streams || MyWalSnd == NULL)
+		return;
+	SpinLockAcquire(&MyWalSnd->mutex);
+	MyWalSnd->latch = NULL;
+	SpinLockRelease(&MyWalSnd->mutex);
+}
+#endif
+
+void
+define_walsender_setting(void)
+{
+	DefineCustomBoolVariable("pg_replica.never_streams",
+							 "Declares that this replication connection only runs statements.",
+							 "Set automatically by pg_replica.",
+							 &never_streams, false, PGC_BACKEND, GUC_DISALLOW_IN_FILE, NULL, NULL, NULL);
+}
+
+void
+install_session_hooks(void)
+{
+	struct config_string *name = BUILT_IN_SETTING(string, "application_name");
+
+	/* The number of processes is not known yet. Pages that are never touched cost nothing. */
+	sessions = mmap(NULL, MAX_BACKENDS * sizeof(*sessions), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+	if (sessions == MAP_FAILED)
+		ereport(FATAL, (errmsg("could not map shared memory for pg_replica: %m")));
+	usual_name_check = name->check_hook;
+	name->check_hook = check_name;
+	usual_name_assignment = name->assign_hook;
+	name->assign_hook = assign_name;
+	next_authentication = ClientAuthentication_hook;
+	ClientAuthentication_hook = on_authentication;
+#if PG_VERSION_NUM < 160000
+	RegisterXactCallback(stop_wakeups, NULL);
+#endif
+}

@@ -1,0 +1,17 @@
+/* Who runs which session. See sessions.c. */
+#ifndef PG_REPLICA_SESSIONS_H
+#define PG_REPLICA_SESSIONS_H
+
+#include "postgres.h"
+
+/* Whether this session has logged in as the local node or as another member. */
+extern bool is_internal_session;
+
+extern void define_walsender_setting(void);
+extern void install_session_hooks(void);
+extern void copy_walsender_name(int pid, char name[NAMEDATALEN]);
+extern int	terminate_client_backends(void);
+extern int	terminate_all_sessions(void);
+extern void terminate_stalled_logins(void);
+
+#endif
