@@ -10,7 +10,7 @@ if ((EUID == 0)); then cache=/var/cache/pg_replica-ci; else cache=${XDG_CACHE_HO
 # shellcheck source=/dev/null
 distribution=${DISTRIBUTION:-$(. /etc/os-release && echo "${VERSION_CODENAME:-}")}
 # Every script builds the tests with these options, so that no crate is compiled twice.
-workspace=(--locked --workspace --features sim)
+workspace=(--locked --workspace --features "sim,slow-tests")
 
 # Sets $node to the binary. The argument is --release, or nothing for a debug build.
 # shellcheck disable=SC2120
@@ -28,14 +28,12 @@ use_program() {
 # Our own crates are never cached. Cargo judges them by modification times, which say nothing across clones.
 with_cached_crates() {
     local directory=$1 saved own
-    saved=$cache/crates-$({ echo "${1#"$target"}" && rustc -V && cat .cargo/config.toml .cargo/patches/*/{*.toml,src/*}; } | cksum | cut -d ' ' -f 1)
+    saved=$cache/crates-$({ echo "${1#"$target"}" && rustc -V && cat .cargo/config.toml; } | cksum | cut -d ' ' -f 1)
     if [[ ! -e $directory && -e $saved.tar ]]; then
         mkdir -p "$directory" && tar --extract --file "$saved.tar" --directory "$directory" || return
-        # The patches are part of the cache's name. With the time of the checkout, they would make cargo rebuild openraft.
-        find .cargo/patches -type f -exec touch --date 2020-01-01 {} +
     fi
     "${@:2}" || return
-    own=$(cargo tree --locked --workspace --exclude base2histogram --depth 0 --edges normal | awk 'NF { print $1 }' | paste -sd '|') || return
+    own=$(cargo tree --locked --workspace --depth 0 --edges normal | awk 'NF { print $1 }' | paste -sd '|') || return
     # A unit's files have the same hash as its entry in .fingerprint.
     find "$directory/.fingerprint" -mindepth 1 -maxdepth 1 -printf '%f\n' | grep -vE "^($own)-[0-9a-f]+$" | sed 's/.*-/-/' | sort >"$directory/crates"
     if [[ ! -e $saved.tar ]] || grep -qvxFf "$saved.list" "$directory/crates"; then

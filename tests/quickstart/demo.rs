@@ -1,7 +1,7 @@
 //! Tests the README's first command, `pg_replica demo`, with real PostgreSQL.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write, stderr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -83,7 +83,9 @@ fn run_demo(mode: &str, seconds: &str, kills_primary: bool) -> String {
 fn the_demo_loses_no_rows_and_leaves_nothing_behind() {
     // `.cargo/with-postgres` sets this if it cannot provide a server.
     if std::env::var_os("WITHOUT_POSTGRES").is_some() {
-        return summary::skipped();
+        // Unlike `eprintln!`, this is not captured, so it shows although the test passes.
+        let _ = writeln!(stderr(), "skipping the demo, because PostgreSQL is not available");
+        return;
     }
     for mode in ["quorum-sync", "async"] {
         let text = run_demo(mode, "3", false);

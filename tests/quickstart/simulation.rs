@@ -71,7 +71,7 @@ fn main() -> ExitCode {
         return conclusion.exit_code();
     }
     let totals = lock(&simulation.totals);
-    summary::simulated(&totals.line());
+    println!("{}", totals.line());
     if totals.random >= RUNS_FOR_A_SHARE && totals.with_failover * 2 < totals.random {
         eprintln!("fewer than half of the runs had a failover: {PROFILE} proves too little");
         return ExitCode::FAILURE;
