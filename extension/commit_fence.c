@@ -165,7 +165,7 @@ note_commit_end(XLogRecPtr end)
 static void
 check_result(XLogRecPtr end, bool is_commit)
 {
-	bool		is_unconfirmed = lacks_confirmation(end, is_commit);
+	bool		is_unconfirmed = is_missing_confirmation(end, is_commit);
 
 	/* Background processes have no client. */
 	if (MyProcPort == NULL)

@@ -179,7 +179,7 @@ end_confirmed_commit(void)
 }
 
 bool
-lacks_confirmation(XLogRecPtr end, bool is_commit)
+is_missing_confirmation(XLogRecPtr end, bool is_commit)
 {
 	int			mode = SYNC_REP_WAIT_FLUSH;
 	bool		lacks;

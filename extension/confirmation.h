@@ -14,7 +14,7 @@ extern void begin_confirmed_commit(void);
 extern void end_confirmed_commit(void);
 
 /* Whether the wait ended before WAL up to `end` was confirmed. Call between the two functions above. */
-extern bool lacks_confirmation(XLogRecPtr end, bool is_commit);
+extern bool is_missing_confirmation(XLogRecPtr end, bool is_commit);
 
 /* Waits until the standbys have confirmed every commit that this session may have seen. */
 extern void await_visible_commits(void);

@@ -189,10 +189,10 @@ rules! {
     /// registered address.
     stream_only_as_member: StreamAsCopy,
     /// On startup, a member checks its state against the other voters before taking part in Raft.
-    recall_before_voting: VoteWithoutRecall,
+    check_rollback_before_voting: VoteWithoutRollbackCheck,
     /// After startup, a member cannot be promoted until it has reached the same epoch as the other
     /// voters.
-    promote_only_after_recall: PromoteWithoutRecall,
+    check_rollback_before_promotion: PromoteWithoutRollbackCheck,
     /// The Raft leader resends entries that a member acknowledged but has since lost.
     resend_lost_entries: NeverResendEntries,
     /// Every election starts a new epoch.
@@ -309,10 +309,10 @@ rules! {
     /// L6: an elected member is promoted only if it still has the WAL that it reported.
     promote_only_reported_wal: PromoteWithLessWal,
     /// L6: an election ignores a member's report if the member is behind its recorded WAL position.
-    discount_member_that_went_back: CountMemberThatWentBack,
+    discount_rolled_back_member: CountRolledBackMember,
     /// L6: if an election would depend on a recently restarted member, it waits until all members
     /// have reported.
-    election_wait_after_restart: ElectWithoutGathering,
+    election_wait_after_restart: SkipElectionWait,
     /// I3: each witness reduces the number of required confirmations by at most one.
     spare_one_standby_per_witness: LowerKWithoutWitness,
     /// Commits wait for fewer standbys while the Raft majority depends on a witness.

@@ -89,7 +89,7 @@ impl KnownMembers {
     /// membership check at startup and after a long loss of contact, since all the members may have
     /// been replaced in the meantime.
     #[must_use]
-    pub fn believes(&self, at: &str, names: &[String], page: &RoutePage, now: Duration) -> bool {
+    pub fn trusts(&self, at: &str, names: &[String], page: &RoutePage, now: Duration) -> bool {
         let is_certified = |cluster: &str| {
             names.contains(&member_name(page.member, cluster))
                 || names.contains(&wildcard_name(cluster))
@@ -103,7 +103,13 @@ impl KnownMembers {
     }
 
     /// Updates `route` from a trusted response, and returns whether the route changed.
-    pub fn hear(&mut self, at: &str, answer: &RoutePage, now: Duration, route: &mut Route) -> bool {
+    pub fn update(
+        &mut self,
+        at: &str,
+        answer: &RoutePage,
+        now: Duration,
+        route: &mut Route,
+    ) -> bool {
         if answer.cluster_id != self.page.cluster_id {
             *self = Self::new(std::mem::take(&mut self.named));
         }
@@ -211,17 +217,17 @@ mod tests {
     }
 
     #[test]
-    fn a_router_believes_only_members_with_data() {
+    fn a_router_trusts_only_members_with_data() {
         let mut known = KnownMembers::new(vec!["named".into()]);
-        known.hear("named", &page(1, 0), Duration::ZERO, &mut Route::default());
-        let believes = |at, certified, claimed, seconds| {
+        known.update("named", &page(1, 0), Duration::ZERO, &mut Route::default());
+        let trusts = |at, certified, claimed, seconds| {
             let names = [member_name(NodeId(certified), "c")];
-            known.believes(at, &names, &page(claimed, 0), Duration::from_secs(seconds))
+            known.trusts(at, &names, &page(claimed, 0), Duration::from_secs(seconds))
         };
-        assert!(believes("learned", 2, 2, 1));
-        assert!(!believes("learned", 3, 2, 1) && !believes("named", 3, 3, 1));
-        assert!(!believes("learned", 3, 3, 60) && !believes("learned", 3, 2, 60));
-        assert!(believes("named", 4, 4, 60), "all members may have been replaced");
+        assert!(trusts("learned", 2, 2, 1));
+        assert!(!trusts("learned", 3, 2, 1) && !trusts("named", 3, 3, 1));
+        assert!(!trusts("learned", 3, 3, 60) && !trusts("learned", 3, 2, 60));
+        assert!(trusts("named", 4, 4, 60), "all members may have been replaced");
     }
 
     #[test]
@@ -230,8 +236,8 @@ mod tests {
         let mut offers = |second, replayed| {
             let now = Duration::from_secs(second);
             let route = &mut Route::default();
-            known.hear("a", &page(1, second), now, route);
-            known.hear("b", &page(2, replayed), now, route);
+            known.update("a", &page(1, second), now, route);
+            known.update("b", &page(2, replayed), now, route);
             known.standbys(now) == ["two"]
         };
         let offered = [(1, 1), (2, 1), (4, 1), (5, 1), (6, 4)].map(|(at, lsn)| offers(at, lsn));

@@ -278,7 +278,7 @@ fn a_new_node_does_not_follow_a_removed_member() {
     let Some(mut cluster) = SecureCluster::start() else { return };
     cluster.start(&[5]);
     within(LIMIT, "n5 trusts n1", || {
-        matches!(cluster.call(1, 5, Request::Recall), Ok(Response::Recalled { .. }))
+        matches!(cluster.call(1, 5, Request::RaftProgress), Ok(Response::RaftProgress { .. }))
     });
     let answer = cluster.call(4, 5, vote(1, 4));
     assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");

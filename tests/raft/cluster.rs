@@ -224,7 +224,7 @@ async fn isolated_leader_in_first_epoch() -> (Cluster, Handle) {
         sync_version: handle.control().sync.version,
         reports: BTreeMap::new(),
         proof: FencingProof::LeaseExpired,
-        not_gathered: [].into(),
+        absent: [].into(),
     };
     assert_eq!(handle.propose(elect).await, Proposal::Applied(Applied::Done));
     cluster.cut(leader);

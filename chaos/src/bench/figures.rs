@@ -242,7 +242,7 @@ mod tests {
             sync_version: 1,
             reports: BTreeMap::new(),
             proof: FencingProof::LeaseExpired,
-            not_gathered: [].into(),
+            absent: [].into(),
         };
         let promoted =
             Command::Promoted { epoch: Epoch(2), system_id: SystemId(1), history: Vec::new() };

@@ -58,7 +58,7 @@ pub struct ClusterView {
     pub is_switching: bool,
     /// Whether a standby that should confirm commits does not do so yet, according to the cluster's
     /// own record.
-    pub lacks_sync_standby: bool,
+    pub is_missing_sync_standby: bool,
 }
 
 /// What every kind of cluster is built from.

@@ -259,7 +259,8 @@ fn parse_view(page: &Value, all: &[NodeId], synchronous: bool) -> Option<Cluster
         primary: leader.and_then(node_of),
         members: all.iter().map(|node| (*node, true)).collect(),
         paused: page["pause"].as_bool().unwrap_or_default(),
-        lacks_sync_standby: synchronous && members.iter().filter(confirms).count() != all.len(),
+        is_missing_sync_standby: synchronous
+            && members.iter().filter(confirms).count() != all.len(),
         ..ClusterView::default()
     })
 }
@@ -281,7 +282,8 @@ mod tests {
         assert!(!view.paused && parse_view(&json!("no such page"), &all, true).is_none());
         // A standby that commits do not wait for yet cannot take over without loss.
         assert!(
-            !view.lacks_sync_standby && parse_view(&page, &all, true).unwrap().lacks_sync_standby
+            !view.is_missing_sync_standby
+                && parse_view(&page, &all, true).unwrap().is_missing_sync_standby
         );
     }
 
@@ -292,8 +294,8 @@ mod tests {
             { "name": "n2", "role": "leader", "timeline": 3 },
         ]});
         let all = [1, 2, 3].map(NodeId);
-        assert!(!parse_view(&page, &all[..2], true).unwrap().lacks_sync_standby);
+        assert!(!parse_view(&page, &all[..2], true).unwrap().is_missing_sync_standby);
         let view = parse_view(&page, &all, true).unwrap();
-        assert!(view.members.contains_key(&NodeId(3)) && view.lacks_sync_standby);
+        assert!(view.members.contains_key(&NodeId(3)) && view.is_missing_sync_standby);
     }
 }

@@ -1,4 +1,4 @@
-//! A client that runs random transactions through a router, and believes what it is told.
+//! A client that runs random transactions through a router, and records each outcome.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -44,7 +44,7 @@ impl RoutedClients {
              grant all on lists to {role}"
         );
         let primary = world.primary().ok_or("there is no primary")?;
-        world.superuser_session(primary).await?.ask(&table).await?;
+        world.superuser_session(primary).await?.text_rows(&table).await?;
         for port in ROUTER_PORTS {
             start_router(world, program, port).map_err(|why| why.to_string())?;
         }
@@ -69,7 +69,7 @@ impl RoutedClients {
         let mut history = std::mem::take(&mut *self.history.lock());
         let primary = world.primary().ok_or("there is no primary")?;
         let query = "select key, array_to_string(elements, ' ') from lists";
-        for row in world.superuser_session(primary).await?.ask(query).await? {
+        for row in world.superuser_session(primary).await?.text_rows(query).await? {
             let key = row[0].parse().map_err(|_| format!("{row:?} has no key"))?;
             history.lists.insert(key, client::parse_list(&row[1]));
         }

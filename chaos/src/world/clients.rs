@@ -123,9 +123,9 @@ impl World {
                       where not exists (select from register); \
                       grant select, update on register to public";
         let session = self.superuser_session(primary).await?;
-        session.ask(tables).await?;
+        session.text_rows(tables).await?;
         // Each write reports the state of the walsenders.
-        session.ask(&format!("grant pg_read_all_stats to {}", writer.role)).await.map(drop)
+        session.text_rows(&format!("grant pg_read_all_stats to {}", writer.role)).await.map(drop)
     }
 
     pub(crate) fn start_clients(&self, purpose: Purpose) {
@@ -221,8 +221,8 @@ impl World {
             let id = session.value("select system_identifier from pg_control_system()").await;
             start.system_id = id.ok().and_then(|id| id.parse().ok()).map(SystemId);
             // The first timeline has no history file.
-            let question = format!("select pg_read_file('pg_wal/{:08X}.history')", timeline.0);
-            let history = session.value(&question).await?;
+            let query = format!("select pg_read_file('pg_wal/{:08X}.history')", timeline.0);
+            let history = session.value(&query).await?;
             let last = history.lines().rfind(|line| !line.trim().is_empty());
             start.lsn = last.and_then(|line| parse_lsn(line.split_whitespace().nth(1)?));
             Ok::<_, String>(())
@@ -262,7 +262,7 @@ impl World {
         let (socket, superuser) = (self.cluster.socket(server), &self.cluster.setup().superuser);
         let reading = async {
             let session = PostgresSession::at(&socket, superuser, event_log::DATABASE).await?;
-            session.ask("select id from replica.events order by position").await
+            session.text_rows("select id from replica.events order by position").await
         };
         let rows = timeout(SIDE_TIMEOUT, reading).await.ok().and_then(Result::ok);
         let ids = rows.into_iter().flatten().flatten();

@@ -108,7 +108,7 @@ impl World {
         // A server with several spare segments has to use them all. A standby refuses the
         // statement.
         for _ in 0..WAL_FILES_MAX {
-            if session.ask(next).await.is_err() {
+            if session.text_rows(next).await.is_err() {
                 return;
             }
         }

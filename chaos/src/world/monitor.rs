@@ -140,11 +140,11 @@ impl World {
         server: NodeId,
         session: &PostgresSession,
     ) -> Result<Replication, String> {
-        let question = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() \
+        let query = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() \
              else pg_current_wal_lsn() end, host(client_addr), replay_lsn \
              from (select) as one left join pg_stat_replication \
              on state = 'streaming' and replay_lsn is not null";
-        let rows = session.ask(question).await?;
+        let rows = session.text_rows(query).await?;
         let end_lsn = rows.first().and_then(|row| parse_lsn(row.first()?));
         let end_lsn = end_lsn.ok_or("the server did not return its WAL position")?;
         let hosts = self.hosts();
@@ -227,7 +227,7 @@ impl World {
         if view.is_switching {
             return Some("a switchover is scheduled or in progress".into());
         }
-        if view.lacks_sync_standby {
+        if view.is_missing_sync_standby {
             return Some("not all standbys that should confirm commits do so".into());
         }
         (!others.is_empty() && !view.has_one_voter && self.leader() == Some(primary))

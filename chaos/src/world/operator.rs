@@ -10,7 +10,7 @@ use pg_replica_protocol::ha::MemberRequest;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::invariants::RequestAnswer;
 use sim::nemesis::FaultInjector;
-use sim::nemesis::operator::{ASK_INTERVAL, RequestChannel, Requests};
+use sim::nemesis::operator::{POLL_INTERVAL, RequestChannel, Requests};
 use sim::scenario::{ClusterRequest, Target, wall_time};
 use tokio::time::sleep;
 
@@ -97,7 +97,7 @@ impl World {
                 }
                 Some(end) => return RequestAnswer::Known(end),
             }
-            sleep(ASK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         last
     }

@@ -169,13 +169,13 @@ impl PostgresSession {
     }
 
     /// The rows of an answer, as texts. NULL is the empty text.
-    pub(crate) async fn ask(&self, question: &str) -> Result<Vec<Vec<String>>, String> {
-        self.query(question).await.map_err(|error| error.to_string())
+    pub(crate) async fn text_rows(&self, query: &str) -> Result<Vec<Vec<String>>, String> {
+        self.query(query).await.map_err(|error| error.to_string())
     }
 
     /// The first value of an answer.
-    pub(crate) async fn value(&self, question: &str) -> Result<String, String> {
-        Ok(self.ask(question).await?.into_iter().flatten().next().unwrap_or_default())
+    pub(crate) async fn value(&self, query: &str) -> Result<String, String> {
+        Ok(self.text_rows(query).await?.into_iter().flatten().next().unwrap_or_default())
     }
 
     async fn query(&self, text: &str) -> Result<Vec<Vec<String>>, tokio_postgres::Error> {
@@ -189,7 +189,7 @@ impl PostgresSession {
     /// The newest rows of a primary. `None` on any other server, whose rows are not promised to
     /// anyone.
     pub(crate) async fn read(&self) -> Result<Option<NewestRows>, String> {
-        let answer = self.ask(READ_QUERY).await?;
+        let answer = self.text_rows(READ_QUERY).await?;
         let Some([wal, names, ..]) = answer.first().map(Vec::as_slice) else { return Ok(None) };
         let rows = answer.iter().filter_map(|columns| {
             let [_, _, writer, number, waited_for] = &columns[..] else { return None };
@@ -202,7 +202,7 @@ impl PostgresSession {
 
     /// All rows, with the timeline on which each was written.
     pub(crate) async fn rows(&self) -> Result<Vec<(Row, Timeline)>, String> {
-        let answer = self.ask("select writer, number, wal from written").await?;
+        let answer = self.text_rows("select writer, number, wal from written").await?;
         let read = |columns: &[String]| {
             let [writer, number, wal] = columns else { return None };
             parse_row(writer, number).zip(timeline_of(wal))

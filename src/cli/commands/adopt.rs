@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use pg_replica_host::postgres::{PostgresInstance, UnloggedOutlook, adopt, statements_for_roles};
+use pg_replica_host::postgres::{PostgresInstance, UnloggedOutcome, adopt, statements_for_roles};
 use pg_replica_node::api::bytes_text;
 use tokio::runtime::Builder;
 
@@ -70,14 +70,14 @@ impl AdoptArgs {
 
 fn warn_of_unlogged_tables(instance: &PostgresInstance) -> Result<(), CliError> {
     let runtime = start_runtime(Builder::new_current_thread())?;
-    match runtime.block_on(UnloggedOutlook::of(instance))? {
-        UnloggedOutlook::Empty => {}
-        UnloggedOutlook::Kept(bytes) => print_error(&format!(
+    match runtime.block_on(UnloggedOutcome::of(instance))? {
+        UnloggedOutcome::Empty => {}
+        UnloggedOutcome::Kept(bytes) => print_error(&format!(
             "WARNING: unlogged tables ({}) are kept only if this member becomes the first primary, \
              and they will still be emptied by the next shutdown, switchover or failover.",
             bytes_text(bytes)
         )),
-        UnloggedOutlook::Lost(bytes) => print_error(&format!(
+        UnloggedOutcome::Lost(bytes) => print_error(&format!(
             "WARNING: the adoption will empty all unlogged tables ({}).\n\
              DETAIL: Their contents cannot be kept after a crash, or if an index has used \
              PostgreSQL's fake LSN counter. GiST indexes use it, as do B-tree indexes in \
@@ -111,7 +111,7 @@ pub(super) fn prepare(
             "Keeping {name} = {value}. You can change this with `pg_replica config set`.\n"
         ));
     }
-    if adopted.lacks_commits {
+    if adopted.is_missing_commits {
         print(
             "This standby did not receive its primary's shutdown checkpoint, so it may be missing \
              commits. It will follow a member that has all the commits. If there is no such \

@@ -141,8 +141,8 @@ fn voters(config: &Config) -> Checked {
 /// Rejects a mode that would make the bootstrap fail. A single-member cluster is exempt, because it
 /// runs asynchronously until it has a standby.
 fn mode(config: &Config) -> Checked {
-    let lacks_standby = !config.join && config.members.len() > 1 && config.candidates() == 1;
-    if lacks_standby && config.settings.mode == Mode::QuorumSync {
+    let is_missing_standby = !config.join && config.members.len() > 1 && config.candidates() == 1;
+    if is_missing_standby && config.settings.mode == Mode::QuorumSync {
         let why = "quorum-sync mode needs two members that can become primary; add one, or set \
                    `mode = \"async\"` in `[settings]`";
         return Err(config.error("members", why));

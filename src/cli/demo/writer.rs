@@ -140,13 +140,13 @@ impl Writers {
         // mask a lost row.
         let mut certain = 0;
         for (writer, last) in highest {
-            let doubts = in_doubt.iter().filter(|(of, _)| *of == writer);
-            let doubts: Vec<i64> = doubts.map(|(_, number)| *number).collect();
+            let uncertain = in_doubt.iter().filter(|(of, _)| *of == writer);
+            let uncertain: Vec<i64> = uncertain.map(|(_, number)| *number).collect();
             let query = format!(
                 "select count(*) from written where writer = {writer} and number <= {last} \
                  and number <> all ($1)"
             );
-            let row = timeout(COUNT_TIMEOUT, client.query_one(&query, &[&doubts])).await;
+            let row = timeout(COUNT_TIMEOUT, client.query_one(&query, &[&uncertain])).await;
             let row = row.context("PostgreSQL did not respond")?;
             certain += row?.get::<_, i64>(0);
         }

@@ -36,7 +36,7 @@ pub use configuration::instance::PostgresInstance;
 pub use configuration::names::{DRILL_ROLE, NODE_ROLE};
 pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
-pub use data_directory::adopted_unlogged::UnloggedOutlook;
+pub use data_directory::adopted_unlogged::UnloggedOutcome;
 pub use data_directory::leave_until_copied;
 pub use data_directory::restore::{Purpose, restore};
 pub use data_directory::roles::statements_for_roles;

@@ -20,7 +20,8 @@ use pg_replica_protocol::control::{
 };
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::{
-    Action, Ask, Core, Event, HeartbeatReply, MemberRequest, RaftView, Report, RequestId, Standing,
+    Action, Ask, Core, Event, HeartbeatReply, IdentityStatus, MemberRequest, RaftView, Report,
+    RequestId,
 };
 use pg_replica_protocol::ids::{
     CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
@@ -75,7 +76,7 @@ pub fn elect(
         sync_version: control.sync.version,
         reports,
         proof: FencingProof::LeaseExpired,
-        not_gathered: [].into(),
+        absent: [].into(),
     };
     apply(control, &elect);
 }
@@ -231,7 +232,7 @@ impl TestNode {
             Self { core: Core::new(NodeId(me), Rules::ALL_KEPT), board, actions: Vec::new() };
         node.step(0, Event::Control(Arc::new(cluster())));
         node.step(0, Event::Started { armed: None });
-        node.step(0, Event::Standing(Standing::Member));
+        node.step(0, Event::IdentityStatus(IdentityStatus::Verified));
         let view = RaftView { term: Term(4), leader: Some(NodeId(3)), ..RaftView::default() };
         node.step(0, Event::Raft(view));
         node
@@ -355,7 +356,7 @@ pub struct FakeBackend {
     pub member_requests: Mutex<u32>,
     /// The contents of the event log; `None` for three placeholder events.
     pub history: Mutex<Option<Value>>,
-    pub lacks_event_log: Mutex<bool>,
+    pub is_missing_event_log: Mutex<bool>,
 }
 
 impl FakeBackend {
@@ -419,7 +420,7 @@ impl Backend for FakeBackend {
             (0..limit.min(3)).map(|number| json!({ "event": number })).collect();
         let placeholder = json!({ "events": events, "outages": [] });
         let history = self.history.lock().unwrap().clone().unwrap_or(placeholder);
-        let is_there = !*self.lacks_event_log.lock().unwrap();
+        let is_there = !*self.is_missing_event_log.lock().unwrap();
         async move { is_there.then_some(history).ok_or_else(|| "no event log".into()) }.boxed()
     }
 

@@ -125,7 +125,7 @@ impl<S: Sockets> Dialer<S> {
     ) -> Result<FramedTls<S::Stream>, NetworkError> {
         let unreachable = |why: io::Error| {
             tracing::debug!("could not connect to {}: {why}", self.peer_name());
-            if is_distrust(&why) {
+            if is_untrusted_certificate(&why) {
                 NetworkError::Untrusted(self.peer.node)
             } else if is_refusal(&why) {
                 NetworkError::Refused(self.peer.node)
@@ -263,7 +263,7 @@ fn is_refusal(error: &io::Error) -> bool {
 
 /// Whether either side rejected the other's certificate as untrusted. A name mismatch is excluded,
 /// because it only means that the address now belongs to another member.
-fn is_distrust(error: &io::Error) -> bool {
+fn is_untrusted_certificate(error: &io::Error) -> bool {
     use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
     let error = error.get_ref().and_then(|inner| inner.downcast_ref());
     if let Some(rustls::Error::InvalidCertificate(why)) = error {

@@ -166,7 +166,7 @@ impl ConnectionKind {
             | Request::Ping
             | Request::ReportNow
             | Request::HasSent(_)
-            | Request::Recall => Self::Urgent,
+            | Request::RaftProgress => Self::Urgent,
             Request::Propose(_)
             | Request::Hello
             | Request::Addresses

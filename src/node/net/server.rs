@@ -93,17 +93,14 @@ async fn serve_connection<S: Sockets>(
         return tokio::select! {
             biased;
             ended = served => ended,
-            () = until_distrusted::<S::Rt>(client, is_known) => Ok(()),
+            () = until_revoked::<S::Rt>(client, is_known) => Ok(()),
         };
     }
     serve_requests::<S::Rt>(stream, client, is_known, inbox).await
 }
 
 /// Waits until the client has been removed from the cluster, or its CA is no longer trusted.
-async fn until_distrusted<Rt: AsyncRuntime>(
-    mut client: AcceptedClient,
-    is_known: impl Fn() -> bool,
-) {
+async fn until_revoked<Rt: AsyncRuntime>(mut client: AcceptedClient, is_known: impl Fn() -> bool) {
     while is_known() && client.is_still_trusted() {
         Rt::sleep(TUNNEL_CHECK_INTERVAL).await;
     }

@@ -16,10 +16,10 @@ use crate::env::{NetworkError, Peer, ReplyTo};
 use crate::refusal_log::RefusalLog;
 
 use super::force_quorum::DatabaseCopy;
+use super::polling::forced_quorums::ForcedQuorums;
+use super::polling::identity::AwaitedVoters;
+use super::polling::links::Links;
 use super::postgres::WrittenHistory;
-use super::questions::forced_quorums::ForcedQuorums;
-use super::questions::links::Links;
-use super::questions::standing::AwaitedVoters;
 use super::raft::RaftHandle;
 use super::serve::senders::Senders;
 use super::wire::{Request, Response};

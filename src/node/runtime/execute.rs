@@ -17,8 +17,8 @@ use crate::env::{Clock, Postgres, ReplyTo};
 use super::NodeEnv;
 use super::context::NodeContext;
 use super::node::NodeLoop;
+use super::polling::{forced_quorums, identity};
 use super::postgres::{GuardCommand, QueuedOperation, observe, run_check};
-use super::questions::{forced_quorums, standing};
 use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
 
@@ -92,7 +92,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         report.written_history = *self.context.written_history.last.lock();
         // The core loses the primary's WAL position on restart, but the Raft store preserves it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
-        report.awaited_voters = standing::awaited_voters(&self.context);
+        report.awaited_voters = identity::awaited_voters(&self.context);
         report.findings.extend(runtime_findings(&self.context, sent));
         report.wall_clock = Some(UnixTime(self.context.env.clock().wall_ms()));
         report.untrusted = self.context.forced_quorums.untrusted(sent);
@@ -143,7 +143,7 @@ impl<E: NodeEnv> NodeLoop<E> {
 /// Collects the health problems reported by background tasks. These are not visible to the core.
 fn runtime_findings<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Vec<Finding> {
     let own = [
-        (HealthCode::StoreRestored, standing::notice(context, now)),
+        (HealthCode::StoreRestored, identity::notice(context, now)),
         (HealthCode::ClusterSplit, context.forced_quorums.notice(now)),
         (HealthCode::ClusterSplit, forced_quorums::untrusted_notice(context, now)),
     ];

@@ -4,7 +4,7 @@
 //! One member surveys all the survivors, computes the initial control state of a new Raft group,
 //! and saves that state. That single write is the commit point. Nothing changes until the write
 //! succeeds. Afterwards, the other members pick up the new state automatically (see
-//! `questions::forced_quorums`).
+//! `polling::forced_quorums`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::env::{Clock, Entropy, NetworkError};
 
 use super::NodeEnv;
 use super::context::{NodeContext, NodeInput};
-use super::questions::forced_quorums::{call, save};
+use super::polling::forced_quorums::{call, save};
 use super::wire::{Request, Response};
 
 /// The arguments of `pg_replica force-quorum`.

@@ -5,7 +5,7 @@
 //! - `execute` runs actions, delegating to `postgres` for those that involve PostgreSQL or the
 //!   guard.
 //! - `wire` defines the messages between members. `serve` handles incoming requests, and
-//!   `questions` contains the tasks that poll other members.
+//!   `polling` contains the tasks that poll other members.
 //! - `force_quorum` implements `pg_replica force-quorum`.
 //!
 //! The protocol itself is in `src/protocol`, and all access to the host goes through
@@ -19,8 +19,8 @@ mod execute;
 mod force_quorum;
 mod node;
 mod observer;
+mod polling;
 mod postgres;
-mod questions;
 pub mod raft;
 mod serve;
 pub mod wire;
@@ -29,10 +29,10 @@ pub use config::{Addresses, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNA
 pub use force_quorum::ForceQuorumRequest;
 pub use node::{RunError, run};
 pub use observer::{NoObserver, Observer};
-pub use questions::bootstrap::{BootstrapError, initial_voters};
+pub use polling::bootstrap::{BootstrapError, initial_voters};
 pub use serve::PeerKind;
 use serve::senders::OwnProcess;
-pub use serve::senders::{Doubt, Stamp};
+pub use serve::senders::{Stamp, VerificationFailure};
 
 /// An environment whose network carries the messages defined in [`wire`]. Every such [`Env`] is a
 /// `NodeEnv`.

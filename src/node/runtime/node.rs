@@ -19,14 +19,14 @@ use crate::refusal_log::RefusalLog;
 
 use super::context::{NodeContext, NodeInput};
 use super::force_quorum::DatabaseCopy;
+use super::polling::bootstrap::{self, BootstrapError};
+use super::polling::forced_quorums::{self, ForcedQuorums};
+use super::polling::links::{self, Links};
+use super::polling::{identity, moved_members, peer_discovery};
 use super::postgres::{
     GuardCommand, QUEUED_OPERATIONS_MAX, QueuedOperation, WrittenHistory, await_end_of_postgres,
     drive_guard, drive_postgres, maintain_postgres, record_history,
 };
-use super::questions::bootstrap::{self, BootstrapError};
-use super::questions::forced_quorums::{self, ForcedQuorums};
-use super::questions::links::{self, Links};
-use super::questions::{introductions, moved_members, standing};
 use super::raft::{OpenError, RaftHandle};
 use super::wire::{MemberReport, Response};
 use super::{NodeConfig, NodeEnv, Observer, serve};
@@ -95,7 +95,7 @@ pub async fn run<E: NodeEnv>(
 ) -> Result<(), RunError> {
     let config = Arc::new(config);
     let raft = RaftHandle::open(&env, config.clone(), observer.clone()).await?;
-    raft.begin_asking();
+    raft.begin_polling();
     let (inbox, inputs) = mpsc::channel(INBOX_MAX);
     let ended = Arc::new(Semaphore::new(0));
     let ending = StopTasksOnDrop(ended.clone());
@@ -122,12 +122,12 @@ pub async fn run<E: NodeEnv>(
 }
 
 fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> NodeLoop<E> {
-    introductions::begin(context);
+    peer_discovery::begin(context);
     context.spawn(serve::serve(context.clone()));
     context.spawn(bootstrap::bootstrap_cluster(context.clone()));
-    context.spawn(standing::keep_standing(context.clone()));
+    context.spawn(identity::track_identity(context.clone()));
     context.spawn(watch_raft(context.clone()));
-    context.spawn(forced_quorums::keep_asking(context.clone()));
+    context.spawn(forced_quorums::keep_polling(context.clone()));
     context.spawn(links::keep_pinging(context.clone()));
     moved_members::look_for_all(context);
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::config::Addresses;
 use super::force_quorum::{ForceQuorumRequest, Survey};
 use super::raft::{RaftProgress, RaftRequest, RaftResponse};
-use super::serve::senders::{Doubt, Stamp};
+use super::serve::senders::{Stamp, VerificationFailure};
 
 /// A request between nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub enum Request {
     HasSent(Stamp),
     /// Fetches the receiver's Raft progress. A node sends this at startup, in case its own store
     /// was rolled back.
-    Recall,
+    RaftProgress,
     /// Tests the link to the receiver.
     Ping,
     /// An RPC for the receiver's Raft instance.
@@ -91,16 +91,16 @@ pub struct MemberReport {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
     /// Rejects a `Stamped` request because its sender could not be verified.
-    Doubted {
+    SenderUnverified {
         /// Why verification failed.
-        doubt: Doubt,
+        failure: VerificationFailure,
         /// The address that was used for the callback.
         address: String,
     },
     /// Whether the responder issued the stamp in a `HasSent` request.
     HasSent(bool),
-    /// The response to `Recall`.
-    Recalled {
+    /// The response to `RaftProgress`.
+    RaftProgress {
         /// The responder's Raft progress.
         progress: RaftProgress,
         /// The highest control state version that the responder has seen from the requester.

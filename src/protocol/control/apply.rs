@@ -50,7 +50,7 @@ struct ProposedElection<'a> {
     sync_version: u64,
     reports: &'a BTreeMap<NodeId, Option<WalPosition>>,
     proof: &'a FencingProof,
-    not_gathered: &'a BTreeSet<NodeId>,
+    absent: &'a BTreeSet<NodeId>,
 }
 
 impl ControlState {
@@ -101,7 +101,7 @@ impl ControlState {
             Command::EndEpoch { epoch, why, down } | Command::StepDown { epoch, why, down } => {
                 self.end_epoch(*epoch, why, *down)
             }
-            Command::Elect { after, primary, sync, sync_version, reports, proof, not_gathered } => {
+            Command::Elect { after, primary, sync, sync_version, reports, proof, absent } => {
                 let election = ProposedElection {
                     after: *after,
                     primary: *primary,
@@ -109,7 +109,7 @@ impl ControlState {
                     sync_version: *sync_version,
                     reports,
                     proof,
-                    not_gathered,
+                    absent,
                 };
                 self.elect(&election, rules)
             }
@@ -234,7 +234,7 @@ impl ControlState {
     /// guarantee I2. The previous epoch must have ended, the epoch number is incremented, and the
     /// new epoch gets exactly one primary.
     fn elect(&mut self, election: &ProposedElection<'_>, rules: Rules) -> Result<(), Refusal> {
-        let &ProposedElection { after, primary, sync, sync_version, reports, proof, not_gathered } =
+        let &ProposedElection { after, primary, sync, sync_version, reports, proof, absent } =
             election;
         if after != self.elected.epoch {
             return refuse(not_current(after, self.elected.epoch));
@@ -287,7 +287,7 @@ impl ControlState {
             shut_down_at: None,
             interrupted_switchover: false,
         };
-        let basis = election_basis(reports, proof, not_gathered);
+        let basis = election_basis(reports, proof, absent);
         let what = format!("{primary} was elected primary: {basis}");
         self.note(ClusterEvent::PrimaryElected { member: primary.to_string() }, what);
         Ok(())

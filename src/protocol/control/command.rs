@@ -316,7 +316,7 @@ pub enum Command {
     #[display(
         "{primary} elected primary for epoch {}: {}; commits wait for {}",
         sync.epoch.0,
-        election_basis(reports, proof, not_gathered),
+        election_basis(reports, proof, absent),
         awaited_standbys(sync)
     )]
     Elect {
@@ -336,7 +336,7 @@ pub enum Command {
         proof: FencingProof,
         /// L6: the members that had not reported when the election stopped waiting. Without their
         /// reports, the election might not notice that a disk has lost recent commits.
-        not_gathered: BTreeSet<NodeId>,
+        absent: BTreeSet<NodeId>,
     },
     /// The elected member was promoted.
     #[display("the primary of epoch {} was promoted{}", epoch.0, new_timeline(history))]
@@ -542,19 +542,19 @@ fn need(is_needed: bool) -> &'static str {
 pub(super) fn election_basis(
     reports: &BTreeMap<NodeId, Option<WalPosition>>,
     proof: &FencingProof,
-    not_gathered: &BTreeSet<NodeId>,
+    absent: &BTreeSet<NodeId>,
 ) -> String {
     if reports.is_empty() {
         return "this is the cluster's first primary".into();
     }
     let basis = format!("{proof}; WAL positions reported by {}", list(reports.keys()));
-    if not_gathered.is_empty() {
+    if absent.is_empty() {
         return basis;
     }
     format!(
         "{basis}; timed out waiting for {} (election_wait_ms), so recent commits may be missing if \
          a disk lost writes during the restart",
-        list(not_gathered)
+        list(absent)
     )
 }
 

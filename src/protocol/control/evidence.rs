@@ -39,9 +39,9 @@ pub enum MissingEvidence {
         /// Number of usable reports received.
         have: usize,
         /// L6: members whose reports are disregarded because they have lost WAL.
-        went_back: BTreeSet<NodeId>,
+        rolled_back: BTreeSet<NodeId>,
         /// Members that are ahead of the candidate but are tagged `no_failover`.
-        barred: BTreeSet<NodeId>,
+        ineligible: BTreeSet<NodeId>,
         /// A member of the set that is ahead of the candidate but is tagged `no_vote`.
         without_vote: Option<NodeId>,
     },
@@ -50,7 +50,7 @@ pub enum MissingEvidence {
         /// The former primary.
         member: NodeId,
         /// L6: whether it has reported, but has lost WAL.
-        went_back: bool,
+        rolled_back: bool,
     },
     /// L4: the former primary can acknowledge commits without any standby. The election must
     /// therefore wait until the lease expires or the former primary reports that PostgreSQL has
@@ -61,7 +61,7 @@ pub enum MissingEvidence {
 impl fmt::Display for MissingEvidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Reports { config, needed, have, went_back, barred, without_vote } => {
+            Self::Reports { config, needed, have, rolled_back, ineligible, without_vote } => {
                 write!(
                     f,
                     "the election needs WAL positions from {needed} of {} (synchronous standbys \
@@ -69,10 +69,10 @@ impl fmt::Display for MissingEvidence {
                     list(&config.standbys),
                     config.epoch.0
                 )?;
-                for node in went_back {
+                for node in rolled_back {
                     write!(f, "; {node} is ignored because it has lost WAL that it once had")?;
                 }
-                let tagged = barred.first().map(|node| (*node, "failover"));
+                let tagged = ineligible.first().map(|node| (*node, "failover"));
                 if let Some((node, tag)) = tagged.or(without_vote.map(|node| (node, "vote"))) {
                     return write!(
                         f,
@@ -85,13 +85,13 @@ impl fmt::Display for MissingEvidence {
                      --accept-data-loss` to abandon any commits that exist only on those members",
                 )
             }
-            Self::SingleCopy { member, went_back: false } => write!(
+            Self::SingleCopy { member, rolled_back: false } => write!(
                 f,
                 "{member} may have the only copy of the latest commits; bring {member} back to \
                  lose nothing, or run `pg_replica failover --to MEMBER --accept-data-loss` to \
                  resume writes without those commits"
             ),
-            Self::SingleCopy { member, went_back: true } => write!(
+            Self::SingleCopy { member, rolled_back: true } => write!(
                 f,
                 "{member} had the only copy of the latest commits, and has lost WAL since; give it \
                  its current disk back, or run `pg_replica failover --to MEMBER \
@@ -140,17 +140,17 @@ pub fn missing_evidence(
     (*proof == FencingProof::PrimaryStopped && !has_stopped).then_some(MissingEvidence::LeaseOrStop)
 }
 
-/// L6: whether it would still be safe to elect `chosen` if the member `doubted` had silently lost
+/// L6: whether it would still be safe to elect `chosen` if the member `suspect` had silently lost
 /// WAL.
 #[must_use]
 pub fn holds_without(
-    doubted: NodeId,
+    suspect: NodeId,
     control: &ControlState,
     chosen: NodeId,
     reports: &Positions,
     rules: Rules,
 ) -> bool {
-    let evidence = Evidence::new(control, chosen, reports, Some(doubted), rules);
+    let evidence = Evidence::new(control, chosen, reports, Some(suspect), rules);
     // Only durability is in doubt here. Fencing is checked by `missing_evidence`.
     control.sync.configs.iter().all(|config| evidence.is_covered(config, false))
 }
@@ -162,7 +162,7 @@ struct Evidence<'a> {
     /// The candidate's WAL position.
     chosen: WalPosition,
     /// A member whose report should be ignored.
-    doubted: Option<NodeId>,
+    suspect: Option<NodeId>,
     rules: Rules,
 }
 
@@ -171,14 +171,14 @@ impl<'a> Evidence<'a> {
         control: &'a ControlState,
         chosen: NodeId,
         reports: &'a Positions,
-        doubted: Option<NodeId>,
+        suspect: Option<NodeId>,
         rules: Rules,
     ) -> Self {
         Self {
             control,
             reports,
             chosen: position_of_chosen(chosen, reports, rules),
-            doubted,
+            suspect,
             rules,
         }
     }
@@ -229,17 +229,17 @@ impl<'a> Evidence<'a> {
     /// commits that it once confirmed.
     fn counts(&self, node: NodeId) -> bool {
         self.end_of(node).is_some_and(|end| end <= self.chosen)
-            && !self.went_back(node)
-            && self.doubted != Some(node)
+            && !self.rolled_back(node)
+            && self.suspect != Some(node)
     }
 
     fn end_of(&self, node: NodeId) -> Option<WalPosition> {
         *self.reports.get(&node)?
     }
 
-    fn went_back(&self, node: NodeId) -> bool {
-        self.end_of(node).is_some_and(|end| self.control.went_back_from(node, end).is_some())
-            && self.rules.discount_member_that_went_back()
+    fn rolled_back(&self, node: NodeId) -> bool {
+        self.end_of(node).is_some_and(|end| self.control.rolled_back_from(node, end).is_some())
+            && self.rules.discount_rolled_back_member()
     }
 
     /// Explains to the operator why the reports from a synchronous set are insufficient. The result
@@ -248,7 +248,10 @@ impl<'a> Evidence<'a> {
         let set = match config {
             SyncConfig::Standbys(set) if set.confirmations > 0 => set,
             &SyncConfig::SingleCopy { primary: member, .. } if self.rules.await_single_copy() => {
-                return MissingEvidence::SingleCopy { member, went_back: self.went_back(member) };
+                return MissingEvidence::SingleCopy {
+                    member,
+                    rolled_back: self.rolled_back(member),
+                };
             }
             SyncConfig::Standbys(_) | SyncConfig::SingleCopy { .. } => {
                 return MissingEvidence::LeaseOrStop;
@@ -261,8 +264,10 @@ impl<'a> Evidence<'a> {
             config: set.clone(),
             needed: reports_needed(set, self.rules),
             have: self.counted_in(set),
-            went_back: reported().filter(|it| self.went_back(*it)).collect(),
-            barred: reported().filter(|it| has_more(it) && self.control.is_barred(*it)).collect(),
+            rolled_back: reported().filter(|it| self.rolled_back(*it)).collect(),
+            ineligible: reported()
+                .filter(|it| has_more(it) && self.control.is_ineligible(*it))
+                .collect(),
             without_vote: ahead.find(|it| self.control.has_no_vote(*it)),
         }
     }
@@ -271,7 +276,7 @@ impl<'a> Evidence<'a> {
 impl ControlState {
     /// Whether this member could be elected if it were not tagged `no_failover`.
     #[must_use]
-    pub fn is_barred(&self, node: NodeId) -> bool {
+    pub fn is_ineligible(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|member| member.no_failover && !member.tags.no_vote)
     }
 }

@@ -349,7 +349,7 @@ impl ControlState {
     /// L6: detects a member that has lost WAL. If the member is now behind its recorded position,
     /// returns the recorded position.
     #[must_use]
-    pub fn went_back_from(&self, node: NodeId, position: WalPosition) -> Option<WalPosition> {
+    pub fn rolled_back_from(&self, node: NodeId, position: WalPosition) -> Option<WalPosition> {
         self.known_wal.get(&node).copied().filter(|known| position < *known)
     }
 

@@ -50,42 +50,44 @@ pub struct RaftView {
 /// Whether this process has verified its identity. Until it has, it could be running on a cloned
 /// host or from an outdated snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum IdentityStatus {
     /// The identity is verified. Other members can reach this process at the member's address, and
     /// its epoch did not go backwards across the restart.
-    Member,
+    Verified,
     /// No other member has reached this process yet. If the wait drags on, the field holds a
     /// message for the operator.
-    Unproven(Option<String>),
+    Unverified(Option<String>),
     /// The control state may be outdated, because the host could have been restored from a
     /// snapshot. If the check drags on, the field holds a message for the operator.
-    Recalling(Option<String>),
+    CheckingRollback(Option<String>),
     /// This process is a clone, and another process is the real member. Carries a message for the
     /// operator.
-    Copy(String),
+    Cloned(String),
     /// The member was removed while it was out of contact.
     Removed,
 }
 
-impl Default for Standing {
+impl Default for IdentityStatus {
     fn default() -> Self {
-        Self::Unproven(None)
+        Self::Unverified(None)
     }
 }
 
-impl Standing {
+impl IdentityStatus {
     /// Whether the cluster is known not to accept this process as the member.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
-        matches!(self, Self::Copy(_) | Self::Removed)
+        matches!(self, Self::Cloned(_) | Self::Removed)
     }
 
     /// The message to show to the operator, if any.
     #[must_use]
     pub fn problem(&self) -> Option<&str> {
         match self {
-            Self::Member | Self::Unproven(None) | Self::Recalling(None) => None,
-            Self::Unproven(Some(why)) | Self::Recalling(Some(why)) | Self::Copy(why) => Some(why),
+            Self::Verified | Self::Unverified(None) | Self::CheckingRollback(None) => None,
+            Self::Unverified(Some(why)) | Self::CheckingRollback(Some(why)) | Self::Cloned(why) => {
+                Some(why)
+            }
             Self::Removed => Some("this member was removed from the cluster; stop pg_replica here"),
         }
     }
@@ -115,8 +117,8 @@ pub enum Event {
     Control(Arc<ControlState>),
     /// Raft's leader, term or members have changed.
     Raft(RaftView),
-    /// This process's [`Standing`] has changed.
-    Standing(Standing),
+    /// This process's [`IdentityStatus`] has changed.
+    IdentityStatus(IdentityStatus),
     /// This member is the Raft leader and has applied all previously committed entries.
     LeadershipReady {
         /// The term in which this member is the leader.
@@ -284,8 +286,10 @@ impl fmt::Display for Event {
                 Some(leader) => write!(f, "raft: {leader} leads term {}", raft.term.0),
                 None => write!(f, "raft: no leader in term {}", raft.term.0),
             },
-            Self::Standing(Standing::Member) => f.write_str("member identity confirmed"),
-            Self::Standing(_) => f.write_str("member identity not confirmed"),
+            Self::IdentityStatus(IdentityStatus::Verified) => {
+                f.write_str("member identity confirmed")
+            }
+            Self::IdentityStatus(_) => f.write_str("member identity not confirmed"),
             Self::LeadershipReady { term } => write!(f, "raft: ready to lead term {}", term.0),
             Self::Observed { outcome: Outcome::Done(seen), .. } => {
                 write!(f, "observed {} ({})", seen.role, seen.process)?;

@@ -98,8 +98,8 @@ pub use agent::{FenceReason, Overdue, StopReason};
 pub use coordinator::{ElectionBlocker, Forecast, Forecaster, ZoneLoss};
 pub use core::Core;
 pub use event::{
-    Ask, Event, HeartbeatReply, MemberRequest, NEAR_ENTRIES_MAX, OperationResult, RaftView,
-    RequestId, Standing,
+    Ask, Event, HeartbeatReply, IdentityStatus, MemberRequest, NEAR_ENTRIES_MAX, OperationResult,
+    RaftView, RequestId,
 };
 pub use lease::{DecisiveEntry, GuardDeadline, Lease, LeasePromise, PromisedLeases};
 pub use report::{Activity, FailedCheck, LinkState, ReceiverReport, Report, report_limit};

@@ -63,7 +63,7 @@ impl Core {
             }
             Event::Control(control) => self.on_control(control),
             Event::Raft(view) => self.on_raft(view),
-            Event::Standing(standing) => agent.on_standing(standing, cx),
+            Event::IdentityStatus(identity) => agent.on_identity_status(identity, cx),
             Event::LeadershipReady { term } => self.on_leadership(term),
             Event::Observed { id, outcome } => agent.on_observed(id, outcome, cx),
             Event::Checked { check, failure } => agent.on_checked(&check, failure, cx),
@@ -121,7 +121,7 @@ impl Core {
         let mut coordinator = Coordinator::new(term, since, self.cx.control.clone(), self.cx.rules);
         let contact = &self.agent.leader;
         if let Some(served) = contact.served_at.max(contact.primary_leased_at) {
-            coordinator.recall_service(served, contact.stream_heard_at);
+            coordinator.note_earlier_service(served, contact.stream_heard_at);
         }
         coordinator.on_control(self.cx.control.clone(), self.cx.now);
         self.coordinator = Some(coordinator);

@@ -169,14 +169,14 @@ impl Cluster {
         })?;
         let mut known = self.known.lock();
         let now = self.started.elapsed();
-        if !known.believes(address, &answer.names, &page, now) {
+        if !known.trusts(address, &answer.names, &page, now) {
             bail!("{address} is not a data member of this cluster");
         }
         let mut lsn = self.lsn.lock();
         if lsn.0 == start && start.epoch == page.epoch {
             lsn.1 = lsn.1.max(page.flush_lsn.unwrap_or_default());
         }
-        self.route.send_if_modified(|route| known.hear(address, &page, now, route));
+        self.route.send_if_modified(|route| known.update(address, &page, now, route));
         Ok(())
     }
 

@@ -42,7 +42,11 @@ pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
             .collect(),
         paused: page.paused,
         is_switching: page.scheduled_switchover.is_some() || page.switchover.is_some(),
-        lacks_sync_standby: page.health.checks.iter().any(|it| it.code == HealthCode::SingleCopy),
+        is_missing_sync_standby: page
+            .health
+            .checks
+            .iter()
+            .any(|it| it.code == HealthCode::SingleCopy),
     })
 }
 

@@ -263,7 +263,7 @@ mod tests {
                 .map(|(node, flush_lsn)| (NodeId(*node), Some(position(1, *flush_lsn))))
                 .collect(),
             proof: FencingProof::LeaseExpired,
-            not_gathered: [].into(),
+            absent: [].into(),
         }
     }
 

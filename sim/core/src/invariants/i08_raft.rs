@@ -127,12 +127,12 @@ impl Raft {
 
     /// The store of the member was lost, and with it its term and its control state.
     pub(super) fn store_lost(&mut self, node: NodeId) {
-        self.store_went_back(node);
+        self.store_rolled_back(node);
         self.lost_stores.insert(node);
     }
 
     /// The store of the member is older than it was.
-    pub(super) fn store_went_back(&mut self, node: NodeId) {
+    pub(super) fn store_rolled_back(&mut self, node: NodeId) {
         self.terms.remove(&node);
         self.versions.remove(&node);
     }
@@ -229,7 +229,7 @@ mod tests {
         let (mut check, mut findings) = (Raft::default(), Findings::default());
         check.raft(ms(1), NodeId(1), &leads(5), &mut findings);
         control(&mut check, 1, 3, 1, &mut findings);
-        check.store_went_back(NodeId(1));
+        check.store_rolled_back(NodeId(1));
         check.raft(ms(2), NodeId(1), &leads(4), &mut findings);
         control(&mut check, 1, 2, 1, &mut findings);
         assert_no_violation(&findings);

@@ -128,7 +128,7 @@ mod tests {
                 sync_version: 0,
                 reports: [(NodeId(2), Some(end))].into(),
                 proof: FencingProof::LeaseExpired,
-                not_gathered: Default::default(),
+                absent: Default::default(),
             },
         ];
         let mut findings = Findings::default();

@@ -79,7 +79,7 @@ struct Inner {
     no_abandoned_commit: NoAbandonedCommit,
     rare: RareStates,
     raft_views: BTreeMap<NodeId, RaftView>,
-    barred: Option<(Epoch, NodeId)>,
+    ineligible: Option<(Epoch, NodeId)>,
 }
 
 /// Receives what happens in a run, and checks the invariants.
@@ -157,9 +157,9 @@ impl Oracle {
     }
 
     /// The host of a member was put back to a snapshot, with its store.
-    pub fn store_went_back(&self, node: NodeId) {
+    pub fn store_rolled_back(&self, node: NodeId) {
         let inner = &mut *self.lock();
-        inner.raft.store_went_back(node);
+        inner.raft.store_rolled_back(node);
         inner.raft_views.remove(&node);
     }
 
@@ -268,15 +268,15 @@ impl Oracle {
 
     /// The election after `epoch` asks the operator to remove `no_failover` from this member, or
     /// from none.
-    pub fn note_barred(&self, epoch: Epoch, node: Option<NodeId>) {
-        self.lock().barred = node.map(|node| (epoch, node));
+    pub fn note_ineligible(&self, epoch: Epoch, node: Option<NodeId>) {
+        self.lock().ineligible = node.map(|node| (epoch, node));
     }
 
     /// The member whose `no_failover` holds up the present election.
     #[must_use]
-    pub fn barred(&self) -> Option<NodeId> {
+    pub fn ineligible(&self) -> Option<NodeId> {
         let inner = self.lock();
-        let (epoch, node) = inner.barred?;
+        let (epoch, node) = inner.ineligible?;
         (inner.newest.has_no_primary() && inner.newest.elected.epoch == epoch).then_some(node)
     }
 

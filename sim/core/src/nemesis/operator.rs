@@ -16,7 +16,7 @@ use crate::scenario::{Answer, ClusterRequest, Target};
 use crate::streams::lock;
 
 /// How long the operator waits before asking again how a request has ended.
-pub const ASK_INTERVAL: Duration = Duration::from_millis(400);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// How long the operator waits before repeating a step of a replacement that was refused.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -502,7 +502,7 @@ impl Directory {
 
     /// Whether some of the WAL after `from` was recycled.
     #[must_use]
-    pub fn lacks_wal_since(&self, from: Lsn) -> bool {
+    pub fn is_missing_wal_since(&self, from: Lsn) -> bool {
         from < self.recycled_to
     }
 

@@ -440,7 +440,7 @@ impl Postgres for SimPostgres {
             let mut state = core.state();
             // With the mutant, the session of this attempt stays until a standby confirms it.
             if let Some(run) = &mut state.running
-                && run.lacks_standbys()
+                && run.is_missing_standbys()
                 && !core.rules.own_commits_wait_for_no_standby()
             {
                 run.waiting_own_sessions += 1;

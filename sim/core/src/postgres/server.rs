@@ -344,9 +344,13 @@ impl Server {
 
     /// Whether this server no longer has, or never had, the WAL that `other` needs next.
     #[must_use]
-    pub fn lacks_wal_for(&self, other: &Self) -> bool {
+    pub fn is_missing_wal_for(&self, other: &Self) -> bool {
         let Some(needed) = other.position() else { return false };
-        self.0.state().directory.as_ref().is_some_and(|own| own.lacks_wal_since(needed.flush_lsn))
+        self.0
+            .state()
+            .directory
+            .as_ref()
+            .is_some_and(|own| own.is_missing_wal_since(needed.flush_lsn))
     }
 
     /// How often the running server has read its configuration again.

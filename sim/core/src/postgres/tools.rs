@@ -144,10 +144,10 @@ fn find_fork(target: &Directory, source: &Directory) -> Result<Fork, String> {
     if target.flush_lsn() > fork.at && !target.has_record_ending_at(fork.at) {
         return Err("could not find the previous WAL record at the fork".to_owned());
     }
-    if target.flush_lsn() > fork.at && target.lacks_wal_since(fork.at) {
+    if target.flush_lsn() > fork.at && target.is_missing_wal_since(fork.at) {
         return Err("the target has recycled WAL after the fork".to_owned());
     }
-    if target.flush_lsn() > fork.at && source.lacks_wal_since(fork.at) {
+    if target.flush_lsn() > fork.at && source.is_missing_wal_since(fork.at) {
         return Err("the source has recycled WAL after the fork".to_owned());
     }
     Ok(fork)

@@ -27,7 +27,7 @@ const WALSENDER_SLOTS: usize = 12;
 
 impl Running {
     /// Whether a commit would wait, because too few of the synchronous standbys are connected.
-    pub(super) fn lacks_standbys(&self) -> bool {
+    pub(super) fn is_missing_standbys(&self) -> bool {
         let connected = self.walsenders.values().filter(|walsender| self.counts(walsender));
         self.role == ServerRole::Primary
             && (connected.count() as u64) < self.sync.confirmations.into()
@@ -89,7 +89,7 @@ impl RunningServer<'_> {
         walsender.flush_lsn = walsender.flush_lsn.max(flush_lsn);
         walsender.last_reply = self.now;
         walsender.reply_requested = false;
-        if !self.run.lacks_standbys() {
+        if !self.run.is_missing_standbys() {
             self.run.waiting_own_sessions = 0;
         }
         self.acknowledge_confirmed();

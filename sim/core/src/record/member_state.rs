@@ -77,7 +77,7 @@ pub struct MemberState {
     pub guard: RunState,
     /// The role that its node reports, if the node runs.
     pub role: Option<Role>,
-    /// Whether it believes to be the Raft leader.
+    /// Whether it considers itself the Raft leader.
     pub leads_raft: bool,
     /// The newest epoch that it knows.
     pub epoch: Epoch,

@@ -158,7 +158,7 @@ const COLUMN_WIDTH: usize = 22;
 /// The table while it is built.
 struct Table {
     nodes: Vec<NodeId>,
-    standing: BTreeMap<NodeId, String>,
+    latest: BTreeMap<NodeId, String>,
     out: String,
 }
 
@@ -169,14 +169,14 @@ impl Table {
             out.push_str(&cell(&node.to_string()));
         }
         out.push_str("event\n");
-        Self { nodes: nodes.to_vec(), standing: BTreeMap::new(), out }
+        Self { nodes: nodes.to_vec(), latest: BTreeMap::new(), out }
     }
 
     fn line(&mut self, line: &TraceLine, show: bool) {
         if line.kind == LineKind::MemberState
             && let Some(node) = line.node
         {
-            self.standing.insert(node, line.text.clone());
+            self.latest.insert(node, line.text.clone());
         }
         if !show {
             return;
@@ -186,7 +186,7 @@ impl Table {
         match line.kind {
             LineKind::Event | LineKind::MemberState => {
                 for node in &self.nodes {
-                    let text = self.standing.get(node).map_or("", String::as_str);
+                    let text = self.latest.get(node).map_or("", String::as_str);
                     let mark = if Some(*node) == line.node { "*" } else { " " };
                     self.out.push_str(&cell(&format!("{mark}{text}")));
                 }

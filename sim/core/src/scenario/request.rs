@@ -223,8 +223,8 @@ impl fmt::Display for ClusterRequest {
             Self::SetRepository { repository } => write!(f, "back up to {repository}"),
             Self::SetParameter { parameter, value } => write!(f, "set {parameter} = {value}"),
             Self::Tag { target, priority, no_failover, no_sync, no_load_balance } => {
-                let barred = if *no_failover { ", no_failover" } else { "" };
-                write!(f, "tag {target} with priority {priority}{barred}")?;
+                let ineligible = if *no_failover { ", no_failover" } else { "" };
+                write!(f, "tag {target} with priority {priority}{ineligible}")?;
                 no_sync.map_or(Ok(()), |tag| write!(f, ", no_sync {tag}"))?;
                 no_load_balance.map_or(Ok(()), |tag| write!(f, ", no_load_balance {tag}"))
             }

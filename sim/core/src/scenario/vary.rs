@@ -78,9 +78,9 @@ mod tests {
             let plan = profile.vary(&known, seed);
             assert_eq!(plan, profile.vary(&known, seed));
             assert_eq!(outside_guarantee(&plan), None);
-            let gathers_longer =
+            let waits_longer =
                 plan.cluster.timing.election_wait_ms > Timing::default().election_wait_ms;
-            assert_eq!(gathers_longer, has_older_disk(&plan), "seed {seed}");
+            assert_eq!(waits_longer, has_older_disk(&plan), "seed {seed}");
             assert!(plan.is_generated && plan.seed == seed && plan != profile.plan(seed));
             let is_kept = |event: &&PlanEvent| plan.events.iter().any(|e| e.fault == event.fault);
             kept += known.events.iter().filter(is_kept).count();

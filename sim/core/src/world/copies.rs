@@ -52,7 +52,7 @@ impl World {
     }
 }
 
-/// Writes a copy's log to the trace. What a copy believes is no fact about its member, so the
+/// Writes a copy's log to the trace. A copy's state says nothing about its member, so the
 /// oracle hears only of its PostgreSQL.
 struct CopyObserver {
     node: NodeId,

@@ -68,7 +68,7 @@ impl EventLog {
             | Event::Wake
             | Event::Observed { .. }
             | Event::Checked { .. }
-            | Event::Standing(_)
+            | Event::IdentityStatus(_)
             | Event::PostgresEnded
             | Event::GuardArmed { ok: true, .. }
             | Event::Heartbeat { .. }

@@ -242,7 +242,7 @@ impl FaultInjector for World {
         if whole_host {
             self.power_loss(node);
             member.host.disk().restore(files);
-            self.oracle.store_went_back(node);
+            self.oracle.store_rolled_back(node);
         }
         // A volume has to be unmounted to go back, which takes the node's service down with it.
         let node_ran = self.crash(node, Process::Node);
@@ -371,7 +371,7 @@ impl FaultInjector for World {
             disk.set_stalled(flaws.stalled);
             if disk.set_flipped(flaws.flipped) {
                 // A damaged last write looks like one that a crash has cut short.
-                self.oracle.store_went_back(node);
+                self.oracle.store_rolled_back(node);
                 if self.crash(node, Process::Node) {
                     self.start_node(node);
                 }

@@ -273,7 +273,7 @@ async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured
     while world.oracle.recovered_at().is_none() && true_now() < limit {
         sleep(CHECK_INTERVAL).await;
         if true_now() > healed + OPERATOR_PATIENCE * world.plan.cluster.size {
-            world.remove_barring_tag();
+            world.remove_no_failover_tag();
         }
     }
     let limit = true_now() + SINGLE_COPY_LIMIT;
@@ -509,12 +509,13 @@ impl World {
         // majority.
         let all: Vec<_> = members.iter().filter_map(|node| self.member(*node)).collect();
         // After a boot the election may wait `election_wait_ms`, and a base backup can begin only
-        // then. scenarios/older/base-backup-after-gathering.toml has the time that both take
+        // then. scenarios/older/base-backup-after-election-wait.toml has the time that both take
         // together.
         let has_booted = lock(&self.last_boot).is_some();
         let usable = |node: &NodeId| {
             let Some(member) = self.member(*node) else { return false };
-            let needs_base_backup = all.iter().any(|it| it.server.lacks_wal_for(&member.server));
+            let needs_base_backup =
+                all.iter().any(|it| it.server.is_missing_wal_for(&member.server));
             member.server.has_usable_directory() && !(has_booted && needs_base_backup)
         };
         let (mut left, mut cut_off): (Vec<_>, Vec<_>) = members.into_iter().partition(usable);

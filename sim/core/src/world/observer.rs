@@ -181,7 +181,7 @@ impl MemberObserver {
             | Event::LeadershipReady { .. }
             | Event::Observed { .. }
             | Event::Checked { .. }
-            | Event::Standing(_)
+            | Event::IdentityStatus(_)
             | Event::PostgresEnded
             | Event::OperationDone { .. }
             | Event::GuardArmed { .. }
@@ -224,15 +224,16 @@ impl MemberObserver {
 
     /// Notes why the Raft leader cannot elect a primary now.
     fn note_blocker(&self, epoch: Epoch, blocker: &ElectionBlocker) {
-        let barred =
-            if let ElectionBlocker::Evidence(MissingEvidence::Reports { barred, .. }) = blocker {
-                barred.first().copied()
-            } else if let ElectionBlocker::GatheringFromBarred(node) = blocker {
+        let ineligible =
+            if let ElectionBlocker::Evidence(MissingEvidence::Reports { ineligible, .. }) = blocker
+            {
+                ineligible.first().copied()
+            } else if let ElectionBlocker::AwaitingIneligible(node) = blocker {
                 Some(*node)
             } else {
                 None
             };
-        self.oracle.note_barred(epoch, barred);
+        self.oracle.note_ineligible(epoch, ineligible);
         if matches!(blocker, ElectionBlocker::TooFarBehind { .. }) {
             self.oracle.mark(RareState::ElectionRefusedTooMuchLag);
         } else if matches!(blocker, ElectionBlocker::Evidence(_)) {
@@ -308,7 +309,7 @@ fn event_has_line(event: &Event) -> bool {
         Event::Started { .. }
         | Event::Control(_)
         | Event::Raft(_)
-        | Event::Standing(_)
+        | Event::IdentityStatus(_)
         | Event::LeadershipReady { .. }
         | Event::OperationDone { .. }
         | Event::GuardArmed { ok: false, .. }

@@ -20,7 +20,7 @@ use crate::env::engine;
 use crate::env::host::ProcessKind;
 use crate::invariants::RequestAnswer;
 use crate::nemesis::FaultInjector;
-use crate::nemesis::operator::{ASK_INTERVAL, RequestChannel, Requests};
+use crate::nemesis::operator::{POLL_INTERVAL, RequestChannel, Requests};
 use crate::scenario::{Answer, ClusterRequest, Target, wall_time};
 use crate::streams::lock;
 
@@ -116,8 +116,8 @@ impl World {
     }
 
     /// Does what the election asks for if only a member with `no_failover` has the commits.
-    pub(super) fn remove_barring_tag(&self) {
-        if let Some(node) = self.oracle.barred().filter(|_| !self.requests_pending()) {
+    pub(super) fn remove_no_failover_tag(&self) {
+        if let Some(node) = self.oracle.ineligible().filter(|_| !self.requests_pending()) {
             self.request(ClusterRequest::allow_failover(node), Answer::Any, 1, None);
         }
     }
@@ -147,7 +147,7 @@ impl World {
                 RequestEnd::Unknown(_) if !call.may_repeat => break,
                 RequestEnd::Unknown(_) | RequestEnd::NotAccepted(_) | RequestEnd::InProgress => {}
             }
-            sleep(ASK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         RequestAnswer::Unknown
     }
@@ -193,7 +193,7 @@ impl World {
                 }
                 Some(_) | None => {}
             }
-            sleep(ASK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         last
     }
@@ -303,7 +303,7 @@ impl World {
             if let Ok(Response::Hello { store_id, .. }) = hello.await {
                 return Some(store_id);
             }
-            sleep(ASK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         None
     }

@@ -31,7 +31,7 @@ use crate::streams::{Stream, lock};
 use super::cluster::World;
 
 /// How often a router asks the members while its client waits.
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The chance that a connection breaks in such an interval, although its server still runs.
 const BREAK_CHANCE: f64 = 0.05;
 /// How long a router waits for one login.
@@ -218,8 +218,8 @@ impl Router {
                     return Some((backend, greeting, route));
                 }
             }
-            self.ask_members();
-            sleep(ASK_INTERVAL).await;
+            self.poll_members();
+            sleep(POLL_INTERVAL).await;
         }
         None
     }
@@ -235,7 +235,7 @@ impl Router {
         let mut answer = pin!(answer);
         let mut open_at = true_now();
         while self.route().continues(used) {
-            if let Some(answer) = within(ASK_INTERVAL, &mut answer).await {
+            if let Some(answer) = within(POLL_INTERVAL, &mut answer).await {
                 return answer;
             }
             if is_open() || !self.world.rules.abandon_silent_connection() {
@@ -247,7 +247,7 @@ impl Router {
                 *was_broken = true;
                 break;
             }
-            self.ask_members();
+            self.poll_members();
         }
         None
     }
@@ -261,8 +261,8 @@ impl Router {
         self.resolver.resolve(node, port, is_outage).is_ok()
     }
 
-    /// Questions and answers may be lost, late or repeated.
-    fn ask_members(&self) {
+    /// Requests and responses may be lost, late or repeated.
+    fn poll_members(&self) {
         let addresses = lock(&self.known).0.addresses(true_now());
         for node in addresses.iter().flat_map(|address| address.parse::<NodeId>()) {
             if !self.can_resolve(node, Service::Http.port())
@@ -276,8 +276,8 @@ impl Router {
                 let Some(page) = world.route_page(node) else { return };
                 world.fabric.reply(Endpoint::Host(node), own, Port::Node, move || {
                     let ((members, route), at) = (&mut *lock(&known), node.to_string());
-                    if members.believes(&at, &[member_name(node, CLUSTER)], &page, true_now()) {
-                        members.hear(&at, &page, true_now(), route);
+                    if members.trusts(&at, &[member_name(node, CLUSTER)], &page, true_now()) {
+                        members.update(&at, &page, true_now(), route);
                     }
                 });
             });

@@ -368,13 +368,13 @@ fn with_newest_access(
     restored.update_members(newest);
     restored.has_outdated_backup_settings = newest.is_superseded;
 
-    let mut doubt =
+    let mut caveat =
         newest.is_superseded.then(|| "the cluster has switched to another stanza".into());
     for file in files.iter().filter(|file| file.saved_at >= newest_file.saved_at) {
         let stanza = &file.stanza;
         match &file.content {
             Err(why) => {
-                doubt = Some(format!("the later stanza \"{stanza}\" could not be read"));
+                caveat = Some(format!("the later stanza \"{stanza}\" could not be read"));
                 restored.has_outdated_backup_settings |= !why.is::<MissingFile>();
             }
             Ok(other) if other.id == newest.id => {}
@@ -382,7 +382,7 @@ fn with_newest_access(
             // test copy.
             Ok(other) => {
                 if newest.may_grant_more_than(other) {
-                    doubt = Some(format!(
+                    caveat = Some(format!(
                         "a later cluster with the same name saved different access rules in stanza \
                          \"{stanza}\""
                     ));
@@ -394,7 +394,7 @@ fn with_newest_access(
         }
     }
 
-    let (file, source) = match (access_from, doubt) {
+    let (file, source) = match (access_from, caveat) {
         (Some(name), _) => readable().find(|(file, _)| file.stanza == name).with_context(|| {
             let names = readable().map(|(file, _)| &file.stanza).join(", ");
             format!(

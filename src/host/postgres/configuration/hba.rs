@@ -13,9 +13,9 @@ use pg_replica_node::api::HbaRule;
 use pg_replica_protocol::certificate_names::member_name;
 use pg_replica_protocol::ids::NodeId;
 
-use super::distrust::Distrust;
 use super::instance::PostgresInstance;
 use super::names::{DATABASES, DRILL_ROLE, NODE_ROLE, REPLICATION_ROLE};
+use super::revocation::Revocation;
 use super::user_files::UserFile;
 
 /// This comment appears in `hba.conf` while all clients are being rejected.
@@ -55,7 +55,7 @@ pub(crate) fn set_members(
     let lines: String =
         names.map(|name| format!("{MEMBERS_MAP} \"{name}\" {REPLICATION_ROLE}\n")).collect();
     let file = instance.home.join(MEMBERS_FILE);
-    Distrust::Member.note(instance, &instance.read_text(&file).unwrap_or_default(), &lines)?;
+    Revocation::Member.note(instance, &instance.read_text(&file).unwrap_or_default(), &lines)?;
     instance.write_if_changed(&file, &lines)
 }
 

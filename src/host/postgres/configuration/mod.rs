@@ -2,12 +2,12 @@
 //! for the server.
 
 pub(super) mod conninfo;
-pub(super) mod distrust;
 pub(super) mod hba;
 pub(super) mod installation;
 pub(super) mod instance;
 pub(super) mod names;
 pub(super) mod parameters;
+pub(super) mod revocation;
 pub(super) mod settings;
 pub(super) mod sync_standby_names;
 pub(super) mod tls;

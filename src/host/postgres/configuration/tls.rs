@@ -12,8 +12,8 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::postgres::files::replace_file;
 
-use super::distrust::Distrust;
 use super::instance::{PostgresInstance, make_directory};
+use super::revocation::Revocation;
 
 /// The certificates of a member that runs PostgreSQL.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ impl PostgresInstance {
         let texts = [tls.authorities().text, with_key(&tls.member), with_key(&tls.server)];
         let files = ServerTls::files(&self.home);
         let trusted = Pem::read(&files[0]).map(|it| it.keys_of_authorities()).unwrap_or_default();
-        Distrust::Authority.note(self, &trusted, &tls.authorities().keys_of_authorities())?;
+        Revocation::Authority.note(self, &trusted, &tls.authorities().keys_of_authorities())?;
         let mut has_written = false;
         for (file, text) in files.iter().zip(texts) {
             if !fs::read(file).is_ok_and(|present| present == text) {

@@ -47,7 +47,7 @@ pub struct Adopted {
     pub is_standby: bool,
     /// Whether this standby may be missing commits, in which case it cannot become the first
     /// primary.
-    pub lacks_commits: bool,
+    pub is_missing_commits: bool,
     /// Existing parameter values that are kept because they are higher than the node's defaults.
     pub kept: BTreeMap<String, String>,
 }
@@ -66,7 +66,7 @@ pub async fn adopt(
     let data = instance.data.display();
     let cannot_prepare = || format!("could not prepare {data}");
     let timeline = control.timeline.max(newest_with_wal(&instance.data));
-    let lacks_commits =
+    let is_missing_commits =
         is_standby && !accept_data_loss && !has_all_commits(instance, &control, timeline).await?;
     let signal = instance.data.join("standby.signal");
     instance.prepare().with_context(cannot_prepare)?;
@@ -84,7 +84,7 @@ pub async fn adopt(
     user_files::include_for_start_by_hand(instance);
     replace_file(&signal, b"").with_context(cannot_prepare)?;
     super::volumes::forget(&instance.data).with_context(cannot_prepare)?;
-    if lacks_commits {
+    if is_missing_commits {
         completeness::set_restored(&instance.data).with_context(cannot_prepare)?;
     } else {
         completeness::set_complete(&instance.data).with_context(cannot_prepare)?;
@@ -93,7 +93,7 @@ pub async fn adopt(
     epochs.is_adopted = true;
     epochs.write(&instance.data).with_context(cannot_prepare)?;
     sync_file_system(instance.data.clone()).await.with_context(cannot_prepare)?;
-    Ok(Adopted { system_id: control.system_id, timeline, is_standby, lacks_commits, kept })
+    Ok(Adopted { system_id: control.system_id, timeline, is_standby, is_missing_commits, kept })
 }
 
 /// Writes the node's configuration files. Returns the existing parameter values that override the

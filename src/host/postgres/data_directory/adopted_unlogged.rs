@@ -37,7 +37,7 @@ const HIDDEN: &str = "_hidden";
 
 /// What will happen to unlogged tables when a data directory is adopted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnloggedOutlook {
+pub enum UnloggedOutcome {
     /// No unlogged table contains data.
     Empty,
     /// The tables are preserved if the member becomes the first primary. The value is their size in
@@ -48,7 +48,7 @@ pub enum UnloggedOutlook {
     Lost(u64),
 }
 
-impl UnloggedOutlook {
+impl UnloggedOutcome {
     /// Inspects a data directory that is about to be adopted.
     pub async fn of(instance: &PostgresInstance) -> anyhow::Result<Self> {
         let (control, _) = super::adopt::check(instance).await?;

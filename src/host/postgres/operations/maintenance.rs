@@ -14,7 +14,7 @@ use crate::postgres::wal::timeline_history::{newest_with_wal, write_missing_befo
 use super::OsPostgres;
 use super::release_replay::restart_if_parameters_too_low;
 use super::restore_access::{
-    RESTORE_TIMEOUT, end_distrusted_sessions, evict_clients_from_member_slots, restore_access,
+    RESTORE_TIMEOUT, end_revoked_sessions, evict_clients_from_member_slots, restore_access,
 };
 use super::restore_settings::restore_settings;
 
@@ -66,14 +66,14 @@ impl OsPostgres {
             self.0.promotion_time.update(&self.instance().data);
         }
         let access = restore_access(self.server(), &client, RESTORE_TIMEOUT).await;
-        let access = access.and(end_distrusted_sessions(self.instance(), &client, members).await);
+        let access = access.and(end_revoked_sessions(self.instance(), &client, members).await);
         let access = access.and(evict_clients_from_member_slots(&client).await);
         let restored = restore_settings(self.server(), &client).await;
         let replay = restart_if_parameters_too_low(self.server(), &client).await;
         let archive = self.0.archive.maintain(&client).await;
         let slots = self.0.member_slots.maintain(&client, members, cascaded).await;
         let user_slots = self.0.user_slots.maintain(self).await;
-        let restored = restored.and(self.0.parameters.recall_pending_restart(&client).await);
+        let restored = restored.and(self.0.parameters.rebuild_pending_restart(&client).await);
         access.and(slots).and(restored).and(replay).and(archive).and(user_slots).and(read)
     }
 }

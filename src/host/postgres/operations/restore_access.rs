@@ -6,9 +6,9 @@ use std::time::Duration;
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::PostgresError;
 
-use crate::postgres::configuration::distrust::Distrust;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, REPLICATION_ROLE, TEMPLATE};
+use crate::postgres::configuration::revocation::Revocation;
 use crate::postgres::data_directory::roles::{Roles, restore_grants};
 use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
@@ -56,7 +56,7 @@ pub(super) async fn restore_access_now(server: &ManagedServer, client: &Session)
 /// Terminates sessions whose certificates would no longer be accepted. PostgreSQL exposes only the
 /// first 63 bytes of a certificate's subject, and nothing reliable about its CA. Sessions that
 /// cannot be verified are therefore terminated as well. A legitimate member simply reconnects.
-pub(super) async fn end_distrusted_sessions(
+pub(super) async fn end_revoked_sessions(
     instance: &PostgresInstance,
     client: &Session,
     members: &BTreeSet<NodeId>,
@@ -72,21 +72,23 @@ pub(super) async fn end_distrusted_sessions(
     let of_former = sessions(&format!("{MEMBER} <> all('{{{members}}}')"));
     let mut ended = client.end_processes(&of_former).await?;
     let unnamed = format!("{MEMBER} is null");
-    for (distrust, doubt) in [(Distrust::Member, &*unnamed), (Distrust::Authority, "true")] {
-        let Some(spared_before) = distrust.due(instance) else { continue };
-        let doubtful = sessions(doubt);
+    for (revocation, condition) in
+        [(Revocation::Member, &*unnamed), (Revocation::Authority, "true")]
+    {
+        let Some(spared_before) = revocation.due(instance) else { continue };
+        let unverifiable = sessions(condition);
         // Spare one synchronous standby until the others have reconnected, so that commits can
         // continue.
         let synchronous = "select pid from pg_stat_get_wal_senders() where sync_priority > 0";
-        let one = format!("select min(pid) from ({doubtful} intersect {synchronous}) as them");
+        let one = format!("select min(pid) from ({unverifiable} intersect {synchronous}) as them");
         let (which, spared) = if let Some(session) = spared_before {
             (format!("= {session}"), None)
         } else {
             let spared = client.row(&one, LOCAL_TIMEOUT).await?.number(0);
             (format!("<> {}", spared.unwrap_or(0)), spared)
         };
-        ended += client.end_processes(&format!("{doubtful} and pid {which}")).await?;
-        distrust.done(instance, spared).map_err(transient)?;
+        ended += client.end_processes(&format!("{unverifiable} and pid {which}")).await?;
+        revocation.done(instance, spared).map_err(transient)?;
     }
     if ended > 0 {
         tracing::info!(

@@ -129,7 +129,7 @@ impl ParameterManager {
 
     /// Rebuilds the list of parameters that require a restart. This is needed if the server was
     /// already running when the node started.
-    pub(super) async fn recall_pending_restart(
+    pub(super) async fn rebuild_pending_restart(
         &self,
         client: &Session,
     ) -> Result<(), PostgresError> {

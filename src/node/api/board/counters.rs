@@ -80,7 +80,7 @@ impl Counters {
             | Event::ReadConfirmed { .. }
             | Event::ReportRequested
             | Event::Checked { .. }
-            | Event::Standing(_)
+            | Event::IdentityStatus(_)
             | Event::PostgresEnded
             | Event::Proposed { .. } => {}
         }

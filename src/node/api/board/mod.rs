@@ -411,7 +411,7 @@ impl Snapshot {
             | Event::Wake
             | Event::Control(_)
             | Event::Checked { .. }
-            | Event::Standing(_)
+            | Event::IdentityStatus(_)
             | Event::PostgresEnded
             | Event::GuardArmed { .. }
             | Event::ReadConfirmed { .. }

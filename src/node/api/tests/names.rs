@@ -74,7 +74,7 @@ fn isolated_standby(control: &ControlState) -> TestApi {
     let mut node = TestNode::standby();
     node.step(1_050, Event::Control(Arc::new(control.clone())));
     let api = TestApi::new(&node, 1_101);
-    *api.backend.lacks_event_log.lock().unwrap() = true;
+    *api.backend.is_missing_event_log.lock().unwrap() = true;
     api
 }
 

@@ -202,7 +202,7 @@ async fn the_history_comes_from_the_event_log_as_far_as_there_is_one() {
         assert_eq!(status, StatusCode::BAD_REQUEST);
         assert!(body["error"].as_str().unwrap().contains("expected limit=N"), "{body}");
     }
-    *api.backend.lacks_event_log.lock().unwrap() = true;
+    *api.backend.is_missing_event_log.lock().unwrap() = true;
     let (status, body) = api.get("/audit").await;
     assert_eq!((status, &body["error"]), (StatusCode::SERVICE_UNAVAILABLE, &json!("no event log")));
     let (status, events) = api.get("/events").await;

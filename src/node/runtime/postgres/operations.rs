@@ -213,12 +213,12 @@ async fn perform<Rt: AsyncRuntime>(
         return result;
     }
     // PostgreSQL reports some consequences of a full disk as internal errors, just like corruption.
-    let trouble = match Rt::timeout(DISK_CHECK_LIMIT, postgres.check(&Check::Disk)).await {
+    let disk_failure = match Rt::timeout(DISK_CHECK_LIMIT, postgres.check(&Check::Disk)).await {
         Ok(Ok(())) => return result,
         Ok(Err(failure)) => failure.sentence(&Check::Disk),
         Err(_) => "the disk is not responding".into(),
     };
-    Err(PostgresError::Disk(diagnostic!("{} ({})", trouble, why)))
+    Err(PostgresError::Disk(diagnostic!("{} ({})", disk_failure, why)))
 }
 
 async fn call<Rt: AsyncRuntime>(

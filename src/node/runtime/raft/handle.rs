@@ -24,7 +24,7 @@ use crate::runtime::{NodeConfig, NodeEnv, Observer, OwnProcess};
 
 use super::formats::{Ballot, RaftNode};
 use super::network::PeerConnector;
-use super::recall::Recall;
+use super::rollback_check::RollbackCheck;
 use super::state_machine::StateMachine;
 use super::store::{OpenError, Store, StoreOwner};
 use super::ticks::{DiskContact, LastLeaderMessage, drive_ticks};
@@ -63,7 +63,7 @@ fn library_config(config: &NodeConfig) -> Result<openraft::Config, OpenError> {
         enable_pre_vote: Some(true),
         // A restarted leader has to be elected again.
         enable_leader_restore: Some(false),
-        // A member may have been restored from a snapshot: see `recall`.
+        // A member may have been restored from a snapshot: see `rollback_check`.
         allow_log_reversion: Some(config.rules.resend_lost_entries()),
         ..openraft::Config::default()
     }
@@ -96,7 +96,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     pub(super) promised: Mutex<PromisedLeases>,
     /// The primary's latest WAL position, taken from its lease promise requests.
     pub(super) primary_position: OrderedSender<Option<WalPosition>>,
-    pub(super) recall: OrderedSender<Recall>,
+    pub(super) rollback_check: OrderedSender<RollbackCheck>,
     /// The number of the last history entry known to be in the event log of that epoch's primary.
     written_history: Mutex<(Epoch, u64)>,
     control: OrderedReceiver<Arc<ControlState>>,
@@ -171,7 +171,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             clock: env.clock().clone(),
             promised: Mutex::new(promised),
             primary_position: watch::channel(store.primary_position()).0,
-            recall: watch::channel(Recall::default()).0,
+            rollback_check: watch::channel(RollbackCheck::default()).0,
             written_history: Mutex::default(),
             control,
             refusing,

@@ -6,7 +6,7 @@
 //! - `membership` changes the voters.
 //! - `leader_lease` gets entries accepted when the followers are far away.
 //! - `promise` renews leases while there is no leader.
-//! - `recall` protects against a store that has been rolled back.
+//! - `rollback_check` protects against a store that has been rolled back.
 //! - `formats` defines the wire and on-disk formats.
 //! - `watch` is a watch channel with a deterministic wakeup order.
 
@@ -17,7 +17,7 @@ mod membership;
 mod messages;
 mod network;
 mod promise;
-mod recall;
+mod rollback_check;
 mod state_machine;
 mod store;
 mod ticks;
@@ -29,8 +29,8 @@ pub use formats::{
     RaftRequest, RaftResponse,
 };
 pub use handle::{Proposal, RaftHandle};
-pub use recall::RaftProgress;
-pub(super) use recall::RecallStage;
+pub use rollback_check::RaftProgress;
+pub(super) use rollback_check::RollbackCheckStage;
 pub use state_machine::StateMachine;
 pub use store::{FILE, OpenError, Store, StoreOwner, StoredState};
 pub use types::TypeConfig;

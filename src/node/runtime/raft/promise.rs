@@ -49,7 +49,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         epoch: Epoch,
         position: Option<WalPosition>,
     ) -> Option<LeasePromise> {
-        if !self.has_recalled_log() {
+        if !self.has_recovered_log() {
             // A rolled-back store could be missing the entry that ended this epoch.
             return None;
         }

@@ -136,7 +136,7 @@ async fn watch_leader<E: NodeEnv>(
     // Without a leader, this member has already voted for another candidate.
     if timeout.take_if(|timeout| silence >= *timeout).is_some()
         && has_leader
-        && raft.has_recalled_log()
+        && raft.has_recovered_log()
     {
         raft.0.raft.trigger().elect(true).await?;
     }

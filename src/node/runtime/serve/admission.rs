@@ -8,7 +8,7 @@ use pg_replica_protocol::ids::{NodeId, Term};
 
 use crate::runtime::NodeEnv;
 use crate::runtime::context::NodeContext;
-use crate::runtime::questions::introductions::is_before_membership;
+use crate::runtime::polling::peer_discovery::is_before_membership;
 use crate::runtime::wire::Request;
 
 /// The maximum amount by which a message's term may exceed ours. No real cluster holds this many
@@ -78,7 +78,7 @@ impl PeerKind {
                 "the peers listed in the configuration file have not confirmed that the sender \
                      is a member; if this persists, list only current members in `[members]`",
             ),
-            Request::Recall | Request::Ping => Ok(()),
+            Request::RaftProgress | Request::Ping => Ok(()),
             Request::Raft(request) => {
                 let sender = request.from.node;
                 let its_term = request.from.term;

@@ -18,7 +18,7 @@ use pg_replica_protocol::ids::NodeId;
 use crate::env::{Clock, Incoming, Network, Postgres, ReplyTo};
 use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::execute::{promise_lease, submit_command};
-use crate::runtime::questions::forced_quorums;
+use crate::runtime::polling::forced_quorums;
 use crate::runtime::raft::{Proposal, RaftCall, RaftRequest};
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, RunError, force_quorum};
@@ -65,9 +65,9 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
         Request::HasSent(stamp) => {
             reply.send(Response::HasSent(context.raft.process().has_sent(stamp)))
         }
-        Request::Recall => {
+        Request::RaftProgress => {
             let version_seen = context.senders.lock().version_of(from);
-            reply.send(Response::Recalled { progress: context.raft.progress(), version_seen });
+            reply.send(Response::RaftProgress { progress: context.raft.progress(), version_seen });
         }
         Request::Heartbeat { report, ask, promise: true, .. } => {
             reply.send(Response::Heartbeat(promise_lease(&context, &report, ask)));
@@ -145,7 +145,7 @@ async fn verify_sender<E: NodeEnv>(
     request: Request,
 ) -> Result<Request, Box<Response>> {
     let (stamp, request) = request.split_stamp();
-    let is_checked = senders::speaks_for_member(&request) && context.config.rules.confirm_sender();
+    let is_checked = senders::acts_as_member(&request) && context.config.rules.confirm_sender();
     if !is_checked {
         return Ok(request);
     }
@@ -161,7 +161,7 @@ async fn verify_sender<E: NodeEnv>(
     let address = member.address.clone();
     match senders::check(context, Claim { member, source, stamp }, is_from_leader).await {
         Ok(()) => Ok(request),
-        Err(doubt) => Err(Box::new(Response::Doubted { doubt, address })),
+        Err(failure) => Err(Box::new(Response::SenderUnverified { failure, address })),
     }
 }
 

@@ -20,7 +20,7 @@ use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
 use pg_replica_protocol::control::Command;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::ha::Standing;
+use pg_replica_protocol::ha::IdentityStatus;
 use pg_replica_protocol::ids::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
@@ -28,7 +28,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
 use crate::runtime::NodeEnv;
 use crate::runtime::context::NodeContext;
-use crate::runtime::questions::moved_members::NewAddresses;
+use crate::runtime::polling::moved_members::NewAddresses;
 use crate::runtime::wire::{Request, Response};
 
 /// The number of recent stamps that a process remembers. This must exceed the number of requests a
@@ -61,14 +61,14 @@ pub struct Stamp {
 
 /// The reason why a sender could not be verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Doubt {
+pub enum VerificationFailure {
     /// The callback has not succeeded yet. This is normal just after a reboot, because the old
     /// connection has to time out first.
-    NoAnswerYet,
+    CallbackPending,
     /// Callbacks to the member's address are failing persistently.
-    NoAnswer,
+    CallbackFailing,
     /// The sender is a clone, because a different process is known to be the member.
-    Copy,
+    Cloned,
 }
 
 /// Stamps this process's outgoing requests, and tracks whether other members accept them.
@@ -77,8 +77,8 @@ pub(crate) struct OwnProcess {
     number: u64,
     draw: Box<dyn Fn() -> u64 + Send + Sync>,
     sent: Mutex<VecDeque<u64>>,
-    standing: Mutex<Standing>,
-    /// Notified when `standing` changes.
+    identity: Mutex<IdentityStatus>,
+    /// Notified when `identity` changes.
     pub(crate) changed: Notify,
     /// The members that have responded with an unexpected store ID, as happens after a forced
     /// quorum.
@@ -95,7 +95,7 @@ impl OwnProcess {
             number: entropy.next_u64(),
             draw: Box::new(move || entropy.next_u64()),
             sent: Mutex::default(),
-            standing: Mutex::new(Standing::Unproven(None)),
+            identity: Mutex::new(IdentityStatus::Unverified(None)),
             changed: Notify::new(),
             other_stores: Mutex::default(),
             met_other_store: Notify::new(),
@@ -118,8 +118,10 @@ impl OwnProcess {
             self.met_other_store.notify_one();
         }
         let response = response?;
-        let Response::Doubted { doubt, address } = &response else { return Ok(response) };
-        Ok(Response::Refused(Diagnostic::public(self.note_doubt(peer.node, *doubt, address))))
+        let Response::SenderUnverified { failure, address } = &response else {
+            return Ok(response);
+        };
+        Ok(Response::Refused(Diagnostic::public(self.note_failure(peer.node, *failure, address))))
     }
 
     /// Returns the members that have responded with an unexpected store ID since the last call.
@@ -137,8 +139,8 @@ impl OwnProcess {
     }
 
     /// Returns whether the other members accept this process as the real member.
-    pub(crate) fn standing(&self) -> Standing {
-        self.standing.lock().clone()
+    pub(crate) fn identity(&self) -> IdentityStatus {
+        self.identity.lock().clone()
     }
 
     fn stamp(&self, version: u64) -> Stamp {
@@ -151,36 +153,45 @@ impl OwnProcess {
 
     /// Records that a peer has successfully connected to this process.
     fn note_reached(&self) {
-        if std::mem::replace(&mut *self.standing.lock(), Standing::Member) != Standing::Member {
+        if std::mem::replace(&mut *self.identity.lock(), IdentityStatus::Verified)
+            != IdentityStatus::Verified
+        {
             self.changed.notify_one();
         }
     }
 
     /// Records that a member has reported this member's removal, which its own log will never show.
     pub(crate) fn note_removed(&self) {
-        *self.standing.lock() = Standing::Removed;
+        *self.identity.lock() = IdentityStatus::Removed;
         self.changed.notify_one();
     }
 
-    fn note_doubt(&self, by: NodeId, doubt: Doubt, address: &str) -> String {
+    fn note_failure(&self, by: NodeId, failure: VerificationFailure, address: &str) -> String {
         let node = self.node;
-        let why = match doubt {
-            Doubt::Copy => format!(
+        let why = match failure {
+            VerificationFailure::Cloned => format!(
                 "this host is a clone of {node} ({by} found the real {node} at {address}); a clone \
                  cannot hold a lease, receive WAL or vote, so stop pg_replica on this host"
             ),
-            Doubt::NoAnswerYet => format!("{by} has not reached {node} at {address} yet"),
-            Doubt::NoAnswer => format!(
+            VerificationFailure::CallbackPending => {
+                format!("{by} has not reached {node} at {address} yet")
+            }
+            VerificationFailure::CallbackFailing => format!(
                 "{by} cannot reach this process at {address}, the address recorded for {node}. As \
                  a result, this process cannot hold a lease, receive WAL or vote. Check that the \
                  port is open. If {node} has moved to this host, run `pg_replica members move`. If \
                  this host is a clone, shut it down"
             ),
         };
-        let mut standing = self.standing.lock();
-        *standing = match (&*standing, doubt) {
-            (Standing::Member | Standing::Unproven(_), Doubt::Copy) => Standing::Copy(why.clone()),
-            (Standing::Unproven(None), Doubt::NoAnswer) => Standing::Unproven(Some(why.clone())),
+        let mut identity = self.identity.lock();
+        *identity = match (&*identity, failure) {
+            (
+                IdentityStatus::Verified | IdentityStatus::Unverified(_),
+                VerificationFailure::Cloned,
+            ) => IdentityStatus::Cloned(why.clone()),
+            (IdentityStatus::Unverified(None), VerificationFailure::CallbackFailing) => {
+                IdentityStatus::Unverified(Some(why.clone()))
+            }
             // A failed callback from one member does not override an earlier result from another
             // member.
             _ => return why,
@@ -212,7 +223,7 @@ struct Confirmed {
 struct Suspect {
     process: u64,
     address: String,
-    doubt: Doubt,
+    failure: VerificationFailure,
     first: Moment,
     last: Moment,
 }
@@ -258,18 +269,18 @@ impl Senders {
     }
 
     /// Determines the rejection reason when the verification callback receives no response.
-    fn doubt_without_answer(&self, claim: &Claim) -> Doubt {
+    fn failure_without_answer(&self, claim: &Claim) -> VerificationFailure {
         let is_twin =
             self.same_process(claim).is_some_and(|it| !it.sources.contains(&claim.source));
         let suspect = self.suspects.get(&(claim.member.node, claim.source.clone()));
         let suspect = suspect.filter(|it| it.process == claim.stamp.process);
-        let was_denied = suspect.is_some_and(|it| it.doubt == Doubt::Copy);
+        let was_denied = suspect.is_some_and(|it| it.failure == VerificationFailure::Cloned);
         if is_twin || was_denied {
-            Doubt::Copy
+            VerificationFailure::Cloned
         } else if suspect.is_some_and(Suspect::is_persistent) {
-            Doubt::NoAnswer
+            VerificationFailure::CallbackFailing
         } else {
-            Doubt::NoAnswerYet
+            VerificationFailure::CallbackPending
         }
     }
 
@@ -284,14 +295,19 @@ impl Senders {
 
     /// Records a rejection. If the rejections have persisted for [`REPORT_AFTER`], returns a
     /// one-time warning for the log.
-    fn refuse(&mut self, claim: &Claim, doubt: Doubt, now: Moment) -> Option<String> {
+    fn refuse(
+        &mut self,
+        claim: &Claim,
+        failure: VerificationFailure,
+        now: Moment,
+    ) -> Option<String> {
         self.suspects.retain(|_, it| now.since(it.last) < REPORT_FOR);
         let key = (claim.member.node, claim.source.clone());
         let before = self.suspects.remove(&key).filter(|it| it.process == claim.stamp.process);
         let process = claim.stamp.process;
         let address = claim.member.address.clone();
         let first = before.as_ref().map_or(now, |it| it.first);
-        let suspect = Suspect { process, address, doubt, first, last: now };
+        let suspect = Suspect { process, address, failure, first, last: now };
         let is_news = suspect.is_persistent() && !before.is_some_and(|it| it.is_persistent());
         let news = is_news.then(|| suspect.warning(key.0, &key.1));
         if self.suspects.len() < SUSPECTS_MAX {
@@ -308,12 +324,12 @@ impl Suspect {
 
     fn warning(&self, node: NodeId, source: &str) -> String {
         let address = &self.address;
-        match self.doubt {
-            Doubt::Copy => format!(
+        match self.failure {
+            VerificationFailure::Cloned => format!(
                 "a clone of {node} was seen at {source}, while the real {node} is at {address}; \
                  the cluster is ignoring the clone, but you should shut it down"
             ),
-            Doubt::NoAnswerYet | Doubt::NoAnswer => format!(
+            VerificationFailure::CallbackPending | VerificationFailure::CallbackFailing => format!(
                 "a process at {source} claims to be {node}, but {node} is not responding at \
                  {address}, so the cluster is ignoring that process. Check that the port is open. \
                  If {node} has moved, run `pg_replica members move`. If the process is a clone, \
@@ -325,11 +341,11 @@ impl Suspect {
 
 /// Whether this request requires sender verification. The exempt requests are either read-only or
 /// made by an operator, who may use any host.
-pub(crate) fn speaks_for_member(request: &Request) -> bool {
+pub(crate) fn acts_as_member(request: &Request) -> bool {
     match request {
         Request::Raft(_)
         | Request::Heartbeat { .. }
-        | Request::Recall
+        | Request::RaftProgress
         | Request::Ping
         | Request::Stamped(..) => true,
         Request::Propose(command) => !matches!(**command, Command::Operate { .. }),
@@ -355,7 +371,7 @@ pub(crate) async fn check<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     claim: Claim,
     is_from_leader: bool,
-) -> Result<(), Doubt> {
+) -> Result<(), VerificationFailure> {
     if context.senders.lock().is_verified(&claim) {
         context.raft.process().note_reached();
         return Ok(());
@@ -371,19 +387,19 @@ pub(crate) async fn check<E: NodeEnv>(
     if context.senders.lock().is_verified(&claim) {
         return Ok(());
     }
-    let doubt = match answer {
-        Some(false) => Doubt::Copy,
-        Some(true) | None => context.senders.lock().doubt_without_answer(&claim),
+    let failure = match answer {
+        Some(false) => VerificationFailure::Cloned,
+        Some(true) | None => context.senders.lock().failure_without_answer(&claim),
     };
-    if is_from_leader && doubt != Doubt::Copy {
+    if is_from_leader && failure != VerificationFailure::Cloned {
         return Ok(());
     }
-    refuse(context, &claim, doubt);
-    Err(doubt)
+    refuse(context, &claim, failure);
+    Err(failure)
 }
 
-fn refuse<E: NodeEnv>(context: &NodeContext<E>, claim: &Claim, doubt: Doubt) {
-    if let Some(news) = context.senders.lock().refuse(claim, doubt, context.env.clock().now()) {
+fn refuse<E: NodeEnv>(context: &NodeContext<E>, claim: &Claim, failure: VerificationFailure) {
+    if let Some(news) = context.senders.lock().refuse(claim, failure, context.env.clock().now()) {
         tracing::warn!(member = %context.config.node, "{news}");
     }
 }
@@ -393,8 +409,8 @@ async fn dial<E: NodeEnv>(
     claim: Claim,
     result_tx: oneshot::Sender<bool>,
 ) {
-    let question = Request::HasSent(claim.stamp);
-    let answer = context.env.network().call(&claim.member, question, DIAL_TIMEOUT).await;
+    let request = Request::HasSent(claim.stamp);
+    let answer = context.env.network().call(&claim.member, request, DIAL_TIMEOUT).await;
     let Ok(Response::HasSent(has_sent)) = answer else { return };
     if has_sent {
         context.senders.lock().confirm(&claim);
@@ -402,7 +418,7 @@ async fn dial<E: NodeEnv>(
     if result_tx.send(has_sent).is_err() && !has_sent {
         // The result came too late for this request, but the process's next request will be
         // rejected.
-        refuse(&context, &claim, Doubt::Copy);
+        refuse(&context, &claim, VerificationFailure::Cloned);
     }
 }
 
@@ -440,15 +456,18 @@ mod tests {
         let real = OwnProcess::new(N1, entropy.clone());
         let twin = OwnProcess { number: real.number, ..OwnProcess::new(N1, entropy) };
         assert!(!real.has_sent(twin.stamp(0)));
-        assert_eq!(real.standing(), Standing::Unproven(None));
+        assert_eq!(real.identity(), IdentityStatus::Unverified(None));
         assert!(real.has_sent(real.stamp(0)));
-        assert_eq!(real.standing(), Standing::Member);
+        assert_eq!(real.identity(), IdentityStatus::Verified);
 
         let mut senders = Senders::default();
         senders.confirm(&claim(5, "10.0.0.1"));
         assert!(senders.is_verified(&claim(5, "10.0.0.1")));
         assert!(!senders.is_verified(&claim(5, "10.0.0.9")));
-        assert_eq!(senders.doubt_without_answer(&claim(5, "10.0.0.9")), Doubt::Copy);
+        assert_eq!(
+            senders.failure_without_answer(&claim(5, "10.0.0.9")),
+            VerificationFailure::Cloned
+        );
     }
 
     #[test]
@@ -456,11 +475,11 @@ mod tests {
         let mut senders = Senders::default();
         let booted = claim(6, "10.0.0.1");
         for _ in 0..100 {
-            senders.refuse(&booted, Doubt::NoAnswerYet, at(1));
+            senders.refuse(&booted, VerificationFailure::CallbackPending, at(1));
         }
-        assert_eq!(senders.doubt_without_answer(&booted), Doubt::NoAnswerYet);
-        senders.refuse(&booted, Doubt::NoAnswerYet, at(3));
-        assert_eq!(senders.doubt_without_answer(&booted), Doubt::NoAnswer);
+        assert_eq!(senders.failure_without_answer(&booted), VerificationFailure::CallbackPending);
+        senders.refuse(&booted, VerificationFailure::CallbackPending, at(3));
+        assert_eq!(senders.failure_without_answer(&booted), VerificationFailure::CallbackFailing);
     }
 
     #[test]
@@ -476,11 +495,11 @@ mod tests {
     fn only_a_process_that_keeps_being_refused_is_reported() {
         let mut senders = Senders::default();
         let clone = claim(6, "10.0.0.9");
-        assert_eq!(senders.refuse(&clone, Doubt::Copy, at(1)), None);
+        assert_eq!(senders.refuse(&clone, VerificationFailure::Cloned, at(1)), None);
         assert_eq!(senders.notices(at(5)), []);
-        let news = senders.refuse(&clone, Doubt::Copy, at(5));
+        let news = senders.refuse(&clone, VerificationFailure::Cloned, at(5));
         assert!(news.is_some_and(|it| it.starts_with("a clone of n1 was seen at 10.0.0.9")));
-        assert_eq!(senders.refuse(&clone, Doubt::Copy, at(6)), None, "logged once");
+        assert_eq!(senders.refuse(&clone, VerificationFailure::Cloned, at(6)), None, "logged once");
         assert_eq!(senders.notices(at(65)).len(), 1);
         assert_eq!(senders.notices(at(66)), []);
         assert_eq!(senders.version_of(N1), 0, "a clone says nothing about the member");
@@ -490,9 +509,9 @@ mod tests {
     fn a_member_that_cannot_dial_does_not_stop_a_confirmed_process() {
         let process = OwnProcess::new(N1, Counting::default());
         process.note_reached();
-        process.note_doubt(NodeId(2), Doubt::NoAnswer, "10.0.0.1:7400");
-        assert_eq!(process.standing(), Standing::Member);
-        process.note_doubt(NodeId(2), Doubt::Copy, "10.0.0.1:7400");
-        assert!(matches!(process.standing(), Standing::Copy(_)));
+        process.note_failure(NodeId(2), VerificationFailure::CallbackFailing, "10.0.0.1:7400");
+        assert_eq!(process.identity(), IdentityStatus::Verified);
+        process.note_failure(NodeId(2), VerificationFailure::Cloned, "10.0.0.1:7400");
+        assert!(matches!(process.identity(), IdentityStatus::Cloned(_)));
     }
 }

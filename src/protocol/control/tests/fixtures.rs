@@ -105,7 +105,7 @@ pub(super) fn elect(control: &mut ControlState, node: u64) {
         sync_version: control.sync.version,
         reports: if control.has_had_primary() { reports } else { BTreeMap::new() },
         proof: FencingProof::LeaseExpired,
-        not_gathered: [].into(),
+        absent: [].into(),
     };
     assert_done(control, &command);
 }

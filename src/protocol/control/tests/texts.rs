@@ -77,7 +77,7 @@ fn a_command_is_described_in_plain_words() {
         sync_version: 4,
         reports: reports.iter().map(|node| (NodeId(*node), Some(position))).collect(),
         proof,
-        not_gathered: [].into(),
+        absent: [].into(),
     };
     let mut adopting = bootstrap(&[(1, member(1))], Mode::Async);
     if let Command::Bootstrap { adopts, .. } = &mut adopting {

@@ -11,7 +11,7 @@
 use super::Agent;
 use crate::ha::action::{Action, Operation};
 use crate::ha::context::Context;
-use crate::ha::event::{Ask, Standing};
+use crate::ha::event::{Ask, IdentityStatus};
 use crate::ha::role::Role;
 
 impl Agent {
@@ -47,7 +47,7 @@ impl Agent {
         }
         if operation.connects() {
             assert!(
-                self.standing == Standing::Member,
+                self.identity == IdentityStatus::Verified,
                 "I3: a clone must not connect to an upstream"
             );
         }

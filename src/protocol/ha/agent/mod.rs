@@ -25,7 +25,7 @@ use crate::postgres::{Observation, Process, ServerRole};
 
 use super::action::Operation;
 use super::context::Context;
-use super::event::{MemberRequest, Standing};
+use super::event::{IdentityStatus, MemberRequest};
 use super::lease::Lease;
 use super::role::Role;
 
@@ -80,7 +80,7 @@ pub(crate) struct Agent {
     // The member's place in the cluster.
     /// The role that was last announced to users and hooks.
     pub(super) role: Role,
-    standing: Standing,
+    identity: IdentityStatus,
     pub(super) leader: LeaderContact,
     /// The agent's outstanding Raft proposal, and when it was made.
     proposal: Option<(ActionId, Moment)>,

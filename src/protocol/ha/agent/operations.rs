@@ -236,7 +236,7 @@ impl Agent {
             self.directory.note_permanent_failure(cx.now);
         }
         if matches!(why, PostgresError::Disk(_)) {
-            self.directory.acquit();
+            self.directory.clear_suspicion();
             self.state.forget_stall();
         }
         if is_permanent && let Operation::Upgrade(UpgradeWork::Relink(_, new)) = operation {

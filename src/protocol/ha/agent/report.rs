@@ -135,7 +135,7 @@ impl Agent {
     }
 
     fn blocker(&self, cx: &Context) -> Option<Finding> {
-        if let Some(why) = self.standing.problem() {
+        if let Some(why) = self.identity.problem() {
             return Some(HealthCode::MemberBlocked.on(cx.me, why));
         }
         if let Some(why) = self.postgres.why_unobservable(cx.now) {
@@ -148,7 +148,8 @@ impl Agent {
             let code = if persists { HealthCode::RepairFailing } else { HealthCode::MemberBlocked };
             return Some(code.quoting(cx.me, why.clone()));
         }
-        self.stalled(cx).or_else(|| Some(HealthCode::MemberBlocked.on(cx.me, self.went_back(cx)?)))
+        self.stalled(cx)
+            .or_else(|| Some(HealthCode::MemberBlocked.on(cx.me, self.rolled_back(cx)?)))
     }
 
     pub(super) fn is_operation_stuck(&self, cx: &Context) -> bool {
@@ -177,14 +178,14 @@ impl Agent {
     }
 
     /// L6: returns a warning if the data directory is known to have lost WAL.
-    pub(super) fn went_back(&self, cx: &Context) -> Option<String> {
+    pub(super) fn rolled_back(&self, cx: &Context) -> Option<String> {
         // Skip a running primary. It keeps writing after it is observed, so its standbys can appear
         // to be ahead.
         let position = self.postgres.last().filter(|seen| !seen.may_write())?.position()?;
         if self.has_other_system_id(cx) {
             return None;
         }
-        let known = cx.control.went_back_from(cx.me, position)?;
+        let known = cx.control.rolled_back_from(cx.me, position)?;
         Some(format!(
             "the data directory has gone back in time, probably because of a restored snapshot or \
              lost writes. It previously had WAL up to {known}. Elections will not rely on this \

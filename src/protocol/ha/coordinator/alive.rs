@@ -38,7 +38,7 @@ pub(in crate::ha) struct Alive<'a> {
 
 /// Evidence that a server cannot serve clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Trouble {
+pub(super) struct Impairment {
     /// A sentence that describes the member's problem.
     pub(super) why: Diagnostic,
     /// The time since the last sign of life.
@@ -84,17 +84,20 @@ impl<'a> Alive<'a> {
 
     /// Returns evidence that this member cannot serve clients. If it has several problems, the
     /// oldest is returned.
-    pub(super) fn trouble(&self, node: NodeId) -> Option<Trouble> {
+    pub(super) fn impairment(&self, node: NodeId) -> Option<Impairment> {
         self.get(node).filter(|report| report.process == Process::Up)?;
-        self.own_trouble(node).into_iter().chain(self.unreachable(node)).max_by_key(|it| it.lasts)
+        self.own_impairment(node)
+            .into_iter()
+            .chain(self.unreachable(node))
+            .max_by_key(|it| it.lasts)
     }
 
     /// The oldest of this member's own checks that is going unanswered.
-    pub(super) fn own_trouble(&self, node: NodeId) -> Option<Trouble> {
+    pub(super) fn own_impairment(&self, node: NodeId) -> Option<Impairment> {
         let dead = self.get(node)?.own_failures().filter(|failed| is_dead(failed));
         let oldest = dead.max_by_key(|failed| failed.silent_ms)?;
         let why = diagnostic!("it {}", oldest.failure.sentence(&oldest.check));
-        Some(Trouble { why, lasts: Duration::from_millis(oldest.silent_ms) })
+        Some(Impairment { why, lasts: Duration::from_millis(oldest.silent_ms) })
     }
 
     /// How long logins to the primary have gone unanswered without any client committing. Returns
@@ -103,7 +106,7 @@ impl<'a> Alive<'a> {
         let report = self.get(primary)?;
         let own = report.own_failures().find(|it| it.check == Check::OwnLogin && is_dead(it));
         let own = own.map(|failed| Duration::from_millis(failed.silent_ms));
-        let no_login = own.max(self.unreachable(primary).map(|trouble| trouble.lasts))?;
+        let no_login = own.max(self.unreachable(primary).map(|impairment| impairment.lasts))?;
         let lasts = no_login.min(Duration::from_millis(report.idle_ms));
         let unresponsive = Duration::from_millis(self.control.settings.timing.unresponsive_ms);
         (lasts >= SHUT_OUT_AFTER.min(unresponsive / 2)).then_some(lasts)
@@ -113,7 +116,7 @@ impl<'a> Alive<'a> {
     /// would be replaced after that long. The election avoids such a member if possible.
     pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
         let limit = self.control.settings.timing.unresponsive_ms;
-        self.trouble(node).is_some_and(|trouble| millis(trouble.lasts) >= limit)
+        self.impairment(node).is_some_and(|impairment| millis(impairment.lasts) >= limit)
     }
 
     /// Whether this member passes its own checks, and another member can log in to it.
@@ -138,7 +141,7 @@ impl<'a> Alive<'a> {
 
     /// Returns `Some` if none of the other members can reach this server. A single broken link is
     /// not enough.
-    pub(super) fn unreachable(&self, node: NodeId) -> Option<Trouble> {
+    pub(super) fn unreachable(&self, node: NodeId) -> Option<Impairment> {
         let dead = |other| failed_login(other, node).filter(|failed| is_dead(failed));
         // A member that has just restarted may still be waiting for its first login.
         let is_undecided = |other: &&Report| {
@@ -155,7 +158,7 @@ impl<'a> Alive<'a> {
             Diagnostic::public(&newest.check),
             newest.failure
         );
-        Some(Trouble { why, lasts: Duration::from_millis(newest.silent_ms) })
+        Some(Impairment { why, lasts: Duration::from_millis(newest.silent_ms) })
     }
 
     /// The members that run login checks against `node`.

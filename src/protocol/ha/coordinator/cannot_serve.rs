@@ -34,7 +34,7 @@ use crate::diagnostic::Diagnostic;
 use crate::ids::{Lsn, Moment, NodeId, WalPosition};
 use crate::rules::Rules;
 
-use super::alive::{Alive, Trouble, too_much_to_replay};
+use super::alive::{Alive, Impairment, too_much_to_replay};
 use super::commit_flow::CommitBlocker;
 use super::election::excess_lag;
 use super::{Coordinator, note_since};
@@ -77,7 +77,8 @@ impl Coordinator {
         let symptoms = if may_replace { self.symptoms(now, primary) } else { Vec::new() };
         note_since(&mut self.current.replaceable_since, !symptoms.is_empty(), now);
         let curable = symptoms.into_iter().filter(|(_, successor)| *successor == Successor::Ready);
-        let (Trouble { why, mut lasts }, _) = curable.max_by_key(|(trouble, _)| trouble.lasts)?;
+        let (Impairment { why, mut lasts }, _) =
+            curable.max_by_key(|(impairment, _)| impairment.lasts)?;
         // A new primary gets the full timeout, but a new Raft leader does not restart the clock.
         if self.current.since > self.leads_since {
             lasts = lasts.min(now.since(self.current.commits.runs_since?));
@@ -95,13 +96,13 @@ impl Coordinator {
     }
 
     /// The symptoms of a running primary that a healthy standby does not share.
-    fn symptoms(&self, now: Moment, primary: NodeId) -> Vec<(Trouble, Successor)> {
+    fn symptoms(&self, now: Moment, primary: NodeId) -> Vec<(Impairment, Successor)> {
         let alive = Alive::new(&self.control, self.recent_reports(now));
         let successor = self.successor(|standby| alive.passes_checks(standby), &alive, |_| true);
         let symptoms = [
             self.blocked_commits(now, &alive).zip(successor),
             self.unreachable(now, primary, &alive),
-            alive.own_trouble(primary).zip(successor),
+            alive.own_impairment(primary).zip(successor),
         ];
         let is_running = self.current.commits.runs_since.is_some();
         symptoms.into_iter().flatten().filter(|_| is_running).collect()
@@ -114,8 +115,8 @@ impl Coordinator {
         now: Moment,
         primary: NodeId,
         alive: &Alive<'_>,
-    ) -> Option<(Trouble, Successor)> {
-        let Trouble { why, lasts } = alive.unreachable(primary)?;
+    ) -> Option<(Impairment, Successor)> {
+        let Impairment { why, lasts } = alive.unreachable(primary)?;
         let mut receivers = alive.reports().filter_map(|report| report.receiver);
         let is_connected = receivers.any(|it| it.upstream == primary && !it.is_forwarded);
         let needs_no_standby =
@@ -134,18 +135,18 @@ impl Coordinator {
         // This primary can still bring a restarted standby up to date. Without that, the election
         // would have to choose the same primary again (L6).
         let successor = self.successor(is_healthy, alive, |standby| standby.has_caught_up)?;
-        Some((Trouble { why, lasts }, successor))
+        Some((Impairment { why, lasts }, successor))
     }
 
     /// Symptom 3. If too few standbys are healthy, the next primary's commits would wait as well.
-    fn blocked_commits(&self, now: Moment, alive: &Alive<'_>) -> Option<Trouble> {
+    fn blocked_commits(&self, now: Moment, alive: &Alive<'_>) -> Option<Impairment> {
         let (blocker, since) = self.current.commits.blocked?;
         let can_confirm =
             |it: &&Report| alive.passes_checks(it) && too_much_to_replay(it).is_none();
         let confirming = alive.reporting_standbys().filter(can_confirm).count();
         (blocker == CommitBlocker::WaitsForDisk
             || confirming >= self.control.confirmations() as usize)
-            .then(|| Trouble { why: Diagnostic::public(blocker), lasts: now.since(since) })
+            .then(|| Impairment { why: Diagnostic::public(blocker), lasts: now.since(since) })
     }
 
     /// Whether a healthy standby could be elected with only the reports of the trusted standbys.

@@ -232,13 +232,13 @@ impl<'a> Forecaster<'a> {
         if ready <= confirmations {
             // Suggest a new member only if there are too few in total. If a standby is just not
             // ready, it is reported separately and usually recovers on its own.
-            let lacks_members = self.standbys().count() <= confirmations;
-            if lacks_members && confirmations == 1 {
+            let is_missing_members = self.standbys().count() <= confirmations;
+            if is_missing_members && confirmations == 1 {
                 let why = "losing either data member will stop writes; add a third, or run \
                            `pg_replica config set allow_single_copy=true`";
                 return Some(why.into());
             }
-            let advice = if lacks_members { "; add another data member" } else { "" };
+            let advice = if is_missing_members { "; add another data member" } else { "" };
             return Some(format!(
                 "quorum-sync mode needs {} standbys (one to promote and {confirmations} to confirm \
                  commits), but the cluster has only {ready}{advice}",
@@ -255,7 +255,7 @@ impl<'a> Forecaster<'a> {
         let restarted = self.alive.reporting_standbys().find(|report| !report.has_caught_up);
         Some(match (blocker, restarted) {
             (ElectionBlocker::Evidence(missing), _) => missing.to_string(),
-            (ElectionBlocker::Gathering(_), Some(Report { node, .. })) => format!(
+            (ElectionBlocker::AwaitingMembers(_), Some(Report { node, .. })) => format!(
                 "{node} has restarted and not caught up yet, so the election would wait up to \
                  election_wait_ms for the primary's host"
             ),
@@ -446,7 +446,7 @@ impl<'a> Forecaster<'a> {
     /// unanswered.
     #[must_use]
     pub fn why_unresponsive(&self, node: NodeId) -> Option<Diagnostic> {
-        self.alive.trouble(node).map(|trouble| trouble.why)
+        self.alive.impairment(node).map(|impairment| impairment.why)
     }
 
     /// Explains why the elected primary is unavailable for writes. Returns `None` if the latest

@@ -142,7 +142,7 @@ impl Coordinator {
 
     /// Tells a new Raft leader when this member last knew the primary to be serving, and when it
     /// last had contact with the primary's PostgreSQL server.
-    pub(in crate::ha) fn recall_service(&mut self, served: Moment, received: Moment) {
+    pub(in crate::ha) fn note_earlier_service(&mut self, served: Moment, received: Moment) {
         let outages = &mut self.current.outages;
         outages.has_seen_service = true;
         outages.heard_at = served;

@@ -436,7 +436,7 @@ fn a_member_that_had_wal_and_is_empty_now_is_awaited() {
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
     assert!(given.decide().is_ok(), "it is a new member");
     given.control.known_wal.insert(NodeId(3), position(1, 90));
-    assert_eq!(given.decide().err(), Some(ElectionBlocker::Gathering([NodeId(3)].into())));
+    assert_eq!(given.decide().err(), Some(ElectionBlocker::AwaitingMembers([NodeId(3)].into())));
     given.now_ms = 17_000;
     assert!(given.decide().is_ok());
 }
@@ -448,7 +448,7 @@ fn a_wait_for_a_member_with_no_failover_names_the_tag() {
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
     given.control.members.get_mut(&NodeId(2)).unwrap().no_failover = true;
     let blocker = given.decide().err();
-    assert_eq!(blocker, Some(ElectionBlocker::GatheringFromBarred(NodeId(2))));
+    assert_eq!(blocker, Some(ElectionBlocker::AwaitingIneligible(NodeId(2))));
     given.control.members.get_mut(&NodeId(2)).unwrap().no_failover = false;
     assert_eq!(given.elected().0, NodeId(2));
 }

@@ -100,7 +100,7 @@ pub(super) fn elect(control: &mut ControlState, node: u64, reports: &[(u64, u64)
         sync_version: control.sync.version,
         reports: reports.iter().map(|(it, end)| (NodeId(*it), Some(position(1, *end)))).collect(),
         proof: FencingProof::LeaseExpired,
-        not_gathered: [].into(),
+        absent: [].into(),
     };
     do_it(control, &command);
 }
@@ -232,7 +232,7 @@ pub(super) struct Bench {
 impl Bench {
     pub(super) fn new(me: u64, control: ControlState) -> Self {
         let mut bench = Self { core: Core::new(NodeId(me), Rules::ALL_KEPT), actions: Vec::new() };
-        bench.step(0, Event::Standing(crate::ha::Standing::Member));
+        bench.step(0, Event::IdentityStatus(crate::ha::IdentityStatus::Verified));
         bench.step(0, Event::Control(Arc::new(control)));
         bench.step(0, Event::Started { armed: None });
         bench

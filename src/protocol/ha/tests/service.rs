@@ -329,7 +329,7 @@ fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
         let mut coordinator =
             Coordinator::new(Term(2), at(60_000), control.into(), Rules::ALL_KEPT);
         if let Some(ms) = served_ms {
-            coordinator.recall_service(at(ms), at(0));
+            coordinator.note_earlier_service(at(ms), at(0));
         }
         (60_000..65_000).step_by(200).find_map(|ms| {
             for report in report.iter().cloned().chain(healthy(3).split_off(1)) {

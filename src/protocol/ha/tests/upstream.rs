@@ -7,7 +7,7 @@ use super::agent::{
 };
 use super::fixtures::*;
 use crate::control::{Command, EndReason, Mode, Writes};
-use crate::ha::{Event, Operation, Standing};
+use crate::ha::{Event, IdentityStatus, Operation};
 use crate::ids::{Epoch, NodeId};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, StopMode};
 
@@ -33,11 +33,11 @@ fn a_restarted_node_detaches_its_standby_although_nothing_streams() {
 #[test]
 fn a_standby_gets_its_upstream_once_the_process_counts_as_the_member() {
     let mut bench = Bench::new(2, with_primary(3, Mode::QuorumSync));
-    bench.step(0, Event::Standing(Standing::Unproven(None)));
+    bench.step(0, Event::IdentityStatus(IdentityStatus::Unverified(None)));
     hears_leader(&mut bench, 1, 3);
     bench.sees(10, standby(100));
     assert_eq!(bench.operations(), []);
-    bench.step(20, Event::Standing(Standing::Member));
+    bench.step(20, Event::IdentityStatus(IdentityStatus::Verified));
     assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
 }
 
@@ -49,7 +49,7 @@ fn a_copy_of_a_running_standby_is_detached_and_says_why() {
     bench.sees(10, standby(100));
     assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
     finish(&mut bench, 20);
-    bench.step(30, Event::Standing(Standing::Copy("this host is a copy".into())));
+    bench.step(30, Event::IdentityStatus(IdentityStatus::Cloned("this host is a copy".into())));
     bench.sees(40, standby(100));
     assert_eq!(bench.operations(), [Operation::Detach]);
     finish(&mut bench, 50);

@@ -179,7 +179,7 @@ struct Client {
     open: (Vec<u64>, Option<String>),
     committed: Vec<u64>,
     /// Rows whose commit outcome was reported as unknown.
-    doubtful: Vec<u64>,
+    in_doubt: Vec<u64>,
     setting: String,
     listens: bool,
     is_in_transaction: bool,
@@ -221,7 +221,7 @@ impl Client {
             None if answer.errors.is_empty() && self.is_in_transaction => {}
             None => self.end_transaction(answer.errors.is_empty()),
             Some((code, _)) if code == HAS_COMMITTED => self.end_transaction(true),
-            Some((code, _)) if code == MAY_HAVE_COMMITTED => self.doubtful.append(&mut self.open.0),
+            Some((code, _)) if code == MAY_HAVE_COMMITTED => self.in_doubt.append(&mut self.open.0),
             Some(_) => return wrong("an unexpected error"),
         }
         if self.listens && !world.backend.listens && world.session.need() != Need::End {
@@ -293,7 +293,7 @@ fn run(seed: u64, faults: &[(usize, Fault)]) -> anyhow::Result<World> {
         }
     }
     let mut stored = world.database.rows.clone();
-    for row in &client.doubtful {
+    for row in &client.in_doubt {
         stored.iter().position(|it| it == row).map(|at| stored.remove(at));
     }
     if stored != client.committed {

@@ -164,10 +164,10 @@ pub(crate) async fn check_rules(
     rules: &[String],
 ) -> Result<(), Diagnostic> {
     let text = rules.join("\n") + "\nlocal all all reject\n";
-    let complaint = trial::find_error(instance, UserFile::Hba, &text).await;
-    let complaint = complaint
+    let error = trial::find_error(instance, UserFile::Hba, &text).await;
+    let error = error
         .map_err(|why| diagnostic!("could not validate the hba rules on this member: {}", why))?;
-    complaint.map_or(Ok(()), |it| {
+    error.map_or(Ok(()), |it| {
         Err(diagnostic!("invalid hba rule {}: {}", it.line.unwrap_or(1), it.why))
     })
 }
@@ -231,7 +231,7 @@ async fn try_and_keep(
     good: Option<String>,
 ) -> io::Result<Option<BrokenFile>> {
     let text = lines::text(present);
-    let Some(complaint) = trial::find_error(instance, file, &text).await? else {
+    let Some(error) = trial::find_error(instance, file, &text).await? else {
         if file == UserFile::Hba
             && let Some(own) = file.own_rules(instance).filter(|own| text.ends_with(own))
         {
@@ -243,11 +243,11 @@ async fn try_and_keep(
     // line.
     let good = good.unwrap_or_default();
     let mut changed = present.iter().filter(|line| good.lines().all(|it| it != line.text));
-    let quoted = complaint.why.split('"').nth(1);
-    let culprit = complaint.line.and_then(|number| present.get(number.checked_sub(1)?));
+    let quoted = error.why.split('"').nth(1);
+    let culprit = error.line.and_then(|number| present.get(number.checked_sub(1)?));
     let culprit = culprit
         .or_else(|| changed.clone().rfind(|line| quoted.is_some_and(|it| line.text.contains(it))))
         .or_else(|| changed.next());
     let place = culprit.map_or(file.name(), |line| &line.place).to_owned();
-    Ok(Some(BrokenFile { file, place, why: complaint.why }))
+    Ok(Some(BrokenFile { file, place, why: error.why }))
 }

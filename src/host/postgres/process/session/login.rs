@@ -219,8 +219,8 @@ async fn connect_through_node(
     open(config, NO_DATABASE, unix_stream(&instance.forwarding_socket()).await?, NoTls, None).await
 }
 
-/// Like [`connect_for_streaming`], but waits for earlier logins, so that periodic checks cannot pile
-/// up. The caller must apply a timeout.
+/// Like [`connect_for_streaming`], but waits for earlier logins, so that periodic checks cannot
+/// pile up. The caller must apply a timeout.
 pub(crate) async fn check_streaming(
     instance: &PostgresInstance,
     address: &str,

@@ -203,7 +203,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns the saved [`Disk::boot_mark`]. The mark is saved after this member has checked for a
-    /// rollback at startup (see `recall`). The value is read once, when the store is opened.
+    /// rollback at startup (see `rollback_check`). The value is read once, when the store is
+    /// opened.
     pub(crate) fn boot_mark(&self) -> Option<String> {
         self.cache().boot_mark.clone()
     }

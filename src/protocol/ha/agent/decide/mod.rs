@@ -12,13 +12,13 @@
 //! (`src/host/guard/process.rs`).
 
 pub(super) mod fencing;
+mod identity;
 pub(super) mod limits;
 mod primary;
 mod reconcile;
 mod rejoin;
 mod remedies;
 mod standby;
-mod standing;
 pub(super) mod step_down;
 pub(super) mod stop;
 mod switchover;

@@ -80,7 +80,7 @@ impl Agent {
             return Some(NextStep::Run(Operation::Detach));
         }
         let NextStep::Run(operation) = &step else { return Some(step) };
-        if !self.standing_allows(operation, cx) {
+        if !self.identity_allows(operation, cx) {
             return Some(NextStep::Nothing);
         }
         (!self.gives_way_to_failover(operation, cx)).then_some(step)

@@ -301,7 +301,7 @@ impl Agent {
             }
             Remedy::BaseBackup => {
                 cx.warn("PostgreSQL is still not streaming after a restart");
-                self.directory.condemn(cx.now);
+                self.directory.mark_unusable(cx.now);
                 self.state.forget_stall();
             }
             Remedy::StepDown(why) => {

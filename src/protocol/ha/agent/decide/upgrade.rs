@@ -111,10 +111,10 @@ impl Situation<'_> {
         let source = cx.control.elected.last_primary.filter(|it| *it != cx.me)?;
         let has_replayed =
             seen.replay_position() == Some(old.wal_end) || !cx.rules.relink_only_with_checkpoint();
-        let lacks_wal = seen.position().is_some_and(|own| own != old.wal_end);
+        let is_missing_wal = seen.position().is_some_and(|own| own != old.wal_end);
         Some(match seen.process {
             Process::Up if has_replayed => NextStep::ShutDown(StopReason::Upgrade),
-            Process::Up if lacks_wal || cx.control.is_delayed(cx.me) => return None,
+            Process::Up if is_missing_wal || cx.control.is_delayed(cx.me) => return None,
             Process::Up if seen.replay_hold.is_some() => NextStep::Run(Operation::ReleaseReplay),
             Process::Up => OBSERVE_SOON,
             Process::Down { clean: true } => run(UpgradeWork::Relink(upstream(source, cx)?, new)),

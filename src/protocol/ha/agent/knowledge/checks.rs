@@ -15,7 +15,7 @@ use crate::postgres::{Check, CheckFailure, Process, Upstream};
 use crate::ha::action::Action;
 use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
-use crate::ha::event::Standing;
+use crate::ha::event::IdentityStatus;
 use crate::ha::report::FailedCheck;
 
 /// The timing of the checks. All three values shrink when `unresponsive_ms` is lowered, so that
@@ -120,7 +120,7 @@ impl Agent {
         let is_up = self.postgres.last().is_some_and(|seen| {
             seen.process == Process::Up && seen.system_id == cx.control.system_id
         });
-        if !is_up || self.standing == Standing::Removed {
+        if !is_up || self.identity == IdentityStatus::Removed {
             return Vec::new();
         }
         // Non-voting members take no part in a failover, so logins to and from them are not

@@ -19,7 +19,7 @@ enum Suspicion {
     /// Starting or rewinding has failed in a way that is known to recur.
     FailedOnce,
     /// It has failed again, or the server still did not stream after a restart.
-    Condemned(Moment),
+    Unusable(Moment),
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ pub(crate) struct DataDirectory {
 impl DataDirectory {
     pub(crate) fn update(&mut self, observation: &Observation) {
         if observation.receiver.is_some() {
-            self.acquit();
+            self.clear_suspicion();
         }
         if !observation.process.is_down() {
             self.announced = None;
@@ -51,26 +51,26 @@ impl DataDirectory {
     }
 
     pub(crate) fn needs_base_backup(&self, now: Moment) -> bool {
-        matches!(self.suspicion, Suspicion::Condemned(at) if now.since(at) < CONDEMNED_FOR)
+        matches!(self.suspicion, Suspicion::Unusable(at) if now.since(at) < CONDEMNED_FOR)
     }
 
     pub(crate) fn note_permanent_failure(&mut self, now: Moment) {
         match self.suspicion {
             Suspicion::None => self.suspicion = Suspicion::FailedOnce,
-            Suspicion::FailedOnce | Suspicion::Condemned(_) => self.condemn(now),
+            Suspicion::FailedOnce | Suspicion::Unusable(_) => self.mark_unusable(now),
         }
     }
 
-    pub(crate) fn condemn(&mut self, now: Moment) {
-        self.suspicion = Suspicion::Condemned(now);
+    pub(crate) fn mark_unusable(&mut self, now: Moment) {
+        self.suspicion = Suspicion::Unusable(now);
     }
 
-    pub(crate) fn acquit(&mut self) {
+    pub(crate) fn clear_suspicion(&mut self) {
         self.suspicion = Suspicion::None;
     }
 
     pub(crate) fn note_replaced(&mut self) {
-        self.acquit();
+        self.clear_suspicion();
         self.announced = None;
         self.last_flush_lsn = None;
         self.shutdown_interrupted = false;

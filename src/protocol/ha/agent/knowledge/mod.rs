@@ -1,4 +1,4 @@
-//! The agent's knowledge of PostgreSQL, and how it is gathered. Nothing here starts an operation.
+//! The agent's knowledge of PostgreSQL, and how it is collected. Nothing here starts an operation.
 //!
 //! [`observe`] requests observations, and [`postgres_view`] tracks whether the latest one is still
 //! valid. [`checks`] tests logins and disks. The remaining modules record what a single observation

@@ -101,9 +101,9 @@ impl Agent {
             primary.note_recovered_wal(&observation);
         }
         let is_harmless = !observation.may_write() && self.postgres.is_current(requested);
-        let was_back = self.went_back(cx).is_some();
+        let was_back = self.rolled_back(cx).is_some();
         self.remember(observation, requested, cx);
-        if !was_back && let Some(why) = self.went_back(cx) {
+        if !was_back && let Some(why) = self.rolled_back(cx) {
             cx.warn(why);
         }
         if is_harmless && self.writable_epoch(cx).is_none() {

@@ -13,7 +13,7 @@ use crate::postgres::{Observation, Process};
 use crate::ha::agent::Agent;
 use crate::ha::agent::role_state::RoleState;
 use crate::ha::context::Context;
-use crate::ha::event::Standing;
+use crate::ha::event::IdentityStatus;
 
 /// How long a WAL receiver must run before the standby is considered to be streaming. The delay is
 /// needed because a receiver is briefly visible even if the upstream rejects it.
@@ -143,7 +143,7 @@ impl Agent {
         let is_held = self.postgres.trusted(cx.now).is_some_and(|seen| seen.replay_hold.is_some());
         let is_held_on_purpose = is_held && !cx.control.is_candidate(cx.me);
         cx.should_stream()
-            && self.standing == Standing::Member
+            && self.identity == IdentityStatus::Verified
             && !is_held_on_purpose
             && !self.is_long_work_in_progress(cx.now)
     }

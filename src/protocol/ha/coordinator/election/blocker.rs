@@ -48,15 +48,15 @@ pub enum ElectionBlocker {
          have restarted, and their disks may have lost recent commits",
         _0.iter().join(", ")
     )]
-    Gathering(BTreeSet<NodeId>),
-    /// L6: like `Gathering`, except that the awaited member has reported. It has the most WAL but
-    /// is tagged `no_failover`.
+    AwaitingMembers(BTreeSet<NodeId>),
+    /// L6: like `AwaitingMembers`, except that the awaited member has reported. It has the most WAL
+    /// but is tagged `no_failover`.
     #[display(
         "{_0} has more WAL than the restarted members, but is tagged no_failover; run `pg_replica \
          members tag {_0} --no-failover false` now. Otherwise, another member will be elected \
          after election_wait_ms, and commits that exist only on {_0} will be lost"
     )]
-    GatheringFromBarred(NodeId),
+    AwaitingIneligible(NodeId),
     /// No electable member has reported.
     #[display(
         "no member that is eligible for promotion has reported its WAL position; start an eligible \

@@ -127,9 +127,9 @@ impl Election<'_> {
         self.check_pause(primary)?;
         self.check_step_down(primary)?;
         self.check_lag(primary)?;
-        let not_gathered = self.gather(primary)?;
+        let absent = self.await_members(primary)?;
         let reason = Some(self.explain(primary, &positions, &proof));
-        Ok(Decision { command: self.elect(primary, positions, proof, not_gathered), reason })
+        Ok(Decision { command: self.elect(primary, positions, proof, absent), reason })
     }
 
     /// After a forced quorum, the evidence check is skipped. Leaving a member out could then lose
@@ -206,7 +206,7 @@ impl Election<'_> {
         primary: NodeId,
         positions: Positions,
         proof: FencingProof,
-        not_gathered: BTreeSet<NodeId>,
+        absent: BTreeSet<NodeId>,
     ) -> Command {
         let after = self.control.elected.epoch;
         let reuses_epoch = !self.rules.new_epoch_per_election() && self.control.has_had_primary();
@@ -218,7 +218,7 @@ impl Election<'_> {
             sync_version: self.control.sync.version,
             reports: positions,
             proof,
-            not_gathered,
+            absent,
         }
     }
 

@@ -81,7 +81,7 @@ impl Election<'_> {
                 .is_none_or(|report| !report.disks.values().any(|disk| disk.is_full())),
             has_restarted: self.restarting() == Some(node),
             is_fit: self.alive.get(node).is_none_or(|report| report.unfitness().is_none()),
-            passes_checks: self.alive.trouble(node).is_none(),
+            passes_checks: self.alive.impairment(node).is_none(),
             has_slots: (self.alive.get(node))
                 .is_some_and(|report| report.user_slots.is_superset(self.user_slots)),
             has_replayed: replayed()

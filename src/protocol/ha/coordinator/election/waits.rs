@@ -24,7 +24,7 @@ enum Awaited {
     /// The member has not reported its WAL position.
     NotReported,
     /// The member has more WAL but is tagged `no_failover`.
-    Barred,
+    Ineligible,
     /// The member has more WAL but was left out as likely to fail. It may still be elected if it
     /// recovers during the wait.
     LeftOut,
@@ -178,7 +178,10 @@ impl Election<'_> {
     /// has the commit. The election therefore waits up to `election_wait_ms` for n1. Once n1 has
     /// reported, its report and the standbys' reports provide two independent proofs. A single
     /// faulty disk cannot invalidate both.
-    pub(super) fn gather(&self, primary: NodeId) -> Result<BTreeSet<NodeId>, ElectionBlocker> {
+    pub(super) fn await_members(
+        &self,
+        primary: NodeId,
+    ) -> Result<BTreeSet<NodeId>, ElectionBlocker> {
         let is_sound = |node: NodeId| {
             self.alive.get(node).is_some_and(|report| report.has_caught_up)
                 || holds_without(node, self.control, primary, &self.positions, self.rules)
@@ -193,9 +196,10 @@ impl Election<'_> {
         if awaited.iter().all(|node| self.has_waited_enough_for(*node)) {
             return Ok(awaited);
         }
-        let barred = awaited.iter().copied().find(|node| why(node) == Some(Awaited::Barred));
-        Err(barred
-            .map_or(ElectionBlocker::Gathering(awaited), ElectionBlocker::GatheringFromBarred))
+        let ineligible =
+            awaited.iter().copied().find(|node| why(node) == Some(Awaited::Ineligible));
+        Err(ineligible
+            .map_or(ElectionBlocker::AwaitingMembers(awaited), ElectionBlocker::AwaitingIneligible))
     }
 
     fn why_awaited(&self, node: NodeId, primary: NodeId) -> Option<Awaited> {
@@ -206,7 +210,11 @@ impl Election<'_> {
         }
         let Some(end) = self.positions.get(&node) else { return Some(Awaited::NotReported) };
         if Some(end) > self.positions.get(&primary) {
-            return Some(if control.is_barred(node) { Awaited::Barred } else { Awaited::LeftOut });
+            return Some(if control.is_ineligible(node) {
+                Awaited::Ineligible
+            } else {
+                Awaited::LeftOut
+            });
         }
         let is_empty = self.alive.get(node).is_some_and(|report| !report.has_data());
         (is_empty && control.known_wal.contains_key(&node)).then_some(Awaited::Emptied)

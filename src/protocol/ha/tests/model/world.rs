@@ -87,7 +87,7 @@ impl World {
             sync_version: control.sync.version,
             reports: BTreeMap::new(),
             proof: FencingProof::LeaseExpired,
-            not_gathered: BTreeSet::new(),
+            absent: BTreeSet::new(),
         };
         do_it(&mut control, &elect);
         let wal = Wal(vec![Epoch(1)]);

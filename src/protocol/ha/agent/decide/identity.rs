@@ -15,23 +15,24 @@ use crate::postgres::ServerRole;
 use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::context::Context;
-use crate::ha::event::Standing;
+use crate::ha::event::IdentityStatus;
 
 impl Agent {
-    pub(crate) fn on_standing(&mut self, standing: Standing, cx: &mut Context) {
-        if standing.problem() != self.standing.problem() {
-            cx.log(standing.problem().unwrap_or("this member's identity has been confirmed"));
+    pub(crate) fn on_identity_status(&mut self, identity: IdentityStatus, cx: &mut Context) {
+        if identity.problem() != self.identity.problem() {
+            cx.log(identity.problem().unwrap_or("this member's identity has been confirmed"));
         }
-        self.standing = standing;
+        self.identity = identity;
     }
 
     /// Whether the node has passed the identity checks required for this operation.
-    pub(super) fn standing_allows(&self, operation: &Operation, cx: &Context) -> bool {
+    pub(super) fn identity_allows(&self, operation: &Operation, cx: &Context) -> bool {
         if operation.makes_primary() || matches!(operation, Operation::Initdb(_)) {
-            let is_recalling = matches!(self.standing, Standing::Recalling(_));
-            return !is_recalling || !cx.rules.promote_only_after_recall();
+            let is_checking = matches!(self.identity, IdentityStatus::CheckingRollback(_));
+            return !is_checking || !cx.rules.check_rollback_before_promotion();
         }
-        let is_member = self.standing == Standing::Member || !cx.rules.stream_only_as_member();
+        let is_member =
+            self.identity == IdentityStatus::Verified || !cx.rules.stream_only_as_member();
         is_member || !operation.connects()
     }
 
@@ -40,7 +41,7 @@ impl Agent {
     /// probably just restarted.
     pub(super) fn receives_as_clone(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.current() else { return false };
-        self.standing.is_rejected()
+        self.identity.is_rejected()
             && seen.role == ServerRole::Standby
             && self.may_receive(seen, cx)
             && !self.is_of_other_cluster(cx)

@@ -56,7 +56,7 @@ pub(crate) async fn keep_pinging<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         let mut links = context.links.0.lock();
         links.retain(|node, _| others.contains(node));
         for (index, node) in others.iter().enumerate() {
-            if index == turn % others.len() || links.get(node).is_none_or(Pings::is_in_doubt) {
+            if index == turn % others.len() || links.get(node).is_none_or(Pings::is_suspect) {
                 context.spawn(ping(context.clone(), *node));
             }
         }
@@ -104,7 +104,7 @@ impl Pings {
         self.samples.iter().filter(is_lost).count()
     }
 
-    fn is_in_doubt(&self) -> bool {
+    fn is_suspect(&self) -> bool {
         self.samples.len() < 2 || self.losses() > 0
     }
 

@@ -18,16 +18,16 @@ const LOGINS_OVER_AFTER: Duration = Duration::from_secs(11);
 
 /// The kind of certificate that is no longer trusted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Distrust {
+pub(crate) enum Revocation {
     Member,
     Authority,
 }
 
-impl Distrust {
+impl Revocation {
     fn file(self, instance: &PostgresInstance) -> PathBuf {
         instance.home.join(match self {
-            Self::Member => "distrusted_member",
-            Self::Authority => "distrusted_authority",
+            Self::Member => "revoked_member",
+            Self::Authority => "revoked_authority",
         })
     }
 

@@ -74,9 +74,9 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
     while is_on_record() {
         // The member's own configuration must confirm the new address, because this node's file may
         // be the one that is out of date.
-        if ask(&context, &old).await.is_some() {
+        if poll(&context, &old).await.is_some() {
             new_addresses.lock().remove(&node);
-        } else if let Some(found) = ask(&context, &new).await.filter(|it| it.node == new.address) {
+        } else if let Some(found) = poll(&context, &new).await.filter(|it| it.node == new.address) {
             let from = old.address.clone();
             let address = found.node;
             let both = (from.clone(), address.clone());
@@ -101,7 +101,7 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
 
 /// Asks a member which addresses it has configured for itself. Returns `None` if the member does
 /// not respond.
-async fn ask<E: NodeEnv>(context: &NodeContext<E>, peer: &Peer) -> Option<Addresses> {
+async fn poll<E: NodeEnv>(context: &NodeContext<E>, peer: &Peer) -> Option<Addresses> {
     match context.env.network().call(peer, Request::Addresses, ANSWER_TIMEOUT).await {
         Ok(Response::Addresses(addresses)) => Some(addresses),
         Ok(_) | Err(_) => None,

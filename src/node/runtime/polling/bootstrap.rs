@@ -82,7 +82,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
     let began = context.env.clock().now();
     let mut reported_wait = None;
     while !context.raft.is_initialised().await {
-        let mut replies = ask_initial_members(&context).await;
+        let mut replies = poll_initial_members(&context).await;
         // Ignore members that are configured for a different cluster.
         let ignored = replies.extract_if(.., |_, reply| reply.cluster != context.config.cluster);
         for (node, HelloReply { cluster, .. }) in ignored {
@@ -173,7 +173,9 @@ struct HelloReply {
     is_restored: bool,
 }
 
-async fn ask_initial_members<E: NodeEnv>(context: &NodeContext<E>) -> BTreeMap<NodeId, HelloReply> {
+async fn poll_initial_members<E: NodeEnv>(
+    context: &NodeContext<E>,
+) -> BTreeMap<NodeId, HelloReply> {
     let mut replies = BTreeMap::new();
     for (node, member) in &context.config.initial_members {
         if *node == context.config.node {
@@ -219,7 +221,7 @@ pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
     }
     let nodes = context.raft.nodes().into_iter();
     let mut store_ids: BTreeMap<_, _> = nodes.map(|(node, it)| (node, it.store_id)).collect();
-    let replies = ask_initial_members(context).await;
+    let replies = poll_initial_members(context).await;
     for (node, reply) in &replies {
         store_ids.entry(*node).or_insert(reply.store_id);
     }

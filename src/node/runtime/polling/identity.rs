@@ -2,7 +2,7 @@
 //!
 //! Two conditions must hold. First, the other members must be able to reach this process at the
 //! member's address, which rules out a clone (see `senders`). Second, if the host was restored from
-//! a snapshot, the process must have recovered the lost state (see `raft::recall`).
+//! a snapshot, the process must have recovered the lost state (see `raft::rollback_check`).
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -14,14 +14,14 @@ use futures_util::future::select;
 use futures_util::stream::FuturesUnordered;
 use itertools::Itertools;
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::ha::{Event, Standing};
+use pg_replica_protocol::ha::{Event, IdentityStatus};
 use pg_replica_protocol::ids::{Moment, NodeId};
 use tokio::sync::oneshot;
 
 use crate::env::{Clock, Disk};
 use crate::runtime::NodeEnv;
 use crate::runtime::context::NodeContext;
-use crate::runtime::raft::{FILE, RaftProgress, RecallStage};
+use crate::runtime::raft::{FILE, RaftProgress, RollbackCheckStage};
 use crate::runtime::wire::{Request, Response};
 
 use super::forced_quorums;
@@ -29,7 +29,7 @@ use super::forced_quorums;
 /// How long to wait for the other voters if the node has restarted but the host has not rebooted.
 const SHORT_LIMIT: Duration = Duration::from_millis(100);
 /// The delay before retrying a voter that did not respond.
-const ASK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a waiting member checks whether it can proceed.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(50);
 /// If this member has to wait longer than this, the reason is reported to the operator.
@@ -37,7 +37,7 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 /// How long `status` keeps reporting that the Raft store was rolled back.
 const NOTICE_FOR: Duration = Duration::from_hours(1);
 
-const LACKS_EPOCH: &str = "another member has newer information about the primary, so this member \
+const MISSING_EPOCH: &str = "another member has newer information about the primary, so this member \
      is waiting for a Raft leader to send the missing entries. Start the members that are down. If \
      they are permanently lost, restart pg_replica on this member";
 
@@ -53,33 +53,34 @@ pub(crate) struct AwaitedVoters {
 
 /// Fetches the other voters' Raft progress. Also keeps the core informed of whether this process
 /// may act as the member.
-pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+pub(crate) async fn track_identity<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let raft = &context.raft;
     let clock = context.env.clock();
     let boot_mark = context.env.disk().boot_mark(FILE);
     let has_booted = boot_mark.is_none() || boot_mark != raft.store().boot_mark();
     let mut unsaved_mark = if has_booted { boot_mark } else { None };
-    context.spawn(ask_voters(context.clone(), has_booted));
-    let mut stage = RecallStage::Asking;
+    context.spawn(poll_voters(context.clone(), has_booted));
+    let mut stage = RollbackCheckStage::Polling;
     let mut since = clock.now();
     let mut told = None;
     loop {
-        let recall_changed = pin!(raft.recall_changed());
+        let rollback_check_changed = pin!(raft.rollback_check_changed());
         raft.review_candidacy();
-        let before = std::mem::replace(&mut stage, raft.recall_stage());
+        let before = std::mem::replace(&mut stage, raft.rollback_check_stage());
         if stage != before {
             since = clock.now();
         }
         let is_checked = context.config.rules.confirm_sender();
-        let as_sender = if is_checked { raft.process().standing() } else { Standing::Member };
+        let as_sender =
+            if is_checked { raft.process().identity() } else { IdentityStatus::Verified };
         let awaited = context.awaited.lock().clone();
-        let standing = standing(as_sender, stage, clock.now().since(since), awaited);
-        if told.replace(standing.clone()).as_ref() != Some(&standing) {
-            context.send_event(Event::Standing(standing)).await;
+        let identity = identity(as_sender, stage, clock.now().since(since), awaited);
+        if told.replace(identity.clone()).as_ref() != Some(&identity) {
+            context.send_event(Event::IdentityStatus(identity)).await;
         }
         let reached = pin!(raft.process().changed.notified());
-        let changed = select(reached, recall_changed);
-        if stage != RecallStage::Complete {
+        let changed = select(reached, rollback_check_changed);
+        if stage != RollbackCheckStage::Complete {
             let _ = E::Rt::timeout(REVIEW_INTERVAL, changed).await;
             continue;
         }
@@ -93,19 +94,19 @@ pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     }
 }
 
-/// Combines the result of sender verification (`as_sender`) with the recall `stage`. `waited` is
+/// Combines the result of sender verification (`as_sender`) with the rollback check. `waited` is
 /// the time spent in that stage so far.
-fn standing(
-    as_sender: Standing,
-    stage: RecallStage,
+fn identity(
+    as_sender: IdentityStatus,
+    stage: RollbackCheckStage,
     waited: Duration,
     awaited: Option<AwaitedVoters>,
-) -> Standing {
+) -> IdentityStatus {
     let why = match stage {
         _ if as_sender.is_rejected() => return as_sender,
-        RecallStage::LacksEntries | RecallStage::Complete => return as_sender,
-        RecallStage::LacksEpoch => Some(LACKS_EPOCH.into()),
-        RecallStage::Asking => awaited.map(|AwaitedVoters { silent, limit, .. }| {
+        RollbackCheckStage::MissingEntries | RollbackCheckStage::Complete => return as_sender,
+        RollbackCheckStage::MissingEpoch => Some(MISSING_EPOCH.into()),
+        RollbackCheckStage::Polling => awaited.map(|AwaitedVoters { silent, limit, .. }| {
             format!(
                 "this host has just booted, and its disk may have been rolled back; waiting up to \
                  {} s for {} before voting (no action is needed)",
@@ -115,7 +116,7 @@ fn standing(
         }),
     };
     let why = if waited >= EXPLAIN_AFTER { why } else { None };
-    Standing::Recalling(as_sender.problem().map(Into::into).or(why))
+    IdentityStatus::CheckingRollback(as_sender.problem().map(Into::into).or(why))
 }
 
 /// If the startup wait has just timed out, returns the voters that did not respond. An
@@ -129,8 +130,8 @@ pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<N
 
 /// Returns the `status` warning for a member whose Raft store was rolled back.
 pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Option<String> {
-    context.raft.went_back_at().filter(|at| now.since(*at) < NOTICE_FOR)?;
-    let state = match context.raft.has_recalled_log() {
+    context.raft.rolled_back_at().filter(|at| now.since(*at) < NOTICE_FOR)?;
+    let state = match context.raft.has_recovered_log() {
         true => "the missing entries have been recovered, and no action is needed",
         false => {
             "voting is restricted on this member until a Raft leader sends the missing entries"
@@ -145,7 +146,7 @@ pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Optio
 /// Polls the other voters until enough have responded or the timeout expires. After a reboot, the
 /// timeout starts at the first contact with another member, since an isolated member cannot make
 /// progress anyway.
-async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) {
+async fn poll_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) {
     let own = context.config.node;
     let raft = &context.raft;
     let clock = context.env.clock();
@@ -153,18 +154,18 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
     let (asked_all, has_asked_all) = oneshot::channel();
     let asker = context.clone();
     context.spawn(async move {
-        forced_quorums::ask_all(&asker).await;
+        forced_quorums::poll_all(&asker).await;
         let _ = asked_all.send(());
     });
     let mut silent = raft.control().voters();
     let mut needed = answers_needed(&silent, own);
     silent.remove(&own);
-    let mut asking: FuturesUnordered<_> = silent.iter().map(|it| ask(&context, *it)).collect();
+    let mut asking: FuturesUnordered<_> = silent.iter().map(|it| poll(&context, *it)).collect();
     let mut until = (!has_booted).then(|| clock.now() + SHORT_LIMIT);
     let mut others = RaftProgress::default();
     while needed > 0
         && until.is_none_or(|until| clock.now() < until)
-        && context.config.rules.recall_before_voting()
+        && context.config.rules.check_rollback_before_voting()
     {
         let answer = E::Rt::timeout(REVIEW_INTERVAL, asking.next()).await.ok().flatten();
         if let Some((voter, progress)) = answer {
@@ -183,7 +184,7 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
     if has_booted {
         let _ = has_asked_all.await;
     }
-    raft.end_asking(others, raft.election_wait()).await;
+    raft.end_polling(others, raft.election_wait()).await;
 }
 
 /// Returns how many other voters must respond. The responders must overlap with every majority that
@@ -197,19 +198,19 @@ fn answers_needed(voters: &BTreeSet<NodeId>, own: NodeId) -> usize {
 }
 
 /// Polls one voter until it responds.
-async fn ask<E: NodeEnv>(context: &NodeContext<E>, voter: NodeId) -> (NodeId, RaftProgress) {
+async fn poll<E: NodeEnv>(context: &NodeContext<E>, voter: NodeId) -> (NodeId, RaftProgress) {
     let limit = context.config.election_timeout();
     loop {
         if let Some(peer) = context.peer(voter)
-            && let Ok(Response::Recalled { progress, version_seen }) =
-                context.call(&peer, Request::Recall, limit).await
+            && let Ok(Response::RaftProgress { progress, version_seen }) =
+                context.call(&peer, Request::RaftProgress, limit).await
         {
             if version_seen > context.raft.control().version {
-                context.raft.note_went_back();
+                context.raft.note_rollback();
             }
             return (voter, progress);
         }
-        E::Rt::sleep(ASK_INTERVAL).await;
+        E::Rt::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -219,15 +220,16 @@ mod tests {
 
     #[test]
     fn a_process_acts_as_its_member_only_once_it_knows_the_epoch() {
-        use RecallStage::{Asking, Complete, LacksEntries, LacksEpoch};
-        let stages = [Asking, LacksEpoch, LacksEntries, Complete];
-        let of = |own: &Standing, waited| stages.map(|it| standing(own.clone(), it, waited, None));
-        let member = Standing::Member;
-        let quiet = Standing::Recalling(None);
+        use RollbackCheckStage::{Complete, MissingEntries, MissingEpoch, Polling};
+        let stages = [Polling, MissingEpoch, MissingEntries, Complete];
+        let of =
+            |own: &IdentityStatus, waited| stages.map(|it| identity(own.clone(), it, waited, None));
+        let member = IdentityStatus::Verified;
+        let quiet = IdentityStatus::CheckingRollback(None);
         let at_first = [quiet.clone(), quiet, member.clone(), member.clone()];
         assert_eq!(of(&member, Duration::ZERO), at_first);
-        assert_eq!(of(&member, EXPLAIN_AFTER)[1].problem(), Some(LACKS_EPOCH));
-        let copy = Standing::Copy("stop it".into());
+        assert_eq!(of(&member, EXPLAIN_AFTER)[1].problem(), Some(MISSING_EPOCH));
+        let copy = IdentityStatus::Cloned("stop it".into());
         assert!(of(&copy, EXPLAIN_AFTER).iter().all(|it| *it == copy));
     }
 

@@ -20,7 +20,7 @@ use crate::runtime::wire::{Request, Response};
 
 use super::forced_quorums::call;
 
-const ASK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether `control` dates from before this node joined. Such a state cannot be used for access
 /// checks. While replaying the Raft log, the node passes through states in which removed hosts are
@@ -34,11 +34,11 @@ pub(crate) fn begin<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     if config.addresses.is_empty() {
         *context.introduced.lock() = config.initial_members.keys().copied().collect();
     } else {
-        context.spawn(keep_asking(context.clone()));
+        context.spawn(keep_polling(context.clone()));
     }
 }
 
-async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+async fn keep_polling<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let own = context.config.node;
     let named = &context.config.addresses;
     let mut known: BTreeSet<NodeId> = named.keys().copied().collect();
@@ -54,6 +54,6 @@ async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             }
         }
         *context.introduced.lock() = &known - &removed_by_any;
-        E::Rt::sleep(ASK_INTERVAL).await;
+        E::Rt::sleep(POLL_INTERVAL).await;
     }
 }

@@ -5,12 +5,12 @@
 //! snapshot taken at entry 8. Nothing on n2's disk reveals the rollback. Under plain Raft, n2 could
 //! now vote for n3, and the committed entry would be overwritten.
 //!
-//! To prevent this, a node fetches the other voters' [`RaftProgress`] at startup, a step we call
-//! *recall*. If this member was part of a majority for some vote or entry, at least one other voter
+//! To prevent this, a node fetches the other voters' [`RaftProgress`] at startup, the *rollback
+//! check*. If this member was part of a majority for some vote or entry, at least one other voter
 //! also has a record of it. The node therefore abstains from voting in the highest term that the
 //! other voters report. It also rejects any candidate that is missing entries held by those voters.
 //! In the example, n2 learns of entry 10 from n1 and rejects n3. The polling is done by
-//! `questions::standing`.
+//! `polling::identity`.
 
 use std::time::Duration;
 
@@ -61,26 +61,26 @@ impl RaftProgress {
 
 /// A member's progress in recovering from a possible rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RecallStage {
+pub(crate) enum RollbackCheckStage {
     /// This member is waiting for the other voters to respond.
-    Asking,
+    Polling,
     /// Another voter has newer epoch information. If this member acted now, it might resume
     /// following a primary after having detached from it (L5), or be promoted twice in one epoch
     /// (I2).
-    LacksEpoch,
+    MissingEpoch,
     /// The epoch is up to date, but the log is missing entries that this member may have
     /// acknowledged.
-    LacksEntries,
+    MissingEntries,
     /// This member has caught up and can participate fully.
     Complete,
 }
 
 /// How far this member must catch up before it can participate fully in Raft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Recall {
+pub(super) struct RollbackCheck {
     /// Whether this member is still polling the other voters, and is therefore not participating in
     /// Raft.
-    is_asking: bool,
+    is_polling: bool,
     /// Whether a Raft message arrived during polling.
     was_called: bool,
     others: RaftProgress,
@@ -89,26 +89,26 @@ pub(super) struct Recall {
     /// is permanently lost.
     grace_until: Moment,
     /// When a rollback of the store was last detected, if ever.
-    went_back_at: Option<Moment>,
+    rolled_back_at: Option<Moment>,
 }
 
-impl Recall {
-    fn stage(&self, own: RaftProgress, now: Moment) -> RecallStage {
-        if self.is_asking {
-            RecallStage::Asking
+impl RollbackCheck {
+    fn stage(&self, own: RaftProgress, now: Moment) -> RollbackCheckStage {
+        if self.is_polling {
+            RollbackCheckStage::Polling
         } else if own.epoch < self.others.epoch {
-            RecallStage::LacksEpoch
+            RollbackCheckStage::MissingEpoch
         } else if !self.is_enough(own.last, now) {
-            RecallStage::LacksEntries
+            RollbackCheckStage::MissingEntries
         } else {
-            RecallStage::Complete
+            RollbackCheckStage::Complete
         }
     }
 
     /// Whether a log ending at `last` contains everything that this member may have acknowledged.
     fn is_enough(&self, last: Option<EntryId>, now: Moment) -> bool {
         let needed = if now < self.grace_until { self.others.last } else { self.others.committed };
-        !self.is_asking && last >= needed
+        !self.is_polling && last >= needed
     }
 }
 
@@ -128,14 +128,14 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// Suspends this member's participation in Raft until [`Self::end_asking`] is called.
-    pub fn begin_asking(&self) {
-        self.change_recall(|recall| recall.is_asking = true);
+    /// Suspends this member's participation in Raft until [`Self::end_polling`] is called.
+    pub fn begin_polling(&self) {
+        self.change_rollback_check(|rollback_check| rollback_check.is_polling = true);
     }
 
     /// Resumes participation in Raft. `others` is the progress that this member must catch up to.
     /// Once `grace_period` has elapsed, only committed entries are required.
-    pub async fn end_asking(&self, others: RaftProgress, grace_period: Duration) {
+    pub async fn end_polling(&self, others: RaftProgress, grace_period: Duration) {
         let own = self.progress();
         if others.term > own.term {
             // This member may have voted in that term before a rollback. Casting a dummy vote
@@ -152,32 +152,33 @@ impl<E: NodeEnv> RaftHandle<E> {
             let _ = self.0.raft.vote(request).await;
         }
         let grace_until = self.0.clock.now() + grace_period;
-        self.change_recall(|recall| {
-            *recall = Recall { is_asking: false, others, grace_until, ..*recall };
+        self.change_rollback_check(|rollback_check| {
+            *rollback_check =
+                RollbackCheck { is_polling: false, others, grace_until, ..*rollback_check };
         });
     }
 
     /// Whether this member has every entry that it may have acknowledged. While any such entry is
     /// missing, the member does not stand for election or promise leases.
     #[must_use]
-    pub fn has_recalled_log(&self) -> bool {
-        self.recall().is_enough(self.progress().last, self.0.clock.now())
+    pub fn has_recovered_log(&self) -> bool {
+        self.rollback_check().is_enough(self.progress().last, self.0.clock.now())
     }
 
-    pub(crate) fn recall_stage(&self) -> RecallStage {
-        self.recall().stage(self.progress(), self.0.clock.now())
+    pub(crate) fn rollback_check_stage(&self) -> RollbackCheckStage {
+        self.rollback_check().stage(self.progress(), self.0.clock.now())
     }
 
     /// Enables or disables this member's candidacy, depending on whether its log has caught up.
     pub fn review_candidacy(&self) {
-        self.0.raft.runtime_config().elect(self.has_recalled_log());
+        self.0.raft.runtime_config().elect(self.has_recovered_log());
     }
 
     /// Records a rollback of the local store. Called when a message from another member reveals the
     /// rollback.
-    pub fn note_went_back(&self) {
+    pub fn note_rollback(&self) {
         let now = self.0.clock.now();
-        let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.election_wait());
+        let is_news = self.rolled_back_at().is_none_or(|at| now.since(at) > self.election_wait());
         if is_news {
             tracing::warn!(
                 member = %self.0.config.node,
@@ -186,27 +187,27 @@ impl<E: NodeEnv> RaftHandle<E> {
                  lease until the Raft leader has sent the missing entries. No action is needed"
             );
         }
-        self.change_recall(|recall| recall.went_back_at = Some(now));
+        self.change_rollback_check(|rollback_check| rollback_check.rolled_back_at = Some(now));
     }
 
     /// Returns the time at which a rollback of this member's store was last detected.
     #[must_use]
-    pub fn went_back_at(&self) -> Option<Moment> {
-        self.recall().went_back_at
+    pub fn rolled_back_at(&self) -> Option<Moment> {
+        self.rollback_check().rolled_back_at
     }
 
     /// Whether a Raft message arrived while this member was polling the other voters.
     #[must_use]
     pub fn was_called(&self) -> bool {
-        self.recall().was_called
+        self.rollback_check().was_called
     }
 
-    /// Returns a future that completes when the recall state next changes.
-    pub fn recall_changed(&self) -> impl Future<Output = ()> + Send + use<E> {
-        let mut recall = self.0.recall.subscribe();
+    /// Returns a future that completes when the state of the check next changes.
+    pub fn rollback_check_changed(&self) -> impl Future<Output = ()> + Send + use<E> {
+        let mut rollback_check = self.0.rollback_check.subscribe();
         // An error means that Raft has stopped, so the node is exiting.
         async move {
-            let _ = recall.changed().await;
+            let _ = rollback_check.changed().await;
         }
     }
 
@@ -218,24 +219,30 @@ impl<E: NodeEnv> RaftHandle<E> {
 
     /// Records that this member has lost an entry after acknowledging it to the Raft leader.
     pub(super) fn note_forgotten(&self, last: Option<EntryId>, committed: Option<EntryId>) {
-        if self.0.config.rules.recall_before_voting() {
+        if self.0.config.rules.check_rollback_before_voting() {
             let known =
                 RaftProgress { last: last.max(committed), committed, ..RaftProgress::default() };
             let grace_until = self.0.clock.now() + self.election_wait();
-            self.change_recall(|recall| {
-                *recall = Recall { others: recall.others.furthest(known), grace_until, ..*recall };
+            self.change_rollback_check(|rollback_check| {
+                *rollback_check = RollbackCheck {
+                    others: rollback_check.others.furthest(known),
+                    grace_until,
+                    ..*rollback_check
+                };
             });
         }
-        self.note_went_back();
+        self.note_rollback();
     }
 
-    /// Checks whether this member may process a Raft message, given its recall state.
+    /// Checks whether this member may process a Raft message, given its rollback check.
     pub(super) async fn admit(&self, call: &RaftCall) -> Result<(), &'static str> {
-        if self.recall().is_asking {
-            self.change_recall(|recall| recall.was_called = true);
-            let mut recall = self.0.recall.subscribe();
+        if self.rollback_check().is_polling {
+            self.change_rollback_check(|rollback_check| rollback_check.was_called = true);
+            let mut rollback_check = self.0.rollback_check.subscribe();
             let asked = async {
-                while recall.borrow_and_update().is_asking && recall.changed().await.is_ok() {}
+                while rollback_check.borrow_and_update().is_polling
+                    && rollback_check.changed().await.is_ok()
+                {}
             };
             let asked = E::Rt::timeout(HOLD_LIMIT, asked).await;
             asked.map_err(
@@ -245,21 +252,21 @@ impl<E: NodeEnv> RaftHandle<E> {
         let (RaftCall::Vote { last, .. } | RaftCall::PreVote { last }) = call else {
             return Ok(());
         };
-        let is_enough = self.recall().is_enough(*last, self.0.clock.now());
+        let is_enough = self.rollback_check().is_enough(*last, self.0.clock.now());
         // If this member's log is complete, openraft's own check is sufficient and gives the
         // candidate a more informative response.
-        (is_enough || self.has_recalled_log())
+        (is_enough || self.has_recovered_log())
             .then_some(())
             .ok_or("the candidate is missing entries that another voter has")
     }
 
-    fn recall(&self) -> Recall {
-        *self.0.recall.borrow_watched()
+    fn rollback_check(&self) -> RollbackCheck {
+        *self.0.rollback_check.borrow_watched()
     }
 
-    fn change_recall(&self, change: impl FnOnce(&mut Recall)) {
-        self.0.recall.send_if_modified(|recall| {
-            change(recall);
+    fn change_rollback_check(&self, change: impl FnOnce(&mut RollbackCheck)) {
+        self.0.rollback_check.send_if_modified(|rollback_check| {
+            change(rollback_check);
             true
         });
         self.review_candidacy();

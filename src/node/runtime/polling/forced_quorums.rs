@@ -97,7 +97,7 @@ pub(crate) fn untrusted_notice<E: NodeEnv>(
     ))
 }
 
-fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
+fn note_split<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
     let now = context.env.clock().now();
     let forced_quorums = &context.forced_quorums;
     let was_known = forced_quorums.notice(now).is_some();
@@ -110,14 +110,14 @@ fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
 }
 
 /// Polls every data member once for a newer forced quorum.
-pub(crate) async fn ask_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
+pub(crate) async fn poll_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     let others = others(context);
-    join_all(others.into_iter().map(|node| ask(context.clone(), node))).await;
+    join_all(others.into_iter().map(|node| poll(context.clone(), node))).await;
 }
 
 /// Polls the other members indefinitely. A member whose store ID has changed is polled immediately,
 /// because forcing a quorum assigns new store IDs.
-pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+pub(crate) async fn keep_polling<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let clock = context.env.clock();
     let mut turn = 0;
     let mut had_leader_at = clock.now();
@@ -141,7 +141,7 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             turn += 1;
             due = now + POLL_INTERVAL;
         }
-        asked.into_iter().for_each(|node| context.spawn(ask(context.clone(), node)));
+        asked.into_iter().for_each(|node| context.spawn(poll(context.clone(), node)));
         E::Rt::sleep(POLL_DELAY_MIN).await;
     }
 }
@@ -160,7 +160,7 @@ fn lost_with_own_address(control: &ControlState) -> BTreeMap<NodeId, String> {
     lost
 }
 
-async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
+async fn poll<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
     let control = context.raft.control();
     let lost_at = lost_with_own_address(&control).remove(&node);
     let is_trusted = others(&context).contains(&node);
@@ -180,7 +180,7 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
     let own = context.config.node;
     if !is_trusted {
         if member_of == Some(control.id) && control.members.contains_key(&own) {
-            note_rival(&context, node);
+            note_split(&context, node);
         }
     } else if let Some(mut first) = first.filter(|it| it.id == control.id && is_later(it)) {
         if !first.members.contains_key(&own) {
@@ -210,7 +210,7 @@ pub(crate) fn last_forced_quorum<E: NodeEnv>(
     // the cluster.
     let was_lost = control.forced_quorum.as_ref().is_some_and(|it| it.lost.contains_key(&from));
     if is_member && is_other && known.is_some() && was_lost {
-        note_rival(context, from);
+        note_split(context, from);
     }
     let first = match context.raft.store().first_after_forced_quorum() {
         Some(first) if is_other && !first.members.contains_key(&from) => {
