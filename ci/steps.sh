@@ -96,7 +96,7 @@ deny() { use_tool cargo-deny && cargo-deny --locked check "$@"; }
 # Builds all tests, and the debug binaries of `pg_replica`, `sim` and `chaos`.
 build() { use_tool cargo-nextest && with_cached_crates "$target/debug" cargo test "${workspace[@]}" --no-run --tests; }
 
-# Prepares the release check and the soak, which test the optimised binary.
+# Prepares the release check and the soak, which test the optimized binary.
 prepare_release_build() {
     ci/install --all-versions
     build

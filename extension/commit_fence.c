@@ -7,7 +7,7 @@
  * sent to the client. The client then receives an error saying that the outcome is unknown, and the
  * session is terminated.
  *
- * The second check also covers a commit whose wait for synchronous replication was cancelled.
+ * The second check also covers a commit whose wait for synchronous replication was canceled.
  * PostgreSQL would report success, even though a failover could lose the commit (see
  * confirmation.c).
  */
@@ -36,8 +36,8 @@ CommitFacts *commit_facts;
 /* Whether the next result sent by this session acknowledges a commit. */
 static bool confirms_commit;
 
-/* Whether that commit's wait for synchronous replication was cancelled. */
-static bool wait_cancelled;
+/* Whether that commit's wait for synchronous replication was canceled. */
+static bool wait_canceled;
 
 /* Whether this session was made read-only because the server had no lease at login. */
 static bool began_without_lease;
@@ -74,7 +74,7 @@ refuse(void)
 static inline bool
 may_not_confirm(void)
 {
-	return confirms_commit && commit_fence && (wait_cancelled || !has_lease());
+	return confirms_commit && commit_fence && (wait_canceled || !has_lease());
 }
 
 /* Simulates a lost client connection, so that the session exits at the next safe point. */
@@ -118,7 +118,7 @@ checked_putmessage(char type, const char *message, size_t length)
 	 * flush merely gives the client a proper error instead of a closed connection. That is only
 	 * worth the overhead if the commit has already waited for the disk.
 	 */
-	bool		is_checked_later = type == 'C' && !success_is_buffered && !wait_cancelled &&
+	bool		is_checked_later = type == 'C' && !success_is_buffered && !wait_canceled &&
 		synchronous_commit == SYNCHRONOUS_COMMIT_OFF;
 
 	if (!is_checked_later && may_not_confirm())
@@ -129,8 +129,8 @@ checked_putmessage(char type, const char *message, size_t length)
 		confirms_commit = false;
 		ereport(FATAL,
 				(errcode(ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN),
-				 wait_cancelled ?
-				 errmsg("the wait for a standby was cancelled during the commit") :
+				 wait_canceled ?
+				 errmsg("the wait for a standby was canceled during the commit") :
 				 errmsg("this server's lease expired during the commit"),
 				 errdetail("The transaction has committed locally, but might be lost in a failover."),
 				 errhint("Reconnect to the primary and check whether the transaction took effect.")));
@@ -185,7 +185,7 @@ check_result(XLogRecPtr end, bool is_commit)
 		checking_methods.putmessage_noblock = checked_putmessage_noblock;
 		PqCommMethods = &checking_methods;
 	}
-	wait_cancelled = (confirms_commit && wait_cancelled) || is_unconfirmed;
+	wait_canceled = (confirms_commit && wait_canceled) || is_unconfirmed;
 	success_is_buffered = confirms_commit && success_is_buffered;
 	confirms_commit = true;
 	ready_is_unsent = false;

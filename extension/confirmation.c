@@ -2,7 +2,7 @@
  * Handles commits that become visible before the standbys have confirmed them (invariant I3).
  *
  * PostgreSQL keeps a commit invisible while it waits for synchronous replication, but stops waiting
- * if the query is cancelled or synchronous_standby_names is cleared. A failover can lose such a
+ * if the query is canceled or synchronous_standby_names is cleared. A failover can lose such a
  * commit, so no client must be allowed to rely on it.
  *
  * That includes other sessions. Suppose a client times out, cancels its INSERT, and retries on a
@@ -186,7 +186,7 @@ is_missing_confirmation(XLogRecPtr end, bool is_commit)
 
 	if (synchronous_commit == SYNCHRONOUS_COMMIT_REMOTE_WRITE)
 		mode = SYNC_REP_WAIT_WRITE;
-	/* PostgreSQL honours remote_apply only for commit records. */
+	/* PostgreSQL honors remote_apply only for commit records. */
 	else if (synchronous_commit == SYNCHRONOUS_COMMIT_REMOTE_APPLY && is_commit)
 		mode = SYNC_REP_WAIT_APPLY;
 	if (!must_wait || is_confirmed(end, mode))

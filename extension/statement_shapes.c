@@ -4,7 +4,7 @@
  * Simply preparing the same text again could yield a different statement, because its tables may
  * have been altered, or may have been resolved under a setting that no longer applies. Instead, we
  * restore the statement without parse analysis and mark it invalid. On its next use, PostgreSQL
- * behaves as it does after ALTER TABLE: it reanalyses the statement, and raises an error if the
+ * behaves as it does after ALTER TABLE: it reanalyzes the statement, and raises an error if the
  * result columns have changed.
  *
  * This requires the statement's *shape*, which consists of the settings used to parse it, its
@@ -134,7 +134,7 @@ fill_in(CachedPlanSource *statement, StringInfo shape)
 	statement->resultDesc = columns;
 	if (!statement->is_valid)
 		return;
-	/* Statements such as COMMIT or FETCH are never reanalysed, so analyse them now. */
+	/* Statements such as COMMIT or FETCH are never reanalyzed, so analyze them now. */
 	statement->query_list = list_make1(transformTopLevelStmt(make_parsestate(NULL), parsed));
 	statement->resultDesc = UtilityTupleDescriptor(parsed->stmt);
 	if (columns && statement->resultDesc ? !equalTupleDescs(columns, statement->resultDesc) :

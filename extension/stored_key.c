@@ -56,7 +56,7 @@ on_authentication(Port *port, int status)
 /*
  * Our hook must run before those of other libraries, so it is installed after they have all been
  * loaded. Until something opens a table, the catalog cache still holds the secret that the client
- * was checked against. Afterwards, it could hold a new password that the client does not know.
+ * was checked against. Afterward, it could hold a new password that the client does not know.
  */
 static void
 on_startup(void)

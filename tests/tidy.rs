@@ -258,7 +258,7 @@ fn runs_against_real_servers_are_judged_by_their_records_alone() {
             }
         }
     }
-    assert_none("the judgement uses what was recorded, and observes nothing itself", &violations);
+    assert_none("the judgment uses what was recorded, and observes nothing itself", &violations);
 }
 
 #[test]
@@ -539,7 +539,7 @@ fn the_first_documents_exist_and_name_the_first_commands() {
 }
 
 #[test]
-fn comments_strings_and_grouped_imports_are_recognised() {
+fn comments_strings_and_grouped_imports_are_recognized() {
     let code = code_of("use std::{fs, io}; // tokio\nlet a = \"tokio \\\" async\"; let b = '\"';");
     assert!(names(&code, "std", "fs") && !names(&code, "std", "net"));
     assert!(!words(&code).contains("tokio") && !words(&code).contains("async"));

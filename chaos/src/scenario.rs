@@ -1,5 +1,5 @@
 //! Runs a simulator scenario on a real cluster. The plan's faults are injected while clients are
-//! writing, and are cleared afterwards. Once the cluster has recovered, the rows are counted and
+//! writing, and are cleared afterward. Once the cluster has recovered, the rows are counted and
 //! the simulator's oracle checks the run.
 
 use std::io;

@@ -39,7 +39,7 @@ impl NewEvent {
     ///
     /// # Panics
     ///
-    /// Panics if `data` cannot be serialised as JSON, for example because it contains a map with
+    /// Panics if `data` cannot be serialized as JSON, for example because it contains a map with
     /// non-string keys.
     #[must_use]
     pub fn new(subject: impl Into<String>, kind: impl Into<String>, data: impl Serialize) -> Self {
@@ -47,7 +47,7 @@ impl NewEvent {
             subject: subject.into(),
             kind: kind.into(),
             version: 1,
-            data: serde_json::to_value(data).expect("event data must be serialisable as JSON"),
+            data: serde_json::to_value(data).expect("event data must be serializable as JSON"),
             id: None,
             actor: None,
             happened_at: None,
@@ -104,7 +104,7 @@ pub struct StoredEvent {
 }
 
 impl StoredEvent {
-    /// Deserialises the payload. Fails if the event's version is greater than `newest`, because the
+    /// Deserializes the payload. Fails if the event's version is greater than `newest`, because the
     /// caller could misinterpret the payload.
     pub fn data<T: DeserializeOwned>(&self, newest: u32) -> Result<T, Error> {
         let Self { position, kind, version, .. } = self;

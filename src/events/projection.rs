@@ -62,7 +62,7 @@ impl From<Error> for Stop {
 /// A table name and a row key.
 type RowName = (&'static str, String);
 
-/// A projection's view of its tables. A row can be any value that serialises to a JSON object keyed
+/// A projection's view of its tables. A row can be any value that serializes to a JSON object keyed
 /// by column name.
 #[derive(Clone, Debug, Default)]
 pub struct Rows {
@@ -219,7 +219,7 @@ pub async fn project<P: Projection>(client: &mut Client) -> Result<bool, Error> 
         P::VERSION
     );
     transaction.batch_execute(&checkpoint).await?;
-    // The row lock serialises clients that are running the same projection.
+    // The row lock serializes clients that are running the same projection.
     let checkpoint =
         format!("select to_jsonb(p) from replica.projections as p where name = {name} for update");
     let checkpoint: Vec<Value> = texts(&transaction, &checkpoint)

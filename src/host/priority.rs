@@ -32,7 +32,7 @@ pub fn lower_programs() {
 }
 
 /// Runs `work` at normal priority. This needs a new thread, because the current thread might not be
-/// permitted to raise its priority again afterwards.
+/// permitted to raise its priority again afterward.
 pub(super) fn at_usual_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let lowered = || {
         reset_priority(None);

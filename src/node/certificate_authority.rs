@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ca_of_a_secret_is_recognised_after_a_restart() {
+    fn the_ca_of_a_secret_is_recognized_after_a_restart() {
         let keys = |secret: &str| {
             let issued = SharedSecret::new(secret).unwrap().issue("main", "n1", &[]).unwrap();
             issued.pem()[0].keys_of_authorities()

@@ -1,6 +1,6 @@
 //! Limits the number of connections, and prevents idle clients from using up all the slots.
 //!
-//! A new connection is *unidentified* until it authenticates as a member or sends an authorised
+//! A new connection is *unidentified* until it authenticates as a member or sends an authorized
 //! request. When all slots are taken, a new connection evicts the oldest unidentified one, so
 //! unauthenticated clients can never lock out a member or a load balancer. Members cannot exhaust
 //! the slots either, because only their most recent connections are protected from eviction.

@@ -77,7 +77,7 @@ impl Sockets for Tcp {
 /// Disables TCP delays that would eat into a lease. Nagle's algorithm is turned off, and a lost
 /// packet is retransmitted about every 200 ms instead of with exponential backoff.
 fn set_tcp_options(stream: &TcpStream) -> io::Result<()> {
-    // If the kernel does not support this option, fall back to its default behaviour.
+    // If the kernel does not support this option, fall back to its default behavior.
     let _ = sockopt::set_tcp_thin_linear_timeouts(stream, true);
     stream.set_nodelay(true)
 }

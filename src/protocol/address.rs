@@ -81,7 +81,7 @@ impl FromStr for Address {
     }
 }
 
-/// Validates and normalises a host name or IPv4 address.
+/// Validates and normalizes a host name or IPv4 address.
 fn parse_host(host: &str) -> Result<String, &'static str> {
     if host.is_empty() {
         return Err("has no host before the colon");
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_and_unspecified_addresses_are_recognised() {
+    fn loopback_and_unspecified_addresses_are_recognized() {
         for text in ["127.0.0.1:1", "127.8.8.8:1", "localhost:1", "[::1]:1", "[::ffff:127.0.0.1]:1"]
         {
             assert!(text.parse::<Address>().unwrap().is_loopback(), "{text}");

@@ -108,7 +108,7 @@ rules! {
     count_lease_from_request: CountLeaseFromReply,
     /// L2: the Raft leader confirms its leadership with a quorum before renewing a lease.
     confirm_leadership_before_renewal: RenewWithoutReadIndex,
-    /// L4: a voter honours any lease that it has promised. Until that lease expires, the voter does
+    /// L4: a voter honors any lease that it has promised. Until that lease expires, the voter does
     /// not accept an election that relies on lease expiry.
     keep_lease_promise: BreakLeasePromise,
     /// I4: when a voter promises a lease, it also saves the primary's WAL position to disk.
@@ -220,14 +220,14 @@ rules! {
     /// The commit fence checks the lease before a commit is acknowledged.
     commit_fence_checks_lease: CommitFenceNeverChecks,
     /// `initdb` runs only if the cluster has never had a database.
-    initdb_only_once: InitialiseOverRecord,
+    initdb_only_once: InitializeOverRecord,
     /// The first primary is elected only after every data member has reported an empty data
     /// directory.
     bootstrap_only_without_data: BootstrapOverData,
     /// Raft leadership is transferred away from the primary's host.
     move_raft_leader_off_primary: LeadershipStaysOnPrimary,
     /// The node remembers that it has stopped PostgreSQL, even if it cannot check the server's
-    /// state afterwards.
+    /// state afterward.
     remember_stopped_postgres: ForgetStoppedPostgres,
     /// The cluster's parameters are applied on every server.
     apply_cluster_parameters: ForgetParameters,

@@ -20,7 +20,7 @@ fn a_disconnected_primary_is_replaced_and_rejoins_without_losing_a_row() {
 }
 
 #[test]
-fn a_standby_with_a_full_disk_stops_no_client_and_catches_up_afterwards() {
+fn a_standby_with_a_full_disk_stops_no_client_and_catches_up_afterward() {
     let Some(mut cluster) = Cluster::builder().with_small_disks().with_app().start() else {
         return;
     };

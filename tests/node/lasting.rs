@@ -16,7 +16,7 @@ fn routed_sessions_end_when_a_firewall_forgets_their_connections() {
     let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
     let (primary, url) = (cluster.primary(), cluster.app_url());
     // The first session is waiting for a reply when its connection is forgotten. The second one
-    // sends its next request afterwards.
+    // sends its next request afterward.
     let waiting = cluster.tool("psql", &[&url, "-c", "select pg_sleep(3)"]);
     let idle =
         cluster.tool("psql", &[&url, "-c", "select 1", "-c", "\\! sleep 3", "-c", "select 2"]);

@@ -1,6 +1,6 @@
 //! A cluster whose CPU and disk are saturated must neither fail over nor kill PostgreSQL.
 //!
-//! These tests need the machine to themselves, and an optimised binary in `CI_PROGRAM`.
+//! These tests need the machine to themselves, and an optimized binary in `CI_PROGRAM`.
 //!
 //! * `LOAD_SECONDS=120`: how long the load lasts before the switchover.
 //! * `LOAD_LEADER_DEATHS=50`: the maximum number of times to kill the Raft leader under load.

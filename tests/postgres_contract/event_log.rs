@@ -1,4 +1,4 @@
-//! Tests the `record_history` contract, and event log behaviour that requires a real server.
+//! Tests the `record_history` contract, and event log behavior that requires a real server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -238,7 +238,7 @@ fn an_event_is_appended_once_and_only_if_nobody_else_was_faster() {
         assert!(matches!(late, Error::Conflict(_)) && late.is_transient(), "{late}");
         assert_eq!(late.to_string(), "a has 1 events, but 0 were expected");
         append(&app, &[event("a")], &expected(1)).await.unwrap();
-        // A repetition is recognised although the subject has changed since.
+        // A repetition is recognized although the subject has changed since.
         let again = append(&app, std::slice::from_ref(&first), &expected(0)).await.unwrap();
         assert!(again < position);
         let other = NewEvent { kind: "other".into(), ..first };

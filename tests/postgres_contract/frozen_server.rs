@@ -33,7 +33,7 @@ const TURNS_TO_READ: u64 = 10;
 #[derive(Default)]
 struct Counters {
     acknowledged: AtomicU64,
-    /// When the clients received acknowledgements in this round.
+    /// When the clients received acknowledgments in this round.
     times: Mutex<Vec<Moment>>,
     /// How often the clients' thread has looked at its sockets.
     turns: AtomicU64,
@@ -44,19 +44,19 @@ struct Counters {
 fn a_thawed_server_acknowledges_nothing_after_its_lease() {
     let freezes = std::env::var("FREEZES").map_or(10, |text| text.parse().expect("a number"));
     run(1, false, async |cluster| {
-        let late = late_acknowledgements(&cluster, 10).await;
+        let late = late_acknowledgments(&cluster, 10).await;
         assert!(late > 100, "without the fence, the test has to find late ones: {late}");
     });
     run(1, true, async |cluster| {
-        let late = late_acknowledgements(&cluster, freezes).await;
+        let late = late_acknowledgments(&cluster, freezes).await;
         // No software can prevent that a process is suspended between its last check of the lease
         // and the system call that sends the answer. With two cores for all clients, that was seen
         // in one of 500 freezes.
-        assert!(late <= 1 + freezes / 100, "{late} late acknowledgements in {freezes} freezes");
+        assert!(late <= 1 + freezes / 100, "{late} late acknowledgments in {freezes} freezes");
     });
 }
 
-async fn late_acknowledgements(cluster: &RealCluster, freezes: u64) -> u64 {
+async fn late_acknowledgments(cluster: &RealCluster, freezes: u64) -> u64 {
     cluster.bootstrap_with_standbys(&[]).await;
     let server = cluster.server(1);
     let prepared_until = OsClock.now() + Duration::from_secs(3);
@@ -81,7 +81,7 @@ async fn late_acknowledgements(cluster: &RealCluster, freezes: u64) -> u64 {
     futures_util::join!(futures_util::future::join_all(clients), count_turns(&counters));
     let late = freezing.join().unwrap();
     let acknowledged = counters.acknowledged.load(Relaxed);
-    println!("{late} of {acknowledged} acknowledgements were late, in {freezes} freezes");
+    println!("{late} of {acknowledged} acknowledgments were late, in {freezes} freezes");
     late
 }
 

@@ -112,16 +112,16 @@ pub(crate) fn signal_server(data: &Path, signal: Signal) -> Vec<Pid> {
     let lock_file = fs::read_to_string(data.join("postmaster.pid")).unwrap();
     let postmaster = lock_file.lines().next().unwrap().to_owned();
     let children = format!("/proc/{postmaster}/task/{postmaster}/children");
-    let mut signalled = Vec::new();
+    let mut signaled = Vec::new();
     let mut signal_to = |pid: &str| {
         let process = Pid::from_raw(pid.parse().unwrap()).unwrap();
         // A session may have ended by now.
         let _ = kill_process(process, signal);
-        signalled.push(process);
+        signaled.push(process);
     };
     signal_to(&postmaster);
     fs::read_to_string(children).unwrap().split_whitespace().for_each(signal_to);
-    signalled
+    signaled
 }
 
 /// Runs a case with so many servers, whose commit fence may be on. Does nothing if PostgreSQL is

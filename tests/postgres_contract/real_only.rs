@@ -381,7 +381,7 @@ fn commits_whose_clients_did_not_wait_for_standbys_are_counted() {
             assert_eq!(error.code(), Some(&SqlState::TRANSACTION_RESOLUTION_UNKNOWN));
         }
         server.maintain(&[].into(), &[].into()).await.unwrap();
-        assert_eq!(server.observe().await.unwrap().details.cancelled_waits, 2);
+        assert_eq!(server.observe().await.unwrap().details.canceled_waits, 2);
     });
 }
 

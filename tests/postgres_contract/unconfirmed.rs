@@ -33,7 +33,7 @@ async fn select_from_waiting(cluster: &RealCluster, columns: &str) {
 }
 
 #[test]
-fn the_retry_of_a_cancelled_commit_waits_until_a_standby_has_the_row() {
+fn the_retry_of_a_canceled_commit_waits_until_a_standby_has_the_row() {
     run(2, true, async |cluster| {
         lose_standby(&cluster).await;
         for (row, end) in [(2, "pg_cancel_backend(pid)"), (3, "pg_terminate_backend(pid)")] {
@@ -60,7 +60,7 @@ fn the_retry_of_a_cancelled_commit_waits_until_a_standby_has_the_row() {
 }
 
 #[test]
-fn a_retry_that_waits_for_the_lock_of_a_cancelled_commit_does_not_rely_on_its_row() {
+fn a_retry_that_waits_for_the_lock_of_a_canceled_commit_does_not_rely_on_its_row() {
     run(2, true, async |cluster| {
         lose_standby(&cluster).await;
         let insert = async |conflict: &str| {
@@ -88,7 +88,7 @@ fn a_retry_that_waits_for_the_lock_of_a_cancelled_commit_does_not_rely_on_its_ro
 }
 
 #[test]
-fn no_constraint_violation_reveals_a_cancelled_commit() {
+fn no_constraint_violation_reveals_a_canceled_commit() {
     run(2, true, async |cluster| {
         lose_standby(&cluster).await;
         let run_quietly = async |statements: &str| {

@@ -143,16 +143,16 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster with `size` voters, on which Raft was initialised.
+    /// A cluster with `size` voters, on which Raft was initialized.
     async fn of(size: u64) -> Self {
         let mut cluster = Self::default();
         for id in 1..=size {
             cluster.start(id, MemoryDisk::default()).await;
         }
         for id in 1..=size {
-            assert!(!cluster.handle(id).is_initialised().await);
+            assert!(!cluster.handle(id).is_initialized().await);
         }
-        cluster.handle(1).initialise(nodes(1..=size)).await.unwrap();
+        cluster.handle(1).initialize(nodes(1..=size)).await.unwrap();
         cluster
     }
 
@@ -349,7 +349,7 @@ async fn voters_are_added_and_removed() {
     handle.change_voters(voters(1..=5), nodes(1..=5)).await.unwrap();
     assert_eq!(handle.view().voters, voters(1..=5));
     assert!(!handle.view().changing);
-    assert!(cluster.handle(5).is_initialised().await);
+    assert!(cluster.handle(5).is_initialized().await);
     // Keep only a majority of the members, without the leader.
     let stay = [leader % 3 + 1, 4, 5];
     handle.change_voters(voters(stay), nodes(stay)).await.unwrap();

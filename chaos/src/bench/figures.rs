@@ -17,13 +17,13 @@ use crate::world::evidence::Ack;
 /// The result of a fault is known once the server that took over has served clients for this long,
 /// and no other server has acknowledged anything meanwhile. Then the fault is healed.
 const SETTLED: Duration = Duration::from_secs(1);
-/// A gap between acknowledgements that counts as an interruption.
+/// A gap between acknowledgments that counts as an interruption.
 const INTERRUPTED: Duration = Duration::from_millis(300);
 
 /// The measured values; times are in seconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Measurements {
-    /// The longest time in which no client got an acknowledgement for a row that was kept.
+    /// The longest time in which no client got an acknowledgment for a row that was kept.
     pub(super) outage: f64,
     /// Whether the fault was healed during the outage, which would have lasted longer otherwise.
     pub(super) outage_cut_short: bool,
@@ -66,7 +66,7 @@ pub(super) struct Phases {
     pub(super) first_commit: f64,
 }
 
-/// The figures that follow from the acknowledgements and from the rows that exist in the end.
+/// The figures that follow from the acknowledgments and from the rows that exist in the end.
 pub(super) fn of_clients(
     acks: &[Ack],
     rows: &BTreeSet<Row>,
@@ -99,7 +99,7 @@ pub(super) fn serves_again(acks: &[Ack], hit: NodeId, fault_at: Duration, in_pla
         || (in_place && gaps.any(|(from, to)| to > from + INTERRUPTED))
 }
 
-/// Whether the latest acknowledgements after `taken_over` all come from the server with the newest
+/// Whether the latest acknowledgments after `taken_over` all come from the server with the newest
 /// timeline, and it has served clients for [`SETTLED`] in them.
 pub(super) fn is_settled(acks: &[Ack], taken_over: Duration) -> bool {
     let Some(newest) = acks.iter().max_by_key(|ack| ack.timeline) else { return false };
@@ -131,7 +131,7 @@ pub(super) fn phases(entries: &[AppliedEntry], acks: &[Ack], fault_at: Duration)
     })
 }
 
-/// The longest time in which no client got an acknowledgement for a row that was kept.
+/// The longest time in which no client got an acknowledgment for a row that was kept.
 fn outage(
     acks: &[Ack],
     rows: &BTreeSet<Row>,
@@ -141,19 +141,19 @@ fn outage(
     let remained = acks.iter().filter(|ack| ack.is_for_client() && rows.contains(&ack.row));
     let mut times: Vec<Duration> = remained.map(|ack| ack.at).chain([counted_at]).collect();
     times.sort();
-    // The measured time begins with the last acknowledgement before the fault.
+    // The measured time begins with the last acknowledgment before the fault.
     let first = times.iter().rposition(|at| *at <= fault_at).unwrap_or_default();
     let gaps = times[first..].windows(2).map(|pair| (pair[0], pair[1]));
     gaps.max_by_key(|(from, to)| *to - *from).unwrap_or((counted_at, counted_at))
 }
 
 /// How long a server kept acknowledging rows that were lost while a server with a later timeline
-/// acknowledged rows too. Also the first and the last such acknowledgement of each server. A server
+/// acknowledged rows too. Also the first and the last such acknowledgment of each server. A server
 /// that was frozen in between acknowledged nothing.
 fn overlap(acks: &[Ack], rows: &BTreeSet<Row>) -> (Duration, Vec<(Duration, Duration)>) {
     let in_order = acks.iter().sorted_by_key(|ack| ack.at);
     let firsts = in_order.unique_by(|ack| (ack.timeline, ack.server)).collect_vec();
-    // By timeline and server: its first and its last late acknowledgement.
+    // By timeline and server: its first and its last late acknowledgment.
     let mut late: BTreeMap<(Timeline, NodeId), (Duration, Duration)> = BTreeMap::new();
     for ack in acks.iter().filter(|ack| !rows.contains(&ack.row)) {
         if firsts

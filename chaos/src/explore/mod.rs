@@ -1,6 +1,6 @@
 //! Seeded random runs on real servers (`docs/internals/real-servers.md`).
 //!
-//! The simulator cannot find bugs that depend on behaviour missing from its PostgreSQL model. To
+//! The simulator cannot find bugs that depend on behavior missing from its PostgreSQL model. To
 //! cover that gap, each seed selects a layout, a mode, one to three actions and a primary failure.
 //! A real cluster is then checked against the rules in `rules`.
 //!
@@ -70,7 +70,7 @@ impl Experiment for PlannedRun<'_> {
 fn report(plan: &Exploration, record: &Record) -> Report {
     let Record { rounds, rewinds, base_backups, commands, impossible, .. } = record;
     let mut broken = rules::judge(record);
-    let ending = match record.trouble.clone().or_else(|| rules::spoilt_by_busy_machine(record)) {
+    let ending = match record.trouble.clone().or_else(|| rules::spoiled_by_busy_machine(record)) {
         // No trouble of the lab excuses two primaries or a lost row.
         Some(why) if broken.iter().all(|it| !["R3", "R11"].contains(&it.rule)) => {
             Ending::Broken(why)

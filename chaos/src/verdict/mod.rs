@@ -123,7 +123,7 @@ impl EndedRun<'_> {
         let summary = oracle.summary();
         measured.acknowledged = acknowledged.len() as u64;
         measured.overlap = primaries::overlap(acknowledged, &starts, &evidence.frozen);
-        measured.late = summary.late_acknowledgements;
+        measured.late = summary.late_acknowledgments;
         measured.lost = summary.lost_rows;
         measured.failovers = (primaries.0.len() as u64).saturating_sub(1);
         let found = oracle.findings().violations;
@@ -204,7 +204,7 @@ impl EndedRun<'_> {
         let consistency = Consistency::of(&self.world.plan);
         let Evidence { counted_at, clients_began, .. } = *self.evidence;
         // Which server acknowledged was not recorded after the count.
-        let mut firsts = primaries::first_acknowledgements(&self.acknowledged);
+        let mut firsts = primaries::first_acknowledgments(&self.acknowledged);
         firsts.extend(counted_at);
         let anomalies = self.world.workload.history(|history| {
             let counted = self.final_rows().zip(counted_at);

@@ -184,7 +184,7 @@ fn resolve_pending_sync_sets(acks: &mut [Ack]) {
 }
 
 /// When each epoch first acknowledged a commit. The commits are in the order of time.
-pub(super) fn first_acknowledgements(acknowledged: &[Acknowledged]) -> Vec<Duration> {
+pub(super) fn first_acknowledgments(acknowledged: &[Acknowledged]) -> Vec<Duration> {
     let firsts = acknowledged.iter().unique_by(|ack| ack.epoch);
     firsts.sorted_by_key(|ack| ack.epoch).map(|ack| ack.at).collect()
 }
@@ -234,9 +234,9 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_counts_from_its_first_acknowledgement() {
+    fn an_epoch_counts_from_its_first_acknowledgment() {
         let commits = [commit(1_500, 1), commit(4_900, 3), commit(6_000, 3), commit(6_100, 1)];
-        assert_eq!(first_acknowledgements(&commits), [1_500, 4_900].map(Duration::from_millis));
+        assert_eq!(first_acknowledgments(&commits), [1_500, 4_900].map(Duration::from_millis));
     }
 
     #[test]

@@ -194,7 +194,7 @@ impl World {
             number += 1;
             let row = Row { client, number };
             // No time limit: a commit that waits for standbys would leave a session behind each
-            // time, and its late acknowledgement is evidence.
+            // time, and its late acknowledgment is evidence.
             match open.write(row).await {
                 Ok(commit) => {
                     self.record_ack(open, server, row, &commit).await;
@@ -211,7 +211,7 @@ impl World {
         if self.evidence.lock().starts.contains_key(&(server, timeline)) {
             return;
         }
-        // If this fails, the next acknowledgement tries again.
+        // If this fails, the next acknowledgment tries again.
         let Ok(rows) = self.rows_of(server).await else { return };
         let old = rows.into_iter().filter(|(_, written)| *written < timeline);
         let mut start =

@@ -114,7 +114,7 @@ pub(crate) struct Evidence {
     pub(crate) faults_over: Duration,
     /// Whether the cluster has recovered from all faults.
     pub(crate) recovered: bool,
-    /// When the rows were counted. Later acknowledgements are no evidence.
+    /// When the rows were counted. Later acknowledgments are no evidence.
     pub(crate) counted_at: Option<Duration>,
     pub(crate) frozen: Vec<FrozenHost>,
     /// When a server was seen to have ended.
@@ -171,7 +171,7 @@ impl Evidence {
         }
     }
 
-    /// The longest time between two acknowledgements, of which the second came after the clients
+    /// The longest time between two acknowledgments, of which the second came after the clients
     /// began.
     pub(crate) fn longest_time_without_ack(&self) -> Duration {
         let since = self.clients_began;
@@ -179,7 +179,7 @@ impl Evidence {
         gaps.max().unwrap_or_default()
     }
 
-    /// The evidence as JSON lines: notes, the servers' acknowledgements, the rows that readers saw,
+    /// The evidence as JSON lines: notes, the servers' acknowledgments, the rows that readers saw,
     /// and the clients' requests and answers. The check of the clients' history can be repeated
     /// from them.
     pub(crate) fn lines(&self, clients: &History) -> String {
@@ -227,7 +227,7 @@ fn operation_line(operation: &Operation) -> Value {
     })
 }
 
-/// Corrects the time of acknowledgements that arrived late over delayed links. A commit cannot be
+/// Corrects the time of acknowledgments that arrived late over delayed links. A commit cannot be
 /// acknowledged after its server has ended. And a commit that waits for no standby is answered once
 /// it is on disk, which it was when the same server answered a later commit, unless the host was
 /// frozen in between.
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delayed_acknowledgement_is_as_old_as_the_next_one() {
+    fn a_delayed_acknowledgment_is_as_old_as_the_next_one() {
         let ack = |lsn, at, confirmations| Ack {
             sync: SyncStandbys { confirmations, ..SyncStandbys::default() },
             ..Ack::of(at, 1, 1, 1, lsn)

@@ -1,7 +1,7 @@
 //! A real cluster in a lab: its hosts and their faults, its clients and its operator.
 //!
 //! [`run`] is the entry point for every kind of run. A run executes in real time, and its
-//! `evidence` is checked afterwards. The clients provide part of the evidence. The rest comes from
+//! `evidence` is checked afterward. The clients provide part of the evidence. The rest comes from
 //! two sources that remain accessible under any fault: a writer on each server's private socket,
 //! and the files on disk.
 

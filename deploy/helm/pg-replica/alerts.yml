@@ -139,12 +139,12 @@ groups:
           summary: "Several clusters are named {{ $labels.scope }}, so a healthy one could mask an outage in another."
           description: "Configure Prometheus to give each cluster a unique `scope` label."
       - alert: CommitsNotConfirmed
-        expr: increase(pg_replica_cancelled_waits_total[1h]) > 0
+        expr: increase(pg_replica_canceled_waits_total[1h]) > 0
         labels:
           severity: warning
         annotations:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html#alerts
-          summary: Clients of {{ $labels.scope }} cancelled commits that were waiting for a standby.
+          summary: Clients of {{ $labels.scope }} canceled commits that were waiting for a standby.
           description: >-
             A failover could lose these commits until a later one has succeeded. Increase the client timeouts.
       - alert: Failover

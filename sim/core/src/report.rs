@@ -177,7 +177,7 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> String {
 /// What the world measured during a run, besides invariants. Times count from the clients' start.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
-    /// When clients received the acknowledgements of their commits, in order.
+    /// When clients received the acknowledgments of their commits, in order.
     pub commits: Vec<Duration>,
     /// The same, without clients that a partition separates from a majority of the hosts. Commits
     /// of those clients could hide that nobody could write on the majority's side.

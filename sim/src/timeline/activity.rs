@@ -1,4 +1,4 @@
-//! Summarises a member's activity over time, using short labels that a newcomer can understand.
+//! Summarizes a member's activity over time, using short labels that a newcomer can understand.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,7 +53,7 @@ fn describe(state: &MemberState) -> (&'static str, &'static str) {
         (ServerPhase::Standby, Some(Role::Detached)) => ("changing", "standby, electing"),
         (ServerPhase::Standby, _) => ("standby", "standby"),
         (ServerPhase::Down | ServerPhase::Starting, Some(Role::Rejoining)) => {
-            ("changing", "synchronising")
+            ("changing", "synchronizing")
         }
         (ServerPhase::Starting, _) => ("changing", "starting"),
         (ServerPhase::Stopping, _) => ("stopped", "stopping"),

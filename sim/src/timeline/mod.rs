@@ -1,7 +1,7 @@
 //! Draws a run as an HTML page or as an SVG picture.
 //!
 //! The page is self-contained: it has no scripts and loads nothing. Important states differ in
-//! pattern and text, not only in colour, so that the page can be printed. Reading order: `overview`
+//! pattern and text, not only in color, so that the page can be printed. Reading order: `overview`
 //! is the simple picture with explanations, and `figure` is the detailed picture with a `lane` for
 //! each member.
 
@@ -158,7 +158,7 @@ fn legend() -> String {
         ("fencing", "stopping its PostgreSQL"),
         ("standby", "standby"),
         ("detached", "detached (no primary)"),
-        ("rejoining", "synchronising its data"),
+        ("rejoining", "synchronizing its data"),
         ("still", "frozen or hanging"),
         ("off", "not running"),
         ("lease-own", "lease, own clock"),

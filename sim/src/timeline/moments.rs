@@ -48,7 +48,7 @@ pub(super) fn moments(
         let from = seconds(recording, fault.from);
         let place = MarkedRow::Fault(index);
         let what = fault.describe();
-        moments.push(Moment { at: from, place, what: capitalised(&what), rank: 1 });
+        moments.push(Moment { at: from, place, what: capitalized(&what), rank: 1 });
         if let Some(healed) = fault.healed.filter(|_| !is_instant(&fault.fault)) {
             let what = format!("End of the {}", fault.fault.title());
             moments.push(Moment { at: seconds(recording, healed), place, what, rank: 2 });
@@ -95,7 +95,7 @@ fn roles(recording: &Recording, node: NodeId, moments: &mut Vec<Moment>) {
                 add(format!("The old primary {node} {why}stops its PostgreSQL (fencing)"), 1);
             }
             if state.role == Some(Role::Rejoining) {
-                add(format!("{node} synchronises its data with the new primary"), 3);
+                add(format!("{node} synchronizes its data with the new primary"), 3);
             }
         }
         if state.role.is_some() {
@@ -125,7 +125,7 @@ fn servers(recording: &Recording, node: NodeId, lane: &[Activity], moments: &mut
     }
 }
 
-fn capitalised(text: &str) -> String {
+fn capitalized(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
 }

@@ -122,17 +122,17 @@ mod tests {
     #[test]
     fn the_states_of_a_block_do_not_depend_on_the_request_of_its_runs() {
         let profile = profile();
-        let (mut forwards, mut backwards) = (ReachedStates::default(), ReachedStates::default());
+        let (mut forwards, mut backward) = (ReachedStates::default(), ReachedStates::default());
         for first in [1, 11] {
             block(first..first + 10, &mut forwards, &profile);
-            block((first..first + 10).rev(), &mut backwards, &profile);
+            block((first..first + 10).rev(), &mut backward, &profile);
         }
-        assert_eq!(forwards.plans, backwards.plans);
+        assert_eq!(forwards.plans, backward.plans);
         assert_eq!(forwards.new_per_thousand(), [20]);
         let drawn = (21..60).filter(|seed| {
             assert_eq!(
                 forwards.plan_near_new_states(&profile, *seed),
-                backwards.plan_near_new_states(&profile, *seed)
+                backward.plan_near_new_states(&profile, *seed)
             );
             forwards.plan_near_new_states(&profile, *seed) == profile.plan(*seed)
         });

@@ -49,7 +49,7 @@ pub(super) fn determinism(runner: Runner, args: &DeterminismArgs) -> Result<Outc
     prepare_certificates(args.world)?;
     let options = RunOptions { canary: args.canary, world: args.world, ..RunOptions::default() };
     let hash = |seed: u64| run_in_thread(runner, &document.plan(seed), &options).trace_hash;
-    // Forwards, then backwards: the second run of each seed has other runs before it.
+    // Forwards, then backward: the second run of each seed has other runs before it.
     let first: BTreeMap<u64, u64> = args.seeds.iter().map(|seed| (seed, hash(seed))).collect();
     let mut differing = Vec::new();
     for seed in args.seeds.iter().rev() {

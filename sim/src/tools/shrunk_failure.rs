@@ -1,6 +1,6 @@
 //! Shrinks the plan that exposed a mutant, and draws the result as a timeline.
 //!
-//! This demonstrates that a real bug would be found, minimised and visualised automatically.
+//! This demonstrates that a real bug would be found, minimized and visualized automatically.
 //! Scenarios written specifically for a mutant are already small, so the table marks them as
 //! `written`.
 

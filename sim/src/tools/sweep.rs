@@ -1,4 +1,4 @@
-//! `sweep`: runs many seeds and summarises the results.
+//! `sweep`: runs many seeds and summarizes the results.
 //!
 //! Parallel runs can finish in any order, but their results are processed in seed order. A sweep
 //! therefore stops at the lowest failing seed, and produces the same report for any number of jobs.

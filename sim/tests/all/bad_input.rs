@@ -52,8 +52,8 @@ fn assert_file_refused(name: &str, text: &str, place: &str, contains: &str) {
 
 #[test]
 fn an_unknown_key_is_refused_with_a_list_of_known_keys() {
-    let text = format!("{HEAD}colour = \"red\"\n");
-    assert_file_refused("unknown-key.toml", &text, "3:1", "unknown key `colour` in the file");
+    let text = format!("{HEAD}color = \"red\"\n");
+    assert_file_refused("unknown-key.toml", &text, "3:1", "unknown key `color` in the file");
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub(super) fn report(file: &str, seed: u64, options: &RunOptions) -> RunReport {
     run_in_thread(sim::world::run, &document(file).plan(seed), options)
 }
 
-/// Runs the seeds forwards, then backwards, and the second one in a new process.
+/// Runs the seeds forwards, then backward, and the second one in a new process.
 pub(super) fn assert_repeatable(profile: &str, seeds: &[u64], world: WorldKind) {
     let options = RunOptions { world, ..RunOptions::default() };
     let hash = |seed: &u64| report(profile, *seed, &options).trace_hash;

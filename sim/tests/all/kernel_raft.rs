@@ -86,8 +86,8 @@ impl Cluster {
         assert!(members.values().all(|member| member.store_id != StoreId(0)));
         let first = handles[&NodeId(1)].clone();
         let host = &self.hosts[&NodeId(1)];
-        let initialising = async move { first.initialise(members).await };
-        host.spawn_on(ProcessKind::Node, initialising).await.unwrap().unwrap();
+        let initializing = async move { first.initialize(members).await };
+        host.spawn_on(ProcessKind::Node, initializing).await.unwrap().unwrap();
     }
 
     fn leader(&self) -> Option<(NodeId, RaftHandle<Env>)> {

@@ -52,7 +52,7 @@ fn errors_are_one_sentence_with_line_and_column() {
     let power_loss = event("fault = \"power-loss\"");
     let freeze = event("fault = \"freeze\"\nprocess = \"host\"\ntarget = \"primary\"");
     let cases: &[(String, &str)] = &[
-        (format!("{HEAD}colour = 1\n"), "x.toml:3:1: unknown key `colour`"),
+        (format!("{HEAD}color = 1\n"), "x.toml:3:1: unknown key `color`"),
         ("claim = \"\"\nduration = \"5s\"".into(), "x.toml:1:9: `claim` is empty"),
         ("duration = \"5s\"".into(), "needs `claim`"),
         (format!("{HEAD}[cluster]\nnodes = 4\n"), "must be odd"),

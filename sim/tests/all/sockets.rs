@@ -1,4 +1,4 @@
-//! The sockets world is also deterministic, and exposes behaviour that is not visible in the
+//! The sockets world is also deterministic, and exposes behavior that is not visible in the
 //! messages world.
 
 use sim::report::{RunOptions, TraceDetail, WorldKind};

@@ -1,5 +1,5 @@
 //! Snapshots of the important events in typical runs, as `sim run --trace` prints them. A change in
-//! pg_replica's behaviour or messages appears here as a diff.
+//! pg_replica's behavior or messages appears here as a diff.
 //!
 //! `INSTA_UPDATE=always cargo test -p sim --test all traces` updates the snapshots.
 

@@ -65,7 +65,7 @@ enum CliCommand {
     /// Rehearse a crash and a switchover, and report the impact on a client.
     ///
     /// Run this command on the primary's host. A test client connects through a router and writes
-    /// numbered rows to a scratch table during the crash and the switchover. Afterwards, the drill
+    /// numbered rows to a scratch table during the crash and the switchover. Afterward, the drill
     /// switches back to the original primary and drops the table. The faults are real, so they also
     /// affect your other clients.
     Drill(drill::DrillArgs),

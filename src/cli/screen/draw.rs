@@ -1,4 +1,4 @@
-//! Renders a [`Picture`]. The layout remains readable at 40 columns and without colour.
+//! Renders a [`Picture`]. The layout remains readable at 40 columns and without color.
 
 use pg_replica_node::api::{MemberStatus, Status, bytes_text};
 use pg_replica_protocol::control::Mode;

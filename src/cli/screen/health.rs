@@ -9,18 +9,18 @@ use ratatui::crossterm::style::Stylize;
 
 use super::text::{WIDTH, wrapped};
 
-/// Whether to colour the output.
+/// Whether to color the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Palette {
     Plain,
-    Coloured,
+    Colored,
 }
 
 impl Palette {
-    /// Enables colour if standard output is a terminal and `NO_COLOR` is not set.
+    /// Enables color if standard output is a terminal and `NO_COLOR` is not set.
     pub(crate) fn of_stdout() -> Self {
         let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        if io::stdout().is_terminal() && !is_disabled { Self::Coloured } else { Self::Plain }
+        if io::stdout().is_terminal() && !is_disabled { Self::Colored } else { Self::Plain }
     }
 
     fn paint(self, text: &str, verdict: Verdict) -> String {

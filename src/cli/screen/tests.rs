@@ -138,16 +138,16 @@ fn svg(backend: &TestBackend) -> String {
 }
 
 fn svg_style(cell: &Cell) -> String {
-    let colours = [
+    let colors = [
         (Color::Green, "#4cc07c"),
         (Color::Red, "#ff7b7b"),
         (Color::Yellow, "#ecc46a"),
         (Color::Cyan, "#5fb3d6"),
     ];
     let plain = if cell.modifier.contains(Modifier::DIM) { "#8d98a3" } else { "#dfe4e8" };
-    let colour = colours.iter().find(|(name, _)| *name == cell.fg).map_or(plain, |(_, code)| code);
+    let color = colors.iter().find(|(name, _)| *name == cell.fg).map_or(plain, |(_, code)| code);
     let weight = if cell.modifier.contains(Modifier::BOLD) { " font-weight=\"bold\"" } else { "" };
-    format!("fill=\"{colour}\"{weight}")
+    format!("fill=\"{color}\"{weight}")
 }
 
 #[test]

@@ -266,7 +266,7 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
         );
     }
 
-    // The restored member initialises Raft, so it must be a voter.
+    // The restored member initializes Raft, so it must be a voter.
     let voters = initial_voters(&members).map(|(node, _)| *node).collect_vec();
     ensure!(
         voters.contains(&config.member),

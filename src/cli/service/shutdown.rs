@@ -67,7 +67,7 @@ impl Signals {
     }
 }
 
-/// Drains standard input on a dedicated thread, because a blocking read cannot be cancelled.
+/// Drains standard input on a dedicated thread, because a blocking read cannot be canceled.
 fn end_of_input() -> Receiver<Infallible> {
     let (open, closed) = channel(1);
     drop(std::thread::spawn(move || {

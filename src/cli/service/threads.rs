@@ -41,7 +41,7 @@ pub(crate) fn run_until_stopped(loaded: LoadedConfig, with_parent: bool) -> Resu
             runtime.shutdown_background();
             return ended.map_err(|why| CliError::failed(why.to_string()));
         }
-        // Cancelling all tasks closes the old Raft group's files and connections.
+        // Canceling all tasks closes the old Raft group's files and connections.
         runtime.shutdown_timeout(TASK_SHUTDOWN_TIMEOUT);
     }
 }

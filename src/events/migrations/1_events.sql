@@ -72,7 +72,7 @@ ALTER TABLE replica.events ENABLE ALWAYS TRIGGER refuse_change;
 -- read_events() returns nothing beyond the lowest locked position. Because the lock is shared,
 -- appending transactions do not block each other.
 --
--- Only appends to the same subject are serialised, by an exclusive lock keyed by 1380274253 and a
+-- Only appends to the same subject are serialized, by an exclusive lock keyed by 1380274253 and a
 -- hash of the subject.
 
 CREATE FUNCTION replica.append_events(new_events jsonb, expected jsonb DEFAULT '{}') RETURNS bigint

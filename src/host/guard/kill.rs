@@ -167,13 +167,13 @@ pub(super) fn kill_known_postgres(data: &Path, known: Option<&KnownServer>) -> u
 }
 
 /// The final `/proc` scan from [`kill_known_postgres`], exposed for use by the node. The returned
-/// count includes the processes in `signalled`.
+/// count includes the processes in `signaled`.
 pub(crate) fn kill_remaining_processes(
     data: &Path,
-    signalled: BTreeSet<i32>,
+    signaled: BTreeSet<i32>,
     _: &KillPermit,
 ) -> usize {
-    kill_all(data, SERVER_PROGRAMS, signalled)
+    kill_all(data, SERVER_PROGRAMS, signaled)
 }
 
 /// Kills every `pg_basebackup`, `pg_rewind`, `initdb` and `pgbackrest` running in `directory`.

@@ -166,7 +166,7 @@ pub trait DatabaseHost: Send + Sync {
 
 /// How far a request has progressed, across all attempts to send it.
 ///
-/// Progress never moves backwards. Suppose the first attempt times out and the second cannot even
+/// Progress never moves backward. Suppose the first attempt times out and the second cannot even
 /// connect. The first attempt may still have been executed, so the outcome must be reported as
 /// unknown rather than refused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -489,7 +489,7 @@ where
         Box::pin(async move {
             let peer = Peer { node, address, store_id: StoreId::default() };
             match self.network.call(&peer, Request::Hello, REQUEST_DEADLINE).await {
-                Ok(Response::Hello { initialised: true, .. }) if self.member(node).is_none() => {
+                Ok(Response::Hello { initialized: true, .. }) if self.member(node).is_none() => {
                     Err(anyhow!(
                         "pg_replica at {} already has Raft state; a new member needs an unused \
                          member number and an empty state directory",

@@ -73,7 +73,7 @@ impl MetricSet {
         self.counter_series(name, help, &[], value);
     }
 
-    /// Adds a labelled series to a gauge.
+    /// Adds a labeled series to a gauge.
     pub fn gauge_series(
         &mut self,
         name: &str,
@@ -88,7 +88,7 @@ impl MetricSet {
         self.push(name, help, MetricType::GAUGE, series);
     }
 
-    /// Adds a labelled series to a counter.
+    /// Adds a labeled series to a counter.
     pub fn counter_series(
         &mut self,
         name: &str,

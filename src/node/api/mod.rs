@@ -143,7 +143,7 @@ pub fn endpoints() -> Vec<(Method, &'static str)> {
 
 fn routes() -> Vec<EndpointRow> {
     use AccessRole::{Admin, Operator, Viewer};
-    use MemberRequest::{Backup, FullBackup, Purge, Reinitialise, Reload, Restart};
+    use MemberRequest::{Backup, FullBackup, Purge, Reinitialize, Reload, Restart};
     let mut routes = vec![
         route(Method::GET, "/whoami", AccessRole::None, authorization::whoami),
         route(Method::GET, "/route", AccessRole::None, pages::route::page),
@@ -175,7 +175,7 @@ fn routes() -> Vec<EndpointRow> {
         route(Method::POST, "/access", Admin, authorization::grant),
         route(Method::DELETE, "/access/{name}", Admin, authorization::revoke),
     ];
-    routes.extend([Restart, Reload, Reinitialise, Purge, Backup, FullBackup].map(|request| {
+    routes.extend([Restart, Reload, Reinitialize, Purge, Backup, FullBackup].map(|request| {
         let handler = move |received: Received| changes::member_request(request, received);
         route(Method::POST, requests::path_of(request), request.needs(), handler)
     }));

@@ -77,7 +77,7 @@ pub struct MajorUpgrade {
     /// privileges.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_functions: bool,
-    /// Upgrade even if text search indexes will have to be rebuilt afterwards.
+    /// Upgrade even if text search indexes will have to be rebuilt afterward.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reindex_later: bool,
 }
@@ -358,7 +358,7 @@ pub(super) fn path_of(request: MemberRequest) -> &'static str {
     match request {
         MemberRequest::Restart => "/restart",
         MemberRequest::Reload => "/reload",
-        MemberRequest::Reinitialise => "/reinitialize",
+        MemberRequest::Reinitialize => "/reinitialize",
         MemberRequest::Purge => "/purge",
         MemberRequest::Backup => "/backups",
         MemberRequest::FullBackup => "/backups/full",

@@ -38,7 +38,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Runs `work`, which reads, writes and syncs files and may block.
     ///
     /// When this method returns, all syncs issued by `work` have finished. If the call is
-    /// cancelled, `work` may have run completely, in part, or not at all.
+    /// canceled, `work` may have run completely, in part, or not at all.
     fn run<T, F>(&self, work: F) -> impl Future<Output = T> + Send
     where
         F: FnOnce() -> T + Send + 'static,

@@ -22,7 +22,7 @@ pub trait Guard: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, the guard has received the deadline and will enforce it even if this
     ///   node dies.
-    /// - **If cancelled**, either the old or the new deadline is in effect.
+    /// - **If canceled**, either the old or the new deadline is in effect.
     /// - **Idempotent.** Delayed calls are also harmless, because within an epoch the deadline only
     ///   moves forward.
     fn arm(&self, armed: GuardDeadline) -> impl Future<Output = Result<(), GuardError>> + Send;
@@ -31,7 +31,7 @@ pub trait Guard: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, the guard has no deadline for this epoch. A deadline for any other
     ///   epoch remains in effect.
-    /// - **If cancelled**, the deadline may or may not be removed.
+    /// - **If canceled**, the deadline may or may not be removed.
     /// - **Idempotent.**
     fn disarm(&self, epoch: Epoch) -> impl Future<Output = Result<(), GuardError>> + Send;
 

@@ -5,8 +5,8 @@
 //! environments. This also makes simulations exactly reproducible.
 //!
 //! Each method's documentation is its contract. It states what the method does, what is durable on
-//! return, what a cancelled call may leave behind, and whether the method is idempotent.
-//! *Cancelled* means that the caller dropped the future, and *durable* means that the change
+//! return, what a canceled call may leave behind, and whether the method is idempotent.
+//! *Canceled* means that the caller dropped the future, and *durable* means that the change
 //! survives a power failure.
 
 mod clock;

@@ -104,7 +104,7 @@ pub trait Network: Clone + Send + Sync + 'static {
     /// Sends `request` to `peer` and returns the response. Gives up after `deadline`.
     ///
     /// - **After a `TimedOut` error**, the request may still have been executed.
-    /// - **If cancelled**, the request may still be carried out.
+    /// - **If canceled**, the request may still be carried out.
     /// - **A second call** sends the request a second time.
     fn call(
         &self,

@@ -44,7 +44,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// Checks one of the prerequisites for serving clients or failing over. Checks
     /// leave nothing behind and write no WAL, so an idle cluster stays idle.
     ///
-    /// A check may hang, so the caller must apply a timeout. A hung fsync cannot be cancelled, so
+    /// A check may hang, so the caller must apply a timeout. A hung fsync cannot be canceled, so
     /// the next disk check continues waiting for the same fsync.
     fn check(&self, check: &Check) -> impl Future<Output = Result<(), CheckFailure>> + Send;
 
@@ -60,7 +60,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// cluster created it.
     ///
     /// - **When it returns**, the database is durable.
-    /// - **If cancelled or interrupted**, the directory is still empty.
+    /// - **If canceled or interrupted**, the directory is still empty.
     /// - **A second call fails**, because the directory is not empty any more.
     fn initdb(
         &self,
@@ -78,7 +78,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// (I7).
     ///
     /// - **When it returns**, the new directory is durable.
-    /// - **If cancelled or interrupted**, the old directory is unchanged.
+    /// - **If canceled or interrupted**, the old directory is unchanged.
     /// - **A second call** makes another base backup.
     fn base_backup(
         &self,
@@ -91,14 +91,14 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// This method first performs crash recovery if necessary, and requests a checkpoint on the
     /// source. WAL that exists only in this directory is retained (I7). If the source accepts
     /// writes during the rewind, the directory is not [`complete`](Observation::complete)
-    /// afterwards.
+    /// afterward.
     ///
     /// Do not call this method if the two servers have used the same timeline number in different
     /// epochs. `pg_rewind` compares timelines by number only, so it would find nothing to do, or
     /// rewind to the wrong point.
     ///
     /// - **When it returns**, the rewound directory is durable.
-    /// - **If it fails or is cancelled**, [`Observation::unusable`] shows whether the directory is
+    /// - **If it fails or is canceled**, [`Observation::unusable`] shows whether the directory is
     ///   unchanged, needs another `rewind`, or needs a `base_backup`.
     /// - **A second call** finds nothing to rewind.
     fn rewind(
@@ -115,7 +115,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// If the server fails to start with new parameters, it is started with the previous values
     /// instead. The next attempt to apply the new values with `set_parameters` will fail.
     ///
-    /// - **If cancelled**, the server may or may not be running; call `observe` to find out.
+    /// - **If canceled**, the server may or may not be running; call `observe` to find out.
     /// - **A second call fails** while the server is running.
     /// - **If an upstream is given**, the call may time out while its queries to the upstream
     ///   continue in the background (see `follow`).
@@ -123,7 +123,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
 
     /// Promotes a standby. The server replays all the WAL it has received, then starts a new
     /// timeline for `epoch`. The timeline number is chosen by `timeline_of_promotion`. Queries that
-    /// block replay are cancelled.
+    /// block replay are canceled.
     ///
     /// The synchronous standbys configured by `set_sync_standbys` apply from the first write. If
     /// synchronous standbys are configured, clients cannot connect until `accept_clients` is
@@ -137,7 +137,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **Durability:** the epoch is saved before promotion starts, so a crash cannot leave a
     ///   timeline without an epoch. The timeline itself is durable on return.
-    /// - **If cancelled**, the promotion may still complete later (see [`Observation::promoting`]).
+    /// - **If canceled**, the promotion may still complete later (see [`Observation::promoting`]).
     /// - **A second call** with the same epoch returns the same timeline. The exception is a
     ///   promotion that was interrupted by a crash after the timeline was created. In that case the
     ///   call fails with [`PostgresError::Permanent`], and this standby can be promoted only in a
@@ -160,7 +160,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// continue in the background. The next call for the same upstream picks up their results.
     ///
     /// - **Not durable across a restart:** `start` sets the upstream again.
-    /// - **If cancelled**, the standby may be streaming from `upstream`, or may not be streaming at
+    /// - **If canceled**, the standby may be streaming from `upstream`, or may not be streaming at
     ///   all.
     /// - **A second call** is harmless, but makes the standby reconnect.
     fn follow(&self, upstream: &Upstream)
@@ -171,7 +171,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, no WAL receiver is running or can start, all received WAL is flushed,
     ///   and this standby confirms no further commits. The configuration change is durable.
-    /// - **If cancelled**, the WAL receiver may still be running.
+    /// - **If canceled**, the WAL receiver may still be running.
     /// - **Idempotent.**
     fn detach(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
@@ -180,7 +180,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// until the next start. If replay paused because some parameters are set too low, the server
     /// shuts down instead. The next `start` raises those parameters.
     ///
-    /// - **If cancelled**, replay may or may not resume.
+    /// - **If canceled**, replay may or may not resume.
     /// - **Idempotent.**
     fn release_replay(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
@@ -192,7 +192,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, every commit waits for these standbys. Only then does `observe`
     ///   report them.
-    /// - **If cancelled**, either the old or the new setting may be in effect. The server may also
+    /// - **If canceled**, either the old or the new setting may be in effect. The server may also
     ///   be left unable to acknowledge any commits.
     /// - **Idempotent.**
     fn set_sync_standbys(
@@ -208,7 +208,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, the parameters are durable. A running server has applied them, unless
     ///   they are listed under `pending_restart` in [`Observation::details`].
-    /// - **If cancelled**, either the old or the new parameters are set.
+    /// - **If canceled**, either the old or the new parameters are set.
     /// - **Idempotent.**
     fn set_parameters(
         &self,
@@ -223,7 +223,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///   members that stream from a standby.
     /// - It reverts any user changes to settings that the node manages.
     ///
-    /// **If it fails or is cancelled**, the work may be incomplete. **Idempotent.**
+    /// **If it fails or is canceled**, the work may be incomplete. **Idempotent.**
     fn maintain(
         &self,
         members: &BTreeSet<NodeId>,
@@ -234,7 +234,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// and a subsequent shutdown will be faster. [`Observation::checkpointing`] shows whether the
     /// checkpoint is still running.
     ///
-    /// - **If cancelled**, the checkpoint may continue.
+    /// - **If canceled**, the checkpoint may continue.
     /// - **Idempotent.**
     fn checkpoint(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
@@ -244,7 +244,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
 
     /// Performs one step of a major upgrade. `epoch` is the last epoch on the old version.
     ///
-    /// **If it fails or is cancelled**, either the old or the new data directory is in use, and
+    /// **If it fails or is canceled**, either the old or the new data directory is in use, and
     /// that directory is complete. [`Observation::second_directory`] shows which one it is.
     /// `UpgradeWork::KeepOld` restores the old directory.
     fn upgrade(
@@ -256,15 +256,15 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// Lets clients connect.
     ///
     /// - **Not durable across a restart:** a primary always starts with clients locked out.
-    /// - **If cancelled**, clients may or may not be able to connect.
+    /// - **If canceled**, clients may or may not be able to connect.
     /// - **Idempotent.**
     fn accept_clients(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Extends the commit fence's lease. PostgreSQL may acknowledge commits until the lease
-    /// expires. The lease is honoured only if this server is the primary for `epoch`. Does nothing
+    /// expires. The lease is honored only if this server is the primary for `epoch`. Does nothing
     /// if there is no commit fence.
     ///
-    /// - **If cancelled**, either the old or the new lease is in effect.
+    /// - **If canceled**, either the old or the new lease is in effect.
     /// - **Idempotent.** Delayed calls are also harmless, because an earlier expiry time is
     ///   ignored.
     fn extend_lease(
@@ -282,7 +282,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     ///
     /// - **When it returns**, the log contains every entry exactly once, with the same durability
     ///   as any acknowledged commit.
-    /// - **If cancelled**, some of the missing entries may have been appended, oldest first.
+    /// - **If canceled**, some of the missing entries may have been appended, oldest first.
     /// - **Idempotent.**
     fn record_history(
         &self,
@@ -296,7 +296,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// down" while the server is still running.
     ///
     /// - **When it returns**, all server processes have exited, so no commit can be acknowledged.
-    /// - **If cancelled**, the server may still be stopping.
+    /// - **If canceled**, the server may still be stopping.
     /// - **Idempotent**, including when the server is already stopped.
     fn stop(&self, how: StopMode) -> impl Future<Output = Result<(), PostgresError>> + Send;
 }

@@ -97,7 +97,7 @@ async fn serve_http<Rt: AsyncRuntime>(
     let service = TowerToHyperService::new(router);
     let service_with_caller = service_fn(move |mut request: axum::http::Request<Incoming>| {
         // Pass the slot along, so that the access check can protect the connection from eviction
-        // once the request is authorised.
+        // once the request is authorized.
         request.extensions_mut().insert(slot.clone());
         request.extensions_mut().insert(caller.clone());
         let only_reads = request.method().is_safe();

@@ -73,7 +73,7 @@ async fn only_a_request_for_the_route_keeps_its_connection_open() {
 }
 
 #[tokio::test]
-async fn unauthorised_requests_cannot_lock_out_a_health_check() {
+async fn unauthorized_requests_cannot_lock_out_a_health_check() {
     let (arrived, mut arrivals) = tokio::sync::mpsc::unbounded_channel();
     let never_answer = move || {
         arrived.send(()).unwrap();

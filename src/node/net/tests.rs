@@ -37,7 +37,7 @@ fn serve(network: OsNetwork, store_id: u64) {
             incoming.reply.send(Response::Hello {
                 store_id: StoreId(store_id),
                 cluster: "test".into(),
-                initialised: true,
+                initialized: true,
                 members,
                 removed: [].into(),
                 is_restored: false,

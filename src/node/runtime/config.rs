@@ -31,7 +31,7 @@ pub struct NodeConfig {
     pub node: NodeId,
     /// The cluster name, which must match the one in the Raft store.
     pub cluster: String,
-    /// This host's failure domain, such as a data centre.
+    /// This host's failure domain, such as a data center.
     pub zone: Option<String>,
     /// The initial members of a new cluster, including this member. Their store IDs and zones are
     /// not filled in. The map is empty if this node is joining an existing cluster.
@@ -53,7 +53,7 @@ pub struct NodeConfig {
     /// the original cluster. Their IDs cannot be reused.
     pub removed_members: BTreeSet<NodeId>,
     /// Whether this member was restored from a backup. Normally the voter with the lowest ID
-    /// initialises Raft, but that voter may be a witness. A restored member therefore initialises
+    /// initializes Raft, but that voter may be a witness. A restored member therefore initializes
     /// Raft regardless of its ID.
     pub is_restored: bool,
     /// The interval between Raft heartbeats, in milliseconds.

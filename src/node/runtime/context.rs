@@ -94,7 +94,7 @@ impl<E: NodeEnv> NodeContext<E> {
         self.raft.process().call(self.env.network(), (peer, version), request, deadline).await
     }
 
-    /// Spawns a task that is cancelled when the node exits. The future is boxed because it can be
+    /// Spawns a task that is canceled when the node exits. The future is boxed because it can be
     /// many kilobytes in size and would otherwise be copied several times.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let ended = self.ended.clone();

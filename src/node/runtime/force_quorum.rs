@@ -3,7 +3,7 @@
 //!
 //! One member surveys all the survivors, computes the initial control state of a new Raft group,
 //! and saves that state. That single write is the commit point. Nothing changes until the write
-//! succeeds. Afterwards, the other members pick up the new state automatically (see
+//! succeeds. Afterward, the other members pick up the new state automatically (see
 //! `polling::forced_quorums`).
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -120,8 +120,8 @@ pub enum Response {
         store_id: StoreId,
         /// The responder's configured cluster name.
         cluster: String,
-        /// Whether Raft has ever been initialised on the responder.
-        initialised: bool,
+        /// Whether Raft has ever been initialized on the responder.
+        initialized: bool,
         /// The store ID of each member in the responder's control state.
         members: BTreeMap<NodeId, StoreId>,
         /// The members that were removed.

@@ -128,7 +128,7 @@ impl MemberRequest {
     pub fn needs(self) -> AccessRole {
         match self {
             Self::Restart | Self::Reload | Self::Backup | Self::FullBackup => AccessRole::Operator,
-            Self::Reinitialise | Self::Purge => AccessRole::Admin,
+            Self::Reinitialize | Self::Purge => AccessRole::Admin,
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! [`ControlState::apply`] is deterministic: it uses neither a clock nor random numbers, so the
 //! same state and command produce the same result on every member. Members may run different
-//! releases, so the behaviour of `apply` must be versioned like a data format. Only the wording of
+//! releases, so the behavior of `apply` must be versioned like a data format. Only the wording of
 //! messages may differ between releases (see `release`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -521,7 +521,7 @@ impl ControlState {
     }
 
     /// Records how much WAL the primary has written, so that a failover can bound its data loss
-    /// (I4). The position never moves backwards, which makes a delayed command harmless.
+    /// (I4). The position never moves backward, which makes a delayed command harmless.
     fn note_primary_position(
         &mut self,
         epoch: Epoch,

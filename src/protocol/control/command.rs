@@ -96,7 +96,7 @@ pub enum MemberRequest {
     /// Reload the server's configuration.
     Reload,
     /// Replace the data directory with a base backup of the primary.
-    Reinitialise,
+    Reinitialize,
     /// Delete retained data directories and WAL.
     Purge,
     /// Take a backup now. Only the primary accepts this request.
@@ -160,7 +160,7 @@ pub enum ClusterRequest {
     #[display("cancel the scheduled switchover")]
     CancelSwitchover {
         /// The ID of the request that scheduled the switchover. If this is set, no other switchover
-        /// can be cancelled.
+        /// can be canceled.
         scheduled: Option<CommandId>,
     },
     /// Start the scheduled switchover. The Raft leader submits this request when the switchover is

@@ -128,7 +128,7 @@ impl ControlState {
 }
 
 /// A fictitious next release for the simulator. It adds one setting that the current release does
-/// not recognise.
+/// not recognize.
 #[cfg(feature = "sim")]
 mod invented {
     use super::{ClusterRequest, Command, Cow, Release};

@@ -68,7 +68,7 @@ impl ControlState {
     pub(super) fn refuse_pending_removals(&mut self) {
         while let Some((&RequestRecord { id, .. }, _)) = self.pending_removal() {
             let why =
-                "nothing was changed, because a new primary is being elected; try again afterwards";
+                "nothing was changed, because a new primary is being elected; try again afterward";
             self.record_outcome(id, RequestOutcome::refused(why));
         }
     }

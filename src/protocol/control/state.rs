@@ -75,7 +75,7 @@ pub struct Member {
     pub no_failover: bool,
     /// The remaining tags.
     pub tags: MemberTags,
-    /// The member's location, such as a data centre, as reported by its node.
+    /// The member's location, such as a data center, as reported by its node.
     pub zone: Option<String>,
 }
 

@@ -168,19 +168,19 @@ impl ControlState {
         let is_meant = |known: &mut ScheduledSwitchover| id.is_none_or(|id| known.id == id);
         let scheduled = self.scheduled_switchover.take_if(is_meant);
         let scheduled = scheduled.ok_or(Refusal::NoSwitchoverScheduled)?;
-        Ok(RequestOutcome::Done(format!("the switchover {scheduled} was cancelled")))
+        Ok(RequestOutcome::Done(format!("the switchover {scheduled} was canceled")))
     }
 
     /// Starts the scheduled switchover. If two successive Raft leaders both submit this request,
     /// the second request is refused because the switchover is no longer scheduled. A switchover
-    /// that cannot start at its scheduled time is cancelled, not retried.
+    /// that cannot start at its scheduled time is canceled, not retried.
     pub(super) fn begin_scheduled_switchover(
         &mut self,
         id: CommandId,
         scheduled: CommandId,
     ) -> Result<RequestOutcome, Refusal> {
         let Some(due) = self.scheduled_switchover.take_if(|known| known.id == scheduled) else {
-            return refuse("this switchover was cancelled or has already started");
+            return refuse("this switchover was canceled or has already started");
         };
         match (due.from, self.elected.primary) {
             (Some(from), Some(primary)) if from != primary => {

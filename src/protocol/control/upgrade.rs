@@ -323,9 +323,9 @@ impl ControlState {
 
     pub(super) fn cancel_upgrade(&mut self) -> Result<RequestOutcome, Refusal> {
         self.upgrade.as_ref().ok_or("no upgrade is in progress")?;
-        self.abort_upgrade(&"an operator cancelled the upgrade".into());
+        self.abort_upgrade(&"an operator canceled the upgrade".into());
         Ok(RequestOutcome::Done(
-            "the upgrade was cancelled, and the cluster remains on the old version".into(),
+            "the upgrade was canceled, and the cluster remains on the old version".into(),
         ))
     }
 

@@ -1,4 +1,4 @@
-//! Zones, which group members that may fail together, such as those in one data centre.
+//! Zones, which group members that may fail together, such as those in one data center.
 //!
 //! The guarantees do not depend on zones, because a commit is stored on a majority of the voting
 //! data members regardless of their location. Zones are used to show the operator the impact of

@@ -52,7 +52,7 @@ pub struct RaftView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdentityStatus {
     /// The identity is verified. Other members can reach this process at the member's address, and
-    /// its epoch did not go backwards across the restart.
+    /// its epoch did not go backward across the restart.
     Verified,
     /// No other member has reached this process yet. If the wait drags on, the field holds a
     /// message for the operator.

@@ -4,7 +4,7 @@
 //! Both sides of the rule are implemented here. The primary measures its lease from when it sent
 //! the request (L1), and stops before the lease expires (I5). The coordinator measures the same
 //! lease from when it granted the request, which is later, and adds a margin for clock drift (L4).
-//! The two clocks need to run at nearly the same rate, but do not need to be synchronised.
+//! The two clocks need to run at nearly the same rate, but do not need to be synchronized.
 //!
 //! For example, in async mode with the default settings, where n1 is the primary and n2 is the Raft
 //! leader:

@@ -256,7 +256,7 @@ impl HealthCode {
             Self::BackupsDisabled => "backups are not configured".into(),
             Self::SlotsNotCopied => format!("a failover to {who} would lose a replication slot"),
             Self::CommitsUnconfirmed => {
-                format!("clients cancelled the wait for synchronous replication on {who}")
+                format!("clients canceled the wait for synchronous replication on {who}")
             }
             Self::StoreRestored => {
                 format!("the Raft store on {who} has reverted to an older state")

@@ -78,9 +78,8 @@ fn server(report: &Report) -> Vec<Finding> {
         );
         add(HealthCode::PostgresOutdated, detail);
     }
-    if details.cancelled_waits > 0 {
-        let detail =
-            format!("cancelled waits since pg_replica started: {}", details.cancelled_waits);
+    if details.canceled_waits > 0 {
+        let detail = format!("canceled waits since pg_replica started: {}", details.canceled_waits);
         add(HealthCode::CommitsUnconfirmed, detail);
     }
     if details.retained_bytes > 0 {

@@ -11,9 +11,9 @@ use crate::diagnostic::{Audience, Diagnostic};
 pub struct Details {
     /// Whether a base backup is being taken from this server. A shutdown would abort the backup.
     pub serves_backup: bool,
-    /// Counts how often a client cancelled the wait for synchronous replication. Such commits are
+    /// Counts how often a client canceled the wait for synchronous replication. Such commits are
     /// acknowledged without confirmation from a standby. The count resets when the node restarts.
-    pub cancelled_waits: u64,
+    pub canceled_waits: u64,
     /// Total size of the data directories and WAL retained after base backups and rewinds.
     pub retained_bytes: u64,
     /// The estimated time needed for a promotion, excluding WAL replay. The estimate is updated

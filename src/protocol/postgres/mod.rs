@@ -527,7 +527,7 @@ pub struct Observation {
     /// The upstream's error message if streaming is permanently impossible. This happens when the
     /// required WAL has been removed, or when this server's position is not in the upstream's
     /// history. The remedy is a new base backup. The text is safe to make public, because only a
-    /// fixed list of WAL-related messages is recognised.
+    /// fixed list of WAL-related messages is recognized.
     ///
     /// This is `None` while the server is streaming, and also when the problem may be temporary.
     /// For example, the upstream may be unreachable, still starting, or not a primary.

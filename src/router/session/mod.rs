@@ -179,8 +179,8 @@ impl ClientSession {
 
     /// Whether the client has asked to cancel the in-flight request.
     #[must_use]
-    pub fn is_cancelled(&self) -> bool {
-        self.request.as_ref().is_some_and(|request| request.is_cancelled)
+    pub fn is_canceled(&self) -> bool {
+        self.request.as_ref().is_some_and(|request| request.is_canceled)
     }
 
     /// The number of times this session has moved to another server.
@@ -209,10 +209,10 @@ impl ClientSession {
         self.server.lsn
     }
 
-    /// Marks the in-flight request as cancelled, so that it is not re-executed after a move.
+    /// Marks the in-flight request as canceled, so that it is not re-executed after a move.
     pub fn cancel(&mut self) {
         if let Some(request) = &mut self.request {
-            request.is_cancelled = true;
+            request.is_canceled = true;
         }
     }
 

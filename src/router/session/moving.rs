@@ -329,7 +329,7 @@ impl ClientSession {
             // Example: `COMMIT; BEGIN; ...` in one request. The router cannot tell which
             // transaction status the client expects now.
             Committed::ByCommit | Committed::WithResult if is_in_transaction => {
-                close("any transaction that the request started afterwards was lost")
+                close("any transaction that the request started afterward was lost")
             }
             // Example: an autocommit `INSERT ... RETURNING id`. The result cannot be reproduced
             // without inserting the row a second time.
@@ -343,13 +343,13 @@ impl ClientSession {
                 // The transaction's earlier statements are lost. Even so, resend the request if
                 // possible, because it may end the transaction. A `ROLLBACK` should succeed,
                 // whereas a `COMMIT` must fail but still end the transaction.
-                let is_fresh = request.seen == Seen::Nothing && !request.is_cancelled;
+                let is_fresh = request.seen == Seen::Nothing && !request.is_canceled;
                 let kind =
                     if self.status == FAILED { Transaction::Failed } else { Transaction::Lost };
                 plan(kind, is_fresh && !request.is_ping(), "40001", lost)
             }
-            Committed::Nothing if request.is_cancelled => {
-                plan(Transaction::None, false, "57014", "the request was cancelled")
+            Committed::Nothing if request.is_canceled => {
+                plan(Transaction::None, false, "57014", "the request was canceled")
             }
             // The client already has part of the result, and a retry would deliver those rows
             // twice.
@@ -371,11 +371,11 @@ impl ClientSession {
         self.server = to;
         self.moves += 1;
         if let Some(request) = &mut self.request {
-            if request.is_cancelled && plan.next_error.is_none() {
+            if request.is_canceled && plan.next_error.is_none() {
                 plan.sends_request = false;
-                plan.next_error = Some(Problem::new("57014", "the request was cancelled"));
+                plan.next_error = Some(Problem::new("57014", "the request was canceled"));
                 if !request.changes.is_empty() {
-                    return self.close("57014", "the request was cancelled during a failover");
+                    return self.close("57014", "the request was canceled during a failover");
                 }
             }
             request.expect_replies_again(plan.sends_request);

@@ -18,7 +18,7 @@ use super::{ClientSession, IDLE, Link, TOO_MANY_CHANGES};
 const HELD_BYTES_MAX: usize = 16 << 10;
 
 /// The SQLSTATEs that mean the server is going away. In order, they indicate a shutdown, a crash, a
-/// missing lease, and an acknowledgement blocked by the commit fence.
+/// missing lease, and an acknowledgment blocked by the commit fence.
 const SHUTDOWN_CODES: [&[u8]; 4] = [b"57P01", b"57P02", b"57P03", b"08007"];
 
 pub(super) fn is_shutdown_error(message: Message<'_>) -> bool {

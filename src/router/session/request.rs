@@ -78,7 +78,7 @@ pub(super) struct ClientRequest {
     /// Whether the server is reading COPY data and the client has not yet sent `CopyDone` or
     /// `CopyFail`.
     pub(super) awaits_copy_end: bool,
-    pub(super) is_cancelled: bool,
+    pub(super) is_canceled: bool,
     /// Set when the request is sent to a server. Cleared once the outcome has been recorded in
     /// `committed`.
     pub(super) sent: Option<Sent>,
@@ -97,10 +97,10 @@ pub(super) struct ClientRequest {
     replies: Vec<u8>,
     /// The number of bytes at the end of `replies` that the new server has yet to reproduce.
     to_repeat: usize,
-    /// Changes to prepared statements that are awaiting the server's acknowledgement. Each change
+    /// Changes to prepared statements that are awaiting the server's acknowledgment. Each change
     /// is paired with its step number.
     unconfirmed: VecDeque<(usize, Change)>,
-    /// Changes to prepared statements for which the client has received an acknowledgement.
+    /// Changes to prepared statements for which the client has received an acknowledgment.
     pub(super) changes: Vec<Change>,
     /// Total memory used by this request's prepared statement changes.
     change_bytes: usize,

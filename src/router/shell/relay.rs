@@ -22,7 +22,7 @@ use super::connection::{CHUNK_BYTES, CLIENT_LIMIT, Connection, shrink};
 use super::login::{self, Failure, LoggedIn, SavedLogin};
 use super::metrics::GaugeGuard;
 
-/// How long the router keeps waiting for a primary after a request is cancelled. A short wait is
+/// How long the router keeps waiting for a primary after a request is canceled. A short wait is
 /// worthwhile because only a primary can tell whether the request committed.
 const CANCEL_LIMIT: Duration = Duration::from_secs(2);
 
@@ -46,7 +46,7 @@ pub(super) async fn serve(mut client: Connection, shared: &Shared) {
 }
 
 /// Forwards a cancel request, then waits for the server to close the connection. The wait matters
-/// because clients treat a closed connection as an acknowledgement.
+/// because clients treat a closed connection as an acknowledgment.
 pub(super) async fn cancel(key: [u8; 8], shared: &Shared) -> Option<()> {
     let session = shared.cancellations.lock().get(&key)?.clone();
     session.wanted.notify_one();
@@ -166,16 +166,16 @@ impl Relay<'_> {
     async fn find_server(&mut self, credentials: &mut SavedLogin) -> Result<(), Gone> {
         let cancellation = self.cancellation.clone();
         let shared = self.shared;
-        let mut is_cancelled = self.session.is_cancelled();
+        let mut is_canceled = self.session.is_canceled();
         let given_up = async {
-            if !is_cancelled {
+            if !is_canceled {
                 cancellation.wanted.notified().await;
-                is_cancelled = true;
+                is_canceled = true;
             }
             sleep(CANCEL_LIMIT).await;
             Failure::Router(Problem::new(
                 "57014",
-                "the request was cancelled while waiting for a primary",
+                "the request was canceled while waiting for a primary",
             ))
         };
         let login = tokio::select! {
@@ -183,7 +183,7 @@ impl Relay<'_> {
             failure = given_up => Err(failure),
             polled = poll_fn(|cx| self.poll_until_other_need(cx, Need::Server)) => return polled,
         };
-        if is_cancelled {
+        if is_canceled {
             self.session.cancel();
         }
         self.move_to(login);

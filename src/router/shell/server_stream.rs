@@ -49,7 +49,7 @@ impl ServerStream {
         Self { stream, watch: None }
     }
 
-    /// Fails if data has been waiting for an acknowledgement for too long. Otherwise, arranges for
+    /// Fails if data has been waiting for an acknowledgment for too long. Otherwise, arranges for
     /// the task to be woken when the next check is due.
     fn check_delivery(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while let Some(watch) = &mut self.watch

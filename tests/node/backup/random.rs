@@ -1,4 +1,4 @@
-//! Randomised backup tests for rule R9. A restore to any point in the recovery window shown by
+//! Randomized backup tests for rule R9. A restore to any point in the recovery window shown by
 //! `status` must contain every row that the primary had acknowledged by then, and no later rows.
 //!
 //! Each run also compares us with plain pgBackRest. If it can restore to a point, so must we, with

@@ -210,7 +210,7 @@ fn a_backup_with_a_truncated_bundle_is_replaced_promptly() {
     point.assert_restorable(&mut cluster, &storage);
 }
 
-/// A known issue (see `CHANGELOG.md`), reduced from seed 1798966238000 of the randomised tests.
+/// A known issue (see `CHANGELOG.md`), reduced from seed 1798966238000 of the randomized tests.
 /// pgBackRest requests each file in the bundle separately, which takes minutes on a busy machine.
 #[test]
 #[ignore = "release check"]

@@ -1,5 +1,5 @@
 //! Tests the extension formats that must stay compatible across releases: commit markers and
-//! serialised settings. See `docs/internals/formats.md`.
+//! serialized settings. See `docs/internals/formats.md`.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -81,7 +81,7 @@ async fn a_request_that_crashes_its_server_is_not_sent_again() {
 
 #[tokio::test]
 #[ignore = "release check"]
-async fn a_request_can_be_cancelled_after_a_move_and_without_a_primary() {
+async fn a_request_can_be_canceled_after_a_move_and_without_a_primary() {
     let Some(mut cluster) = cluster().await else { return };
     let (client, other) = (cluster.session(&[]).await, cluster.session(&[]).await);
     let pid = ask(&client, "select pg_backend_pid()").await;

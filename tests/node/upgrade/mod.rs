@@ -195,7 +195,7 @@ impl UpgradeCluster {
         let ledger = Ledger::start_with_transactions(self);
         let upgrade = self.upgrade_until(&format!("step {step} of 4"));
         self.admin("upgrade --cancel");
-        upgrade.wait().expect_err("a cancelled upgrade fails");
+        upgrade.wait().expect_err("a canceled upgrade fails");
         assert_eq!(self.running_version(), self.old.major());
         self.wait_for(Condition::Streaming);
 
@@ -263,7 +263,7 @@ fn an_upgrade_keeps_tablespaces_wal_directories_large_objects_and_local_settings
 
 #[test]
 #[ignore = "release check"]
-fn an_upgrade_that_is_cancelled_in_pg_upgrade_causes_no_error_for_clients() {
+fn an_upgrade_that_is_canceled_in_pg_upgrade_causes_no_error_for_clients() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     cluster.cancel_and_upgrade(3);
 }

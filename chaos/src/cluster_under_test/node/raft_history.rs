@@ -130,7 +130,7 @@ pub fn keep_copy(cluster: &dyn ClusterUnderTest, node: NodeId) -> io::Result<()>
 }
 
 /// The entries in those copies. A copy that was taken in the middle of a write may be unreadable,
-/// and then its neighbours have its entries.
+/// and then its neighbors have its entries.
 async fn read_copies(cluster: &dyn ClusterUnderTest) -> BTreeMap<u64, TimedCommand> {
     let copies =
         fs::read_dir(cluster.setup().directory.join(COPIES)).into_iter().flatten().flatten();

@@ -20,7 +20,7 @@ use serde::Serialize;
 use super::record::Record;
 
 pub use r1_promise_kept::limit;
-pub use r4_others_do_no_harm::spoilt_by_busy_machine;
+pub use r4_others_do_no_harm::spoiled_by_busy_machine;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Display)]
 #[display("{rule}: {what}")]

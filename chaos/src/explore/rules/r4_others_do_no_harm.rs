@@ -15,13 +15,13 @@ const LEASE: Duration = Duration::from_secs(2);
 
 pub(super) fn check(record: &Record) -> Option<String> {
     let failed = record.failed_checks.iter().find(|failed| !failed.is_privileged);
-    let harm = harm(record).filter(|_| spoilt_by_busy_machine(record).is_none());
+    let harm = harm(record).filter(|_| spoiled_by_busy_machine(record).is_none());
     harm.or_else(|| failed.map(|failed| failed.what.clone())).or_else(|| delay(record))
 }
 
 /// Why a kill or a failover in this run cannot be blamed on its actions.
 #[must_use]
-pub fn spoilt_by_busy_machine(record: &Record) -> Option<String> {
+pub fn spoiled_by_busy_machine(record: &Record) -> Option<String> {
     let before_fault = record.stalls.iter().filter(|stall| {
         let Span { from, to } = record.prelude.span;
         stall.to > from && stall.from < to
@@ -87,9 +87,9 @@ mod tests {
     fn a_failover_on_a_machine_that_stood_still_proves_nothing() {
         let mut record = run_with_outage(1_000);
         record.stalls = vec![span(6_000, 7_000)];
-        assert_eq!(spoilt_by_busy_machine(&record), None);
+        assert_eq!(spoiled_by_busy_machine(&record), None);
         record.prelude.elections = 1;
-        assert!(check(&record).is_none() && spoilt_by_busy_machine(&record).is_some());
+        assert!(check(&record).is_none() && spoiled_by_busy_machine(&record).is_some());
     }
 
     #[test]

@@ -12,7 +12,7 @@
 {{- end }}
 {{- $before := dig "data" "hosts" "" $installed | splitList "," | len }}
 {{- if and (lt (int .Values.members) $before) (not .Values.membersWereRemoved) }}
-{{- fail (printf "the cluster has %d members, and deleted pods would still count towards its quorum: run `pg_replica members remove` for the highest-numbered members, then set membersWereRemoved=true" $before) }}
+{{- fail (printf "the cluster has %d members, and deleted pods would still count toward its quorum: run `pg_replica members remove` for the highest-numbered members, then set membersWereRemoved=true" $before) }}
 {{- end }}
 # The member list is mounted as a file, so that the cluster can grow without restarting existing members.
 apiVersion: v1

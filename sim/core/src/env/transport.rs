@@ -1,6 +1,6 @@
 //! Requests between members over the simulated network.
 //!
-//! Messages are passed as values, without serialisation. Connection refusals also travel over the
+//! Messages are passed as values, without serialization. Connection refusals also travel over the
 //! network, so a caller behind a broken link sees only a timeout. Requests are refused if the
 //! process is not listening, and time out if the process is listening but not reading.
 

@@ -3,16 +3,16 @@
 //! acknowledged.
 //!
 //! **Check.** Every acknowledged commit must come from its epoch's only writer, and must precede
-//! all acknowledgements from later epochs. In addition, two servers must never be able to
+//! all acknowledgments from later epochs. In addition, two servers must never be able to
 //! acknowledge commits at the same time. This is checked ten times a second. It is also checked
 //! whenever a server becomes primary or stops, a host is frozen or thawed, or a lease expires.
 //!
-//! **One kind of late acknowledgement is allowed.** Suppose that enough standbys confirm a commit
+//! **One kind of late acknowledgment is allowed.** Suppose that enough standbys confirm a commit
 //! and then detach for an election. Meanwhile, the old primary is frozen, or the confirmations are
 //! still in flight. The old primary then acknowledges the commit late. This is not a second writer,
 //! because every later primary already had the row when it was promoted. To the client, the delay
 //! just looks like a slow network, and no protocol can prevent it without relying on clocks. A late
-//! acknowledgement is allowed only if the commit waited for standbys and *every* later primary had
+//! acknowledgment is allowed only if the commit waited for standbys and *every* later primary had
 //! the row at promotion. Each occurrence is recorded as a rare state.
 //!
 //! **Assumptions.** If the guarantee does not cover a fault (see `Exemption`), no violation is
@@ -34,7 +34,7 @@ use super::{Findings, Invariant, ServerView, WorldView};
 
 /// The first acknowledged commit of an epoch.
 #[derive(Clone, Copy, Debug)]
-struct FirstAcknowledgement {
+struct FirstAcknowledgment {
     at: Duration,
     server: NodeId,
 }
@@ -50,7 +50,7 @@ struct Overlap {
 
 #[derive(Debug, Default)]
 pub(super) struct SingleWriter {
-    first_acknowledgements: BTreeMap<Epoch, FirstAcknowledgement>,
+    first_acknowledgments: BTreeMap<Epoch, FirstAcknowledgment>,
     /// The rows with which the primary of each epoch started.
     rows_at_start: BTreeMap<Epoch, BTreeSet<Row>>,
     /// The current overlap, if there is one.
@@ -65,7 +65,7 @@ impl SingleWriter {
 
     /// Whether standbys had confirmed the commit, and every later primary started with its row.
     fn every_later_primary_has(&self, ack: &Acknowledged) -> bool {
-        let mut later = self.first_acknowledgements.keys().filter(|epoch| **epoch > ack.epoch);
+        let mut later = self.first_acknowledgments.keys().filter(|epoch| **epoch > ack.epoch);
         let has = |epoch| self.rows_at_start.get(epoch).is_some_and(|rows| rows.contains(&ack.row));
         ack.sync.confirmations > 0 && later.all(has)
     }
@@ -88,9 +88,9 @@ impl SingleWriter {
         findings: &mut Findings,
     ) -> bool {
         let first = *self
-            .first_acknowledgements
+            .first_acknowledgments
             .entry(ack.epoch)
-            .or_insert(FirstAcknowledgement { at: ack.at, server: ack.server });
+            .or_insert(FirstAcknowledgment { at: ack.at, server: ack.server });
         if first.server != ack.server {
             findings.add_violation(
                 Invariant::I1,
@@ -108,7 +108,7 @@ impl SingleWriter {
         }
         let exempt = is_exempt(ack, exemptions);
         let superseded = self.rows_at_start.keys().any(|epoch| *epoch > ack.epoch);
-        let newest = self.first_acknowledgements.last_key_value().map(|(e, f)| (*e, *f));
+        let newest = self.first_acknowledgments.last_key_value().map(|(e, f)| (*e, *f));
         let Some((newest, newer)) = newest.filter(|(newest, _)| *newest > ack.epoch) else {
             return exempt && superseded;
         };
@@ -237,7 +237,7 @@ mod tests {
     fn a_late_commit_that_the_guarantee_allows_is_counted() {
         let findings = after_newer(&commit(35, 1, 1, 3), &frozen(false));
         assert_no_violation(&findings);
-        assert_eq!(findings.late_acknowledgements, 1);
+        assert_eq!(findings.late_acknowledgments, 1);
     }
 
     #[test]
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_acknowledgement_of_a_row_that_every_later_primary_has_is_correct() {
+    fn a_late_acknowledgment_of_a_row_that_every_later_primary_has_is_correct() {
         let (mut check, mut findings) = (SingleWriter::default(), Findings::default());
         let mut reached = Reached::default();
         let (exemptions, slow) = (Exemptions::default(), sync_commit(30, 1, 1, 3));

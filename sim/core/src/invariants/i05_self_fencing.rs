@@ -184,6 +184,6 @@ mod tests {
         let findings =
             acknowledged_at(2_500, &Exemptions { windows: vec![window], ..Exemptions::default() });
         assert_no_violation(&findings);
-        assert_eq!(findings.late_acknowledgements, 1);
+        assert_eq!(findings.late_acknowledgments, 1);
     }
 }

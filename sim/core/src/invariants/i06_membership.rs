@@ -5,7 +5,7 @@
 //! reused, and the elected primary is a data member.
 //!
 //! **Assumptions.** A removed member may keep acknowledging commits until its existing lease
-//! expires. After that, only the late acknowledgements permitted by I1 are allowed. A forced quorum
+//! expires. After that, only the late acknowledgments permitted by I1 are allowed. A forced quorum
 //! starts a new Raft group, whose initial voters are not compared with the old group's.
 //!
 //! **Tested by** the unit tests below and the mutants for I6 in `docs/internals/proof.md`.

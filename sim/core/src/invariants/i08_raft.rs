@@ -1,4 +1,4 @@
-//! **I8 Raft.** Every term has at most one leader, a member's term and state never move backwards,
+//! **I8 Raft.** Every term has at most one leader, a member's term and state never move backward,
 //! and all members apply the same commands with the same results.
 //!
 //! **Check.** No two members are leaders in the same term. A member's term and control state

@@ -4,7 +4,7 @@
 //! the state of all servers about ten times a second, and whenever a server changes. Each check is
 //! a struct that keeps its own state, and adds a message to the [`Findings`] when its invariant is
 //! violated. Checks never stop a run or consume random numbers. They rely only on pg_replica's
-//! observable behaviour, never on conclusions that pg_replica has drawn.
+//! observable behavior, never on conclusions that pg_replica has drawn.
 //!
 //! Some faults are not covered by the guarantee (`docs/internals/proof.md`), for example a host
 //! that is frozen together with its clock in `async` mode. The effect of such a fault is measured
@@ -93,7 +93,7 @@ pub struct Findings {
     pub overlap_longest: Duration,
     /// The number of commits that were acknowledged in a later epoch, or after the lease, where the
     /// guarantee allows it.
-    pub late_acknowledgements: u64,
+    pub late_acknowledgments: u64,
 }
 
 impl Findings {
@@ -109,6 +109,6 @@ impl Findings {
     }
 
     fn late(&mut self) {
-        self.late_acknowledgements += 1;
+        self.late_acknowledgments += 1;
     }
 }

@@ -43,7 +43,7 @@ pub struct Summary {
     /// When the first server became primary in each epoch, and which one.
     pub primaries: Vec<(Duration, NodeId)>,
     /// When the first commit of each epoch was acknowledged.
-    pub first_acknowledgements: BTreeMap<Epoch, Duration>,
+    pub first_acknowledgments: BTreeMap<Epoch, Duration>,
     /// Acknowledged rows that a later primary lacked.
     pub lost_rows: u64,
     /// The largest amount of WAL that one failover lost.
@@ -55,7 +55,7 @@ pub struct Summary {
     pub overlap_longest: Duration,
     /// Commits that were acknowledged in a later epoch, or after the lease, where the guarantee
     /// allows it.
-    pub late_acknowledgements: u64,
+    pub late_acknowledgments: u64,
 }
 
 #[derive(Default)]
@@ -344,7 +344,7 @@ impl Oracle {
             loss_bytes_max: inner.bounded_loss.loss_bytes_max,
             given_up_rows: inner.durability.given_up_rows,
             overlap_longest: inner.findings.overlap_longest,
-            late_acknowledgements: inner.findings.late_acknowledgements,
+            late_acknowledgments: inner.findings.late_acknowledgments,
             ..inner.summary.clone()
         }
     }
@@ -415,7 +415,7 @@ impl Inner {
     fn acknowledged(&mut self, ack: &Acknowledged) {
         let findings = &mut self.findings;
         self.summary.acknowledged += 1;
-        self.summary.first_acknowledgements.entry(ack.epoch).or_insert(ack.at);
+        self.summary.first_acknowledgments.entry(ack.epoch).or_insert(ack.at);
         // A single copy waits for no standby, but gets none of the exemptions of async mode.
         let none = Exemptions::default();
         let is_strict = self.durability.is_single_copy(ack.epoch);

@@ -12,7 +12,7 @@ use pg_replica_protocol::ids::{Epoch, NodeId};
 use crate::record::facts::Fact;
 use crate::record::sometimes::{RareState, Reached};
 
-/// What has to be remembered to recognise rare states.
+/// What has to be remembered to recognize rare states.
 #[derive(Debug, Default)]
 pub(super) struct RareStates {
     pub(super) reached: Reached,
@@ -93,7 +93,7 @@ impl RareStates {
 
     pub(super) fn applied(&mut self, applied: &Applied) {
         if matches!(applied, Applied::Repeated(_)) {
-            self.reached.mark(RareState::RepeatedRequestRecognised);
+            self.reached.mark(RareState::RepeatedRequestRecognized);
         }
     }
 }

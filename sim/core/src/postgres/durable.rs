@@ -357,7 +357,7 @@ impl Directory {
         self.saved_histories.retain(|timeline, _| *timeline <= own);
     }
 
-    /// The next recovery target of a server that recovers towards `target_history`: the newest
+    /// The next recovery target of a server that recovers toward `target_history`: the newest
     /// saved history, if it branches off `target_history` at a point that this directory has not
     /// passed. `None` if there is none.
     #[must_use]

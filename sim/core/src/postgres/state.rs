@@ -141,12 +141,12 @@ pub(super) struct Running {
     /// The end of the last commit that other sessions see, and the number of rows up to it.
     pub(super) visible: Lsn,
     pub(super) visible_rows: u64,
-    /// Rows that other sessions see although no client got an acknowledgement.
+    /// Rows that other sessions see although no client got an acknowledgment.
     pub(super) unacknowledged: Vec<UnacknowledgedRow>,
 
     pub(super) walsenders: BTreeMap<u64, Walsender>,
     pub(super) receiver: Option<Receiver>,
-    /// The history of the timeline that a standby recovers towards
+    /// The history of the timeline that a standby recovers toward
     /// (`recovery_target_timeline = latest`). While the process runs it can only change to a
     /// descendant.
     pub(super) target_history: Vec<TimelineOrigin>,
@@ -188,7 +188,7 @@ pub(super) struct Ending {
 pub(super) struct Commit {
     pub(super) lsn: Lsn,
     pub(super) row: Row,
-    /// The row before it, which the client gets with the acknowledgement.
+    /// The row before it, which the client gets with the acknowledgment.
     pub(super) found: Option<Row>,
     /// The client's connection; `None` once it is closed.
     pub(super) link: Option<Link>,
@@ -215,7 +215,7 @@ pub(super) struct Receiver {
     pub(super) connection: ReceiverConnection,
     pub(super) last_message_at: Duration,
     /// From here on the upstream's history differs from the timeline that this standby recovers
-    /// towards, so it cannot use the WAL after it; `None` if there is no such point.
+    /// toward, so it cannot use the WAL after it; `None` if there is no such point.
     pub(super) diverges_at: Option<Lsn>,
     /// Where the upstream's WAL ended when it accepted this receiver.
     pub(super) upstream_end: Option<Lsn>,

@@ -180,7 +180,7 @@ impl Registry {
         state.servers.insert(node, Arc::downgrade(core));
     }
 
-    /// Records that a client got an acknowledgement for `row`.
+    /// Records that a client got an acknowledgment for `row`.
     pub(super) fn acknowledge(&self, row: Row) {
         let mut state = lock(&self.state);
         state.acknowledged.insert(row);

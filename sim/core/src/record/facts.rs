@@ -63,7 +63,7 @@ impl fmt::Display for Row {
 /// A commit that a server acknowledged to its client.
 #[derive(Clone, Debug)]
 pub struct Acknowledged {
-    /// The true time of the acknowledgement.
+    /// The true time of the acknowledgment.
     pub at: Duration,
     pub server: NodeId,
     /// The epoch in which the server was primary.
@@ -73,7 +73,7 @@ pub struct Acknowledged {
     /// The end of the commit record in the WAL.
     pub lsn: Lsn,
     pub row: Row,
-    /// The synchronous standbys that were in force at the acknowledgement.
+    /// The synchronous standbys that were in force at the acknowledgment.
     pub sync: SyncStandbys,
 }
 

@@ -1,5 +1,5 @@
 //! The rare states that a sweep should reach. If a sweep never reaches one of these states,
-//! pg_replica's behaviour in that state is untested.
+//! pg_replica's behavior in that state is untested.
 //!
 //! Each state is reported by the code that detects it. This file only defines the states and counts
 //! their occurrences.
@@ -59,7 +59,7 @@ pub enum RareState {
     /// A majority of the voters promised a lease, because no Raft leader renewed it.
     LeasePromisedByVoters,
     /// An operator's request arrived twice and was carried out once.
-    RepeatedRequestRecognised,
+    RepeatedRequestRecognized,
     /// An operator forced a failover and accepted data loss.
     ForcedFailover,
     SwitchoverCompleted,

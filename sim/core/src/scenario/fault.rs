@@ -111,7 +111,7 @@ pub enum Fault {
     /// The wall clock jumps.
     ClockJump {
         target: Target,
-        /// Length of the jump in milliseconds; negative is backwards.
+        /// Length of the jump in milliseconds; negative is backward.
         #[serde(rename = "by", with = "values::signed_duration")]
         by_ms: i64,
     },

@@ -1,6 +1,6 @@
 //! One TCP connection: two ends, and a channel in each direction.
 //!
-//! Acknowledgements and window updates are not modelled as packets, so each end sees immediately
+//! Acknowledgments and window updates are not modeled as packets, so each end sees immediately
 //! how much the other has read. Everything else travels over the simulated network.
 
 use std::collections::VecDeque;

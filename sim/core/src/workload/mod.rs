@@ -191,7 +191,7 @@ impl Workload {
         look(&lock(&self.history))
     }
 
-    /// Whether any client has received an acknowledgement since `from`.
+    /// Whether any client has received an acknowledgment since `from`.
     pub fn acknowledged_since(&self, from: Duration) -> bool {
         self.history(|history| {
             let last = history.operations().iter().rev().take(64);
@@ -199,8 +199,8 @@ impl Workload {
         })
     }
 
-    /// When this client last received an acknowledgement.
-    pub fn last_acknowledgement(&self, client: u32) -> Option<Duration> {
+    /// When this client last received an acknowledgment.
+    pub fn last_acknowledgment(&self, client: u32) -> Option<Duration> {
         self.history(|history| {
             let mut operations = history.operations().iter().rev();
             let last =

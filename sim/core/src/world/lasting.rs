@@ -87,7 +87,7 @@ impl World {
         let workload = &self.plan.workload;
         let mut commits = Vec::new();
         for client in workload.stale..workload.writers {
-            let last = self.clients.last_acknowledgement(client).unwrap_or_default();
+            let last = self.clients.last_acknowledgment(client).unwrap_or_default();
             commits.push((format!("client {client}"), last));
         }
         for (router, last) in lock(&self.routers).committed_at.iter().enumerate() {

@@ -399,9 +399,9 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     let untrue = |history: &History| {
         let counted = |rows: &Vec<Row>| check_final_rows(history, consistency, rows, true_now());
         let mut untrue = of_clients.as_ref().map(counted).unwrap_or_default();
-        let first_acknowledgements: Vec<Duration> =
-            summary.first_acknowledgements.values().copied().collect();
-        untrue.extend(find_anomalies(history, before, consistency, &first_acknowledgements));
+        let first_acknowledgments: Vec<Duration> =
+            summary.first_acknowledgments.values().copied().collect();
+        untrue.extend(find_anomalies(history, before, consistency, &first_acknowledgments));
         untrue
     };
     for untrue in clients.history(untrue) {
@@ -413,7 +413,7 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     }
     measured.acknowledged = summary.acknowledged;
     measured.overlap = summary.overlap_longest;
-    measured.late = summary.late_acknowledgements;
+    measured.late = summary.late_acknowledgments;
     measured.lost = summary.lost_rows;
     measured.failovers = (summary.primaries.len() as u64).saturating_sub(1);
     let counters = world.counters();

@@ -1,5 +1,5 @@
 //! Draws the measurements as one heat map per mode and freeze type. A darker cell means that two
-//! writers overlapped for longer. The figure is greyscale so that it prints well.
+//! writers overlapped for longer. The figure is grayscale so that it prints well.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -73,14 +73,14 @@ fn square(
     lease: Duration,
 ) {
     let share = worst.overlap.as_secs_f64() / lease.as_secs_f64();
-    // Light grey for the shortest overlap, black for one lease or more.
+    // Light gray for the shortest overlap, black for one lease or more.
     let least: f64 = if worst.is_clean(mode) { 0.0 } else { 0.15 };
     let dark = least.max(share.sqrt().min(1.0));
-    let grey = 255 - (dark * 215.0) as u8;
+    let gray = 255 - (dark * 215.0) as u8;
     let (stroke, thick) = if framed { ("#000", 1.4) } else { ("#bbb", 0.4) };
     writeln!(
         out,
-        "<rect x=\"{}\" y=\"{}\" width=\"{}\" height=\"{}\" fill=\"rgb({grey},{grey},{grey})\" \
+        "<rect x=\"{}\" y=\"{}\" width=\"{}\" height=\"{}\" fill=\"rgb({gray},{gray},{gray})\" \
          stroke=\"{stroke}\" stroke-width=\"{thick}\"/>",
         at.0 + 1,
         at.1 + 1,

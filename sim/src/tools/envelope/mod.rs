@@ -118,7 +118,7 @@ impl Frozen {
 }
 
 impl Worst {
-    /// Whether the cell is free of errors. A late acknowledgement is an error only in async mode:
+    /// Whether the cell is free of errors. A late acknowledgment is an error only in async mode:
     /// in quorum-sync mode the row is on the standbys and so in every later timeline.
     fn is_clean(self, mode: Fencing) -> bool {
         self.overlap.is_zero() && (self.late == 0 || mode == Fencing::QuorumSync)

@@ -30,7 +30,7 @@ pub(crate) enum ConfigCommand {
         /// hba=RULE for each pg_hba.conf rule; the new list replaces the previous one.
         #[arg(required = true, value_name = "KEY=VALUE")]
         settings: Vec<String>,
-        /// Run `pg_replica restart --pending --yes` afterwards.
+        /// Run `pg_replica restart --pending --yes` afterward.
         #[arg(long)]
         restart: bool,
         /// Apply the change even if it puts backups, backup encryption or the WAL archive at risk.
@@ -47,7 +47,7 @@ pub(crate) enum ConfigCommand {
         /// Print the values of parameters and access rules, which may contain passwords.
         #[arg(long)]
         show_values: bool,
-        /// Run `pg_replica restart --pending --yes` afterwards.
+        /// Run `pg_replica restart --pending --yes` afterward.
         #[arg(long)]
         restart: bool,
         /// Apply the change even if it puts backups, backup encryption or the WAL archive at risk.

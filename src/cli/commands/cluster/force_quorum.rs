@@ -39,7 +39,7 @@ pub(super) async fn run(args: &ForceQuorumArgs, client: &ApiClient) -> Result<()
     print_error(
         "Recent changes to settings and access rules may also be lost if they did not reach the \
          surviving members. Check `pg_replica access list` and `pg_replica config show` \
-         afterwards.",
+         afterward.",
     );
     if let Ok(status) = &before {
         warn_of_unlogged_tables(status, "forcing a quorum");

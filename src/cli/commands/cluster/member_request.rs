@@ -34,14 +34,14 @@ pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
     request(args, MemberRequest::Purge).await
 }
 
-pub(super) async fn reinitialise(args: MemberArgs) -> Result<(), ClientError> {
+pub(super) async fn reinitialize(args: MemberArgs) -> Result<(), ClientError> {
     let member = &args.member;
     let question = format!(
         "Rebuild {member} from a new base backup? The old data directory will be retained, and \
          {member} will not be able to take over until the backup is complete."
     );
     confirm(&question, args.yes)?;
-    request(args, MemberRequest::Reinitialise).await
+    request(args, MemberRequest::Reinitialize).await
 }
 
 async fn request(args: MemberArgs, request: MemberRequest) -> Result<(), ClientError> {

@@ -133,7 +133,7 @@ pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
         ClusterCommand::Backup(args) => backup::run(args.command, &ApiClient::new(&args.api)).await,
         ClusterCommand::Restart(args) => restart::run(&args, &ApiClient::new(&args.api)).await,
         ClusterCommand::Reload(args) => member_request::reload(args).await,
-        ClusterCommand::Reinit(args) => member_request::reinitialise(args).await,
+        ClusterCommand::Reinit(args) => member_request::reinitialize(args).await,
         ClusterCommand::Purge(args) => member_request::purge(args).await,
         ClusterCommand::Config(args) => config::run(args.command, &ApiClient::new(&args.api)).await,
         ClusterCommand::Members(args) => {

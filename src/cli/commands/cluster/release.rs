@@ -24,7 +24,7 @@ pub(super) async fn run(command: ReleaseCommand, client: &ApiClient) -> Result<(
     match command {
         ReleaseCommand::Status => show_status(client).await,
         ReleaseCommand::Finalize { yes } => {
-            confirm("Finalize the release? You will not be able to roll back afterwards.", yes)?;
+            confirm("Finalize the release? You will not be able to roll back afterward.", yes)?;
             client.request(FinalizeRelease).await
         }
     }

@@ -49,7 +49,7 @@ pub(crate) struct UpgradeArgs {
     /// privileges.
     #[arg(long)]
     trust_functions: bool,
-    /// Upgrade even if text search indexes will have to be rebuilt afterwards.
+    /// Upgrade even if text search indexes will have to be rebuilt afterward.
     #[arg(long)]
     reindex_later: bool,
     /// The `archive_command` to use with the new version, if you manage WAL archiving yourself.
@@ -72,7 +72,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         args.keep.as_ref().map(|keep| format!("the data directory retained on {keep}"));
     let question = format!(
         "Upgrade cluster {} to PostgreSQL {version}? Clients will be blocked for up to {} s, and \
-         unlogged tables will be emptied. Afterwards, you can only roll back to {}. Rolling back \
+         unlogged tables will be emptied. Afterward, you can only roll back to {}. Rolling back \
          loses all later writes.",
         before.cluster,
         args.max_pause,

@@ -29,7 +29,7 @@ use super::verify::Verification;
 
 const FILE: &str = "pg_replica.catalog.json";
 const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
-/// How far commit timestamps may go backwards before we assume a clock error. Small inversions are
+/// How far commit timestamps may go backward before we assume a clock error. Small inversions are
 /// normal, because a session reads the clock before it writes its commit record, and because the
 /// members' clocks differ slightly.
 pub(super) const CLOCK_TOLERANCE: i64 = 10 * Timestamp::SECOND;
@@ -75,7 +75,7 @@ pub(super) struct TimedLsn {
 }
 
 /// Consecutive commits in intact WAL. A new run starts at a promotion, at the end of a backup,
-/// after a gap, and wherever the clock goes backwards.
+/// after a gap, and wherever the clock goes backward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CommitRun {
     pub(super) first: TimedLsn,

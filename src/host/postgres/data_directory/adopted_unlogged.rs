@@ -92,7 +92,7 @@ pub(crate) enum UnloggedStep {
 
 impl UnloggedStep {
     pub(crate) fn run(&self, data: &Path) -> io::Result<()> {
-        // Steps could otherwise overlap, because observations run concurrently and cancelling an
+        // Steps could otherwise overlap, because observations run concurrently and canceling an
         // operation does not stop its thread.
         static LOCK: Mutex<()> = Mutex::new(());
         let _guard = LOCK.lock();

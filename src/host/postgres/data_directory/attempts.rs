@@ -34,7 +34,7 @@ pub(crate) struct Attempts(Mutex<Failures>);
 #[derive(Debug, Default)]
 struct Failures {
     rewinds: u32,
-    /// The number of base backups started, including any that hung and were cancelled.
+    /// The number of base backups started, including any that hung and were canceled.
     copies: usize,
     /// The range of WAL that has already been saved in preparation for a rewind.
     saved_wal: Option<(Lsn, Lsn)>,

@@ -240,7 +240,7 @@ async fn can_be_copied(standby: &Session, primary: &Session) -> Result<bool, Ses
     Ok(standby.row(&included, SIZE_TIMEOUT).await?.is_true(0))
 }
 
-/// Kills all `pg_basebackup` processes when the backup finishes or is cancelled.
+/// Kills all `pg_basebackup` processes when the backup finishes or is canceled.
 struct RunningBackup<'a>(&'a Path);
 
 impl Drop for RunningBackup<'_> {

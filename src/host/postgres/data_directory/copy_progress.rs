@@ -68,7 +68,7 @@ impl CopyProgress {
     }
 }
 
-/// Clears the progress when the command exits or is cancelled.
+/// Clears the progress when the command exits or is canceled.
 struct Running<'a>(&'a CopyProgress);
 
 impl Drop for Running<'_> {

@@ -182,7 +182,7 @@ pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
 }
 
 /// Kills any orphaned `initdb`, `pg_basebackup` or `pg_rewind` processes in these directories.
-/// Afterwards, calls `next` on a thread where blocking is allowed.
+/// Afterward, calls `next` on a thread where blocking is allowed.
 async fn kill_orphaned_tools(
     directories: Vec<PathBuf>,
     next: impl FnOnce() -> io::Result<()> + Send + 'static,

@@ -1,6 +1,6 @@
 //! Observes the server, falling back to its data directory if it cannot be queried.
 
-mod cancelled_waits;
+mod canceled_waits;
 mod end_of_replay;
 mod from_files;
 mod from_server;
@@ -28,7 +28,7 @@ use super::process::{pending_promotion, stuck_startup};
 use super::replication::sync_standbys::SettledSync;
 use super::replication::upstream::FollowedUpstream;
 
-use cancelled_waits::CancelledWaits;
+use canceled_waits::CanceledWaits;
 use end_of_replay::IdleReplay;
 use from_files::{from_files, without_unreached_timelines};
 use from_server::CurrentTimeline;
@@ -42,19 +42,19 @@ pub(super) struct ServerObserver {
     known: parking_lot::Mutex<Option<Arc<KnownServer>>>,
     idle_replay: IdleReplay,
     refusals: StreamRefusals,
-    cancelled_waits: CancelledWaits,
+    canceled_waits: CanceledWaits,
     pub(super) server_end: ServerEnd,
 }
 
 impl ServerObserver {
-    /// Scans new log messages for cancelled synchronous replication waits.
-    pub(super) fn count_cancelled_waits(&self, instance: &PostgresInstance) {
-        self.cancelled_waits.update(instance);
+    /// Scans new log messages for canceled synchronous replication waits.
+    pub(super) fn count_canceled_waits(&self, instance: &PostgresInstance) {
+        self.canceled_waits.update(instance);
     }
 
-    /// The number of synchronous replication waits cancelled since the node started.
-    pub(super) fn cancelled_waits(&self) -> u64 {
-        self.cancelled_waits.total()
+    /// The number of synchronous replication waits canceled since the node started.
+    pub(super) fn canceled_waits(&self) -> u64 {
+        self.canceled_waits.total()
     }
 
     /// Observes the server.

@@ -70,7 +70,7 @@ impl UserSlotCopier {
         Self { server, upstream, notes: Mutex::default() }
     }
 
-    /// Synchronises a standby's slot copies with the slots on its upstream.
+    /// Synchronizes a standby's slot copies with the slots on its upstream.
     pub(super) async fn maintain(&self, postgres: &OsPostgres) -> Result<(), PostgresError> {
         const POSITION: &str = "select pg_is_in_recovery(), pg_last_wal_replay_lsn()::text, \
              (select name from pg_ls_waldir() where name ~ '^[0-9A-F]{24}$' \

@@ -1,5 +1,5 @@
 //! Periodic maintenance. Each run updates the member and archive slots, copies user slots, and
-//! restores settings and roles. It also counts cancelled waits for synchronous replication.
+//! restores settings and roles. It also counts canceled waits for synchronous replication.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,7 @@ impl OsPostgres {
         let parts = self.0.clone();
         let read_files = move || {
             let instance = parts.server.instance();
-            parts.observer.count_cancelled_waits(instance);
+            parts.observer.count_canceled_waits(instance);
             let current = newest_with_wal(&instance.data);
             write_missing_before(&instance.data, current, current)?;
             parts.directory.expire_retained()?;

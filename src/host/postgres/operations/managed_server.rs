@@ -40,7 +40,7 @@ pub(crate) struct ManagedServer {
     settings: Mutex<ServerSettings>,
     /// The latest reload ID that the server is known to have loaded.
     loaded_id: Mutex<Option<u64>>,
-    /// Serialises checks of the user's configuration files.
+    /// Serializes checks of the user's configuration files.
     checking_files: tokio::sync::Mutex<()>,
     broken_files: Mutex<Vec<BrokenFile>>,
 }
@@ -141,7 +141,7 @@ impl ManagedServer {
     }
 
     /// Waits until the postmaster has loaded the configuration identified by `reload_id`. By then,
-    /// the postmaster has also signalled its children to reload.
+    /// the postmaster has also signaled its children to reload.
     pub(super) async fn reloaded(&self, mut reload_id: u64) -> Result<(), PostgresError> {
         if *self.loaded_id.lock() == Some(reload_id) {
             return Ok(());

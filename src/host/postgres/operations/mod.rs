@@ -301,7 +301,7 @@ impl OsPostgres {
         let details = Details {
             pending_restart: pending_restart.unwrap_or_default(),
             broken_file: self.server().broken_file(),
-            cancelled_waits: self.0.observer.cancelled_waits(),
+            canceled_waits: self.0.observer.canceled_waits(),
             retained_bytes: self.0.directory.retained().total_bytes(),
             promotion_ms: self.0.promotion_time.ms(),
             unlogged_bytes: self.0.unlogged_size.bytes(),

@@ -30,10 +30,10 @@ impl OperationLock {
             return Err(PostgresError::Transient("pg_replica is shutting down".into()));
         }
         let cancellation = self.cancellation.lock().clone();
-        let cancelled = pin!(cancellation.cancelled());
-        match select(cancelled, pin!(operation)).await {
+        let canceled = pin!(cancellation.cancelled());
+        match select(canceled, pin!(operation)).await {
             Either::Left(_) => {
-                Err(PostgresError::Unknown("cancelled because PostgreSQL is being stopped".into()))
+                Err(PostgresError::Unknown("canceled because PostgreSQL is being stopped".into()))
             }
             Either::Right((outcome, _)) => outcome,
         }

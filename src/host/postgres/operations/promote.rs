@@ -102,7 +102,7 @@ impl OsPostgres {
             Either::Left((result, _)) => result.map_err(|_| timed_out())?,
             Either::Right((never, _)) => match never {},
         };
-        // A promotion cannot be cancelled, so it may complete despite the error.
+        // A promotion cannot be canceled, so it may complete despite the error.
         result.map_err(|error| {
             let why = PostgresError::from(error);
             PostgresError::Unknown(diagnostic!(

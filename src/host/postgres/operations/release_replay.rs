@@ -30,7 +30,7 @@ pub(super) async fn remove_replay_hold(
             Some("disabled recovery_min_apply_delay".to_owned())
         }
         ReplayHold::Query => {
-            // Cancelling the query is not enough, because its transaction would keep its snapshot
+            // Canceling the query is not enough, because its transaction would keep its snapshot
             // and locks.
             let ended = server.observer().terminate_all_sessions().await?;
             (ended > 0).then(|| format!("terminated {ended} client sessions"))

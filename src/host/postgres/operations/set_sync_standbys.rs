@@ -134,7 +134,7 @@ impl SyncStandbyChanger {
         sync_standbys::store(self.server.instance(), names).map_err(transient)
     }
 
-    /// Blocks commit acknowledgements, and waits for the block to take effect. Clients are stalled
+    /// Blocks commit acknowledgments, and waits for the block to take effect. Clients are stalled
     /// in the meantime. If the wait times out, this restores the previous setting and delays the
     /// next attempt.
     async fn block_commits(

@@ -35,7 +35,7 @@ impl OsPostgres {
     pub(super) async fn start_with_fallback(&self, mode: &StartMode) -> Result<(), PostgresError> {
         let instance = self.instance();
         let wanted = self.0.parameters.current().values;
-        // A cancelled start may have left the fallback parameters in the file.
+        // A canceled start may have left the fallback parameters in the file.
         parameters::save(instance, &wanted).map_err(transient)?;
         let Err(why) = self.start_server(mode, None).await else {
             return parameters::save_proven(instance, &wanted, &[]).map_err(transient);

@@ -11,7 +11,7 @@
 //! the node disconnects.
 //!
 //! Other modules send less drastic signals. They request a fast shutdown, or terminate a single
-//! process such as a backend, the WAL receiver or an orphaned logging collector. Cancelling an
+//! process such as a backend, the WAL receiver or an orphaned logging collector. Canceling an
 //! operation also kills its child processes without going through this module. That includes the
 //! temporary servers used by a restore or an upgrade, which have no clients.
 
@@ -60,8 +60,8 @@ pub enum KillReason {
 
     /// Startup was abandoned before the server was ready, usually because of a stop request. The
     /// new postmaster must not come up after the stop has been reported as complete.
-    #[display("its startup was cancelled")]
-    StartCancelled,
+    #[display("its startup was canceled")]
+    StartCanceled,
 
     /// A standby without an upstream ran out of WAL before reaching consistency, and would wait
     /// forever. When the standby next starts, it streams the missing WAL from the primary.
@@ -127,22 +127,22 @@ pub(crate) fn kill(target: KillTarget<'_>, reason: KillReason) -> usize {
     let permit = KillPermit(());
     let killed = match target {
         KillTarget::Directory(data) => {
-            let signalled = match KnownServer::of(data) {
+            let signaled = match KnownServer::of(data) {
                 Some(server) => server.kill_with(&permit),
                 None => BTreeSet::new(),
             };
-            if !signalled.is_empty() {
+            if !signaled.is_empty() {
                 // Log before waiting, because a process on a hung disk can take hours to exit.
                 log_in_background(reason);
-                return kill_remaining_processes(data, signalled, &permit);
+                return kill_remaining_processes(data, signaled, &permit);
             }
-            kill_remaining_processes(data, signalled, &permit)
+            kill_remaining_processes(data, signaled, &permit)
         }
         KillTarget::Known(server) => {
             // The postmaster may already be exiting normally. Do not report that case as a kill.
             let was_exiting = server.is_exiting();
-            let signalled = server.kill_with(&permit);
-            if was_exiting { 0 } else { signalled.len() }
+            let signaled = server.kill_with(&permit);
+            if was_exiting { 0 } else { signaled.len() }
         }
         KillTarget::Spawned(child) => {
             let has_exited = matches!(child.try_wait(), Ok(Some(_)));
@@ -172,7 +172,7 @@ pub(crate) async fn kill_server(data: &Path, reason: KillReason) {
 /// never delay killing a server.
 fn log_in_background(reason: KillReason) {
     let log = move || {
-        if matches!(reason, KillReason::RequestedByAgent | KillReason::StartCancelled) {
+        if matches!(reason, KillReason::RequestedByAgent | KillReason::StartCanceled) {
             // The underlying cause has already been logged.
             tracing::info!("killed PostgreSQL because {reason}");
         } else {

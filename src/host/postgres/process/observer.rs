@@ -36,7 +36,7 @@ enum Request {
 
 pub(crate) struct ObserverClient {
     socket: PathBuf,
-    /// Each request takes the connection out of this field and puts it back afterwards. A cancelled
+    /// Each request takes the connection out of this field and puts it back afterward. A canceled
     /// request therefore closes the connection, and cannot leave a stale reply behind.
     connection: Mutex<Option<BufReader<UnixStream>>>,
 }

@@ -1,4 +1,4 @@
-//! Tracks a promotion that has been requested, and can no longer be cancelled.
+//! Tracks a promotion that has been requested, and can no longer be canceled.
 //!
 //! Before a promotion completes, PostgreSQL replays all remaining WAL. During that time it looks
 //! like any other standby. The node may restart in the meantime, so it records the promotion before
@@ -40,7 +40,7 @@ pub(crate) fn refuse(seen: &Observation, allowed: Option<Epoch>) -> Result<(), P
     match seen.promoting.filter(|epoch| Some(*epoch) != allowed) {
         None => Ok(()),
         Some(epoch) => Err(PostgresError::Transient(diagnostic!(
-            "a promotion is already in progress in {} and cannot be cancelled",
+            "a promotion is already in progress in {} and cannot be canceled",
             epoch
         ))),
     }

@@ -100,13 +100,13 @@ fn remove_stale_locks(instance: &PostgresInstance) -> std::io::Result<()> {
     remove_file(Path::new(&socket_lock))
 }
 
-/// Kills the server if startup is cancelled.
+/// Kills the server if startup is canceled.
 struct StartingServer(Option<Child>);
 
 impl Drop for StartingServer {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
-            kill(KillTarget::Spawned(&mut child), KillReason::StartCancelled);
+            kill(KillTarget::Spawned(&mut child), KillReason::StartCanceled);
         }
     }
 }

@@ -71,7 +71,7 @@ struct UpgradeMemory {
     /// The most recent pre-upgrade check. The check creates an empty data directory, and this value
     /// is kept until that directory is used or deleted.
     check: Mutex<Option<RunningCheck>>,
-    /// Serializes work on the second directory. The lock is needed because cancelling an operation
+    /// Serializes work on the second directory. The lock is needed because canceling an operation
     /// does not stop its thread.
     working: Mutex<()>,
     /// Held by the thread that is deleting the discarded directory.
@@ -278,7 +278,7 @@ impl Upgrader {
     }
 
     /// Swaps the two directories. This runs synchronously, because a background thread could
-    /// perform the swap after the operation has been cancelled.
+    /// perform the swap after the operation has been canceled.
     fn exchange(&self) -> Result<(), PostgresError> {
         let instance = self.instance();
         let data = &self.instance().data;

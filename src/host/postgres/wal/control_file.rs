@@ -101,7 +101,7 @@ impl ControlFile {
             return Ok(control.clone());
         }
         let control = Self::read_uncached(instance).await?;
-        if read_input().await.is_ok_and(|afterwards| afterwards == input) {
+        if read_input().await.is_ok_and(|afterward| afterward == input) {
             *LAST.lock() = Some((input, control.clone()));
         }
         Ok(control)

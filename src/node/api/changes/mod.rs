@@ -105,7 +105,7 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
 pub(super) async fn cancel_switchover(received: Received) -> ApiResult {
     let NoFields {} = received.decode()?;
     // I10: let the Raft leader decide whether there is anything to cancel. The local control state
-    // may be stale, and if this is a retry, the first attempt may already have cancelled the
+    // may be stale, and if this is a retry, the first attempt may already have canceled the
     // switchover.
     received.execute(ClusterRequest::CancelSwitchover { scheduled: None }).await
 }
@@ -245,8 +245,8 @@ pub(super) async fn member_request(request: MemberRequest, mut received: Receive
     if let Some((role, only_if_pending)) = conditions.transpose()? {
         check_restart(api, node, role.as_deref(), only_if_pending).await?;
     }
-    if request == MemberRequest::Reinitialise {
-        check_reinitialise(api, node).await?;
+    if request == MemberRequest::Reinitialize {
+        check_reinitialize(api, node).await?;
     }
     tracing::info!("{} requested {request} of {node}", received.by);
     let outcome = api.backend.member_request(node, request).await;
@@ -257,7 +257,7 @@ pub(super) async fn member_request(request: MemberRequest, mut received: Receive
 /// Rejects a reinit request unless the reports show a working primary. The target member cannot
 /// check this itself, because its control state may still list a primary whose host failed long
 /// ago.
-async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError> {
+async fn check_reinitialize(api: &ApiState, node: NodeId) -> Result<(), ApiError> {
     let reports = api.reports().await;
     let snapshot = api.board.snapshot();
     let view = reports.view(&snapshot, api.backend.now());

@@ -13,7 +13,7 @@ use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, RequestEnd, WaitUntil};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A scheduled switchover is cancelled if it is overdue by more than this, so that it cannot run
+/// A scheduled switchover is canceled if it is overdue by more than this, so that it cannot run
 /// unexpectedly hours later. A delay can occur if the cluster is down, or if the switchover would
 /// interrupt a base backup or lose a slot.
 const LATE_MAX_MS: u64 = 5 * 60_000;
@@ -30,7 +30,7 @@ pub async fn begin_scheduled_switchovers(
             continue;
         };
         let what = if matches!(request, ClusterRequest::CancelSwitchover { .. }) {
-            "cancelling the scheduled switchover, which could not start within 5 minutes; possible \
+            "canceling the scheduled switchover, which could not start within 5 minutes; possible \
              causes are cluster downtime, a running base backup, or replication slots missing from \
              the standbys"
         } else {

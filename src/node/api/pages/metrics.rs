@@ -346,7 +346,7 @@ impl MetricsPage<'_> {
         let details = self.observed().map(|seen| seen.details.clone()).unwrap_or_default();
         let help = "Number of commits for which the client stopped waiting for synchronous \
              replication. Such commits can be lost in a failover.";
-        out.counter("pg_replica_cancelled_waits_total", help, details.cancelled_waits);
+        out.counter("pg_replica_canceled_waits_total", help, details.canceled_waits);
         let help = "Total size of retained data directories and WAL.";
         out.gauge("pg_replica_retained_bytes", help, details.retained_bytes);
         let archive = details.archive.as_ref();

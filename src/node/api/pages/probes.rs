@@ -33,7 +33,7 @@ pub(in crate::api) enum Probe {
     ReadOnly,
     /// This member is a standby that has every acknowledged commit on disk.
     Sync,
-    /// This member is a standby whose confirmations count towards the commit quorum.
+    /// This member is a standby whose confirmations count toward the commit quorum.
     Quorum,
     /// This member is an asynchronous standby.
     Async,

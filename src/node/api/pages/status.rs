@@ -218,7 +218,7 @@ pub enum MemberRole {
     Preparing,
     /// An asynchronous standby, which commits never wait for.
     Standby,
-    /// A standby whose confirmations count towards the commit quorum.
+    /// A standby whose confirmations count toward the commit quorum.
     #[serde(rename = "synchronous standby")]
     #[strum(to_string = "synchronous standby")]
     SynchronousStandby,
@@ -553,7 +553,7 @@ fn role(view: &ClusterView<'_>, node: NodeId) -> MemberRole {
     }
 }
 
-/// Whether this member's confirmations count towards the commit quorum.
+/// Whether this member's confirmations count toward the commit quorum.
 pub(super) fn is_synchronous(control: &ControlState, node: NodeId) -> bool {
     let target = control.sync.setting().filter(|sync| sync.epoch == control.elected.epoch);
     target.is_some_and(|sync| sync.confirmations > 0 && sync.standbys.contains(&node))

@@ -167,7 +167,7 @@ async fn a_restart_is_for_the_named_member_or_else_for_the_member_that_gets_the_
     for (path, body, message) in [
         ("/restart", "", "restart of n1"),
         ("/reload", r#"{"member": "n2"}"#, "reload of n2"),
-        ("/reinitialize", r#"{"member": 3, "force": true}"#, "reinitialise of n3"),
+        ("/reinitialize", r#"{"member": 3, "force": true}"#, "reinitialize of n3"),
     ] {
         let (status, response) = api.post(path, body).await;
         assert_eq!(status, StatusCode::OK, "{path} {body}");

@@ -272,7 +272,7 @@ async fn status_says_why_a_member_cannot_take_over_and_what_it_is_waiting_for() 
     let api = TestApi::new(&node, 1_101);
     let (_, body) = api.get("/status").await;
     assert_eq!(body["members"][1]["role"], "synchronous standby");
-    assert_eq!(body["members"][1]["cancelled_waits"], 0);
+    assert_eq!(body["members"][1]["canceled_waits"], 0);
     let status: Status = serde_json::from_value(body).unwrap();
     assert_eq!((status.primary.as_deref(), status.epoch), (Some("n1"), 1));
     assert_eq!(status.synchronous_standbys, "ANY 1 (n2, n3)");

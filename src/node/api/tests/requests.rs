@@ -74,10 +74,10 @@ async fn every_call_becomes_its_cluster_request() {
 
 #[tokio::test]
 async fn a_request_to_one_member_reaches_it_and_must_not_be_repeated() {
-    use MemberRequest::{Purge, Reinitialise, Reload, Restart};
+    use MemberRequest::{Purge, Reinitialize, Reload, Restart};
     let api = TestApi::new(&TestNode::primary(), 1_001);
     api.backend.report_primary();
-    for request in [Restart, Reload, Reinitialise, Purge] {
+    for request in [Restart, Reload, Reinitialize, Purge] {
         let sent = ApiRequest::from(DirectRequest { member: "n2".into(), request });
         assert!(!sent.may_repeat);
         assert_eq!(send(&api, sent).await, RequestEnd::Done(format!("{request} of n2")));

@@ -1,6 +1,6 @@
 //! Bootstraps a new cluster.
 //!
-//! The initial members are listed in the configuration. Raft is initialised by the member that has
+//! The initial members are listed in the configuration. Raft is initialized by the member that has
 //! a restored backup, or else by the voter with the lowest ID. Before that, all the other members
 //! must confirm that they belong to the same cluster and have no Raft log yet.
 //!
@@ -73,15 +73,15 @@ pub(crate) fn check_cluster(
     })
 }
 
-/// Polls the other initial members until Raft is initialised. If this member is responsible for
-/// initialising Raft, it does so here. Reports a fatal error if this member has lost its store.
+/// Polls the other initial members until Raft is initialized. If this member is responsible for
+/// initializing Raft, it does so here. Reports a fatal error if this member has lost its store.
 pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let own = context.config.node;
     let accept_lost_store = !context.config.rules.refuse_wiped_member();
     let mut warned = BTreeMap::new();
     let began = context.env.clock().now();
     let mut reported_wait = None;
-    while !context.raft.is_initialised().await {
+    while !context.raft.is_initialized().await {
         let mut replies = poll_initial_members(&context).await;
         // Ignore members that are configured for a different cluster.
         let ignored = replies.extract_if(.., |_, reply| reply.cluster != context.config.cluster);
@@ -107,7 +107,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
         context.observer.store_accepted();
         let is_first = voters(&context).next().is_some_and(|(node, _)| *node == own);
         let all_are_new = replies.len() + 1 == context.config.initial_members.len()
-            && replies.values().all(|reply| !reply.initialised && !reply.is_restored);
+            && replies.values().all(|reply| !reply.initialized && !reply.is_restored);
         if (is_first || context.config.is_restored) && all_are_new {
             start_raft(&context, &replies).await;
         }
@@ -167,7 +167,7 @@ pub fn initial_voters(
 struct HelloReply {
     store_id: StoreId,
     cluster: String,
-    initialised: bool,
+    initialized: bool,
     members: BTreeMap<NodeId, StoreId>,
     release: Release,
     is_restored: bool,
@@ -187,7 +187,7 @@ async fn poll_initial_members<E: NodeEnv>(
         if let Ok(Response::Hello {
             store_id,
             cluster,
-            initialised,
+            initialized,
             members,
             release,
             is_restored,
@@ -195,7 +195,7 @@ async fn poll_initial_members<E: NodeEnv>(
         }) = response
         {
             let reply =
-                HelloReply { store_id, cluster, initialised, members, release, is_restored };
+                HelloReply { store_id, cluster, initialized, members, release, is_restored };
             replies.insert(*node, reply);
         }
     }
@@ -208,9 +208,9 @@ async fn start_raft<E: NodeEnv>(context: &NodeContext<E>, replies: &BTreeMap<Nod
             replies.get(node).map_or_else(|| context.raft.store_id(), |reply| reply.store_id);
         (*node, RaftNode { address: member.address.clone(), store_id })
     });
-    if let Err(why) = context.raft.initialise(members.collect()).await {
+    if let Err(why) = context.raft.initialize(members.collect()).await {
         let node = context.config.node;
-        tracing::info!(member = %node, "could not initialise Raft: {why:#}; retrying");
+        tracing::info!(member = %node, "could not initialize Raft: {why:#}; retrying");
     }
 }
 

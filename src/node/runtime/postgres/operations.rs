@@ -2,7 +2,7 @@
 //!
 //! A stop request bypasses the queue and runs immediately. Queued operations fail, and the running
 //! operation makes no further calls to PostgreSQL. Once the stop succeeds, the running operation is
-//! cancelled.
+//! canceled.
 //!
 //! All of this happens in a single task. An earlier operation therefore cannot reach PostgreSQL
 //! once a stop has been issued, even on a multi-threaded runtime.
@@ -144,7 +144,7 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
     }
 
     /// Polls the stop requests that are in progress. When a stop succeeds, the interrupted
-    /// operation is cancelled.
+    /// operation is canceled.
     fn poll_stops(&mut self, context: &mut Context<'_>) -> bool {
         let ready = self.stops.iter_mut().enumerate().find_map(|(at, stop)| {
             match stop.as_mut().poll(context) {

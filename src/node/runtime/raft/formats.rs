@@ -81,7 +81,7 @@ pub struct EntryId {
     pub index: u64,
 }
 
-/// A Raft log entry in its serialised form.
+/// A Raft log entry in its serialized form.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RaftEntry {
     /// The entry's term and index.
@@ -130,7 +130,7 @@ pub struct AppliedProgress {
 
 #[cfg(feature = "sim")]
 impl RaftEntry {
-    /// Simulates how `release` would deserialise this entry.
+    /// Simulates how `release` would deserialize this entry.
     pub(super) fn read_by(mut self, release: &Release) -> Self {
         if let EntryContent::Command(entry) = &mut self.content {
             entry.command = entry.command.as_read_by(release);

@@ -205,15 +205,15 @@ impl<E: NodeEnv> RaftHandle<E> {
         &self.0.process
     }
 
-    /// Whether Raft has been initialised on this member, either by calling `initialise` or by
+    /// Whether Raft has been initialized on this member, either by calling `initialize` or by
     /// receiving a membership from a leader.
-    pub async fn is_initialised(&self) -> bool {
+    pub async fn is_initialized(&self) -> bool {
         self.0.raft.is_initialized().await.unwrap_or(false)
     }
 
-    /// Initialises Raft with these voters. Several members can safely call this, provided that they
+    /// Initializes Raft with these voters. Several members can safely call this, provided that they
     /// pass the same voters. Fails if this member already has a Raft log.
-    pub async fn initialise(&self, members: BTreeMap<NodeId, RaftNode>) -> anyhow::Result<()> {
+    pub async fn initialize(&self, members: BTreeMap<NodeId, RaftNode>) -> anyhow::Result<()> {
         let members: BTreeMap<u64, RaftNode> =
             members.into_iter().map(|(id, node)| (id.0, node)).collect();
         Ok(self.0.raft.initialize(members).await?)

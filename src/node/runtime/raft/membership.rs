@@ -41,7 +41,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// Waits until the new voters have nearly caught up on the Raft log. A lagging voter would
-    /// count towards the quorum size without being able to help commit entries.
+    /// count toward the quorum size without being able to help commit entries.
     async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<()> {
         let lagging = || {
             let own = self.0.config.node;
@@ -119,7 +119,7 @@ impl TargetMembership {
         let known: BTreeMap<u64, RaftNode> =
             current.nodes().map(|(id, node)| (*id, node.clone())).collect();
         let Some(last) = configs.last() else {
-            bail!("Raft is not initialised yet");
+            bail!("Raft is not initialized yet");
         };
         if configs.len() > 1 {
             // An earlier change left the cluster in joint consensus, so finish that change first.

@@ -33,7 +33,7 @@ impl<E: NodeEnv> RaftHandle<E> {
 
     /// Fails if this binary is older than `needs`.
     ///
-    /// I8: an outdated binary would silently drop fields that it does not recognise. It must
+    /// I8: an outdated binary would silently drop fields that it does not recognize. It must
     /// therefore not accept the entry that raises the format level, or any entry after it.
     pub(crate) fn require(&self, needs: &Release) -> Result<(), TooOld> {
         let config = &self.0.config;

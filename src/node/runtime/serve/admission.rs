@@ -1,4 +1,4 @@
-//! Authorises requests that arrive on the member-to-member port.
+//! Authorizes requests that arrive on the member-to-member port.
 //!
 //! TLS authenticates the sender's member ID, but does not prove current membership, because a
 //! removed host still has a valid certificate.

@@ -2,7 +2,7 @@
 //! core. Followers relay heartbeats to the Raft leader. The exception is a request for a lease
 //! promise, which the receiving member handles itself.
 //!
-//! Each request is first authorised by `admission`. `senders` then verifies that it comes from the
+//! Each request is first authorized by `admission`. `senders` then verifies that it comes from the
 //! real member rather than a clone of its host.
 
 mod admission;
@@ -211,7 +211,7 @@ async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response {
     Response::Hello {
         store_id: context.raft.store_id(),
         cluster: context.config.cluster.clone(),
-        initialised: context.raft.is_initialised().await,
+        initialized: context.raft.is_initialized().await,
         members: control.members.iter().map(|(node, m)| (*node, m.store_id)).collect(),
         removed: control.removed_members.clone(),
         release: context.config.release.clone(),

@@ -10,7 +10,7 @@
 //! key because a clone made from a memory snapshot also has the same process number.
 //!
 //! [`OwnProcess`] implements the sending side, and [`Senders`] the receiving side. Responses need
-//! no verification, because they come from the address that was dialled.
+//! no verification, because they come from the address that was dialed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -191,12 +191,12 @@ fn a_scheduled_switchover_begins_once() {
 }
 
 #[test]
-fn a_scheduled_switchover_can_be_replaced_or_cancelled() {
+fn a_scheduled_switchover_can_be_replaced_or_canceled() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
     assert_refused(&mut control, &schedule(1, None, 9), "n9 is not a member");
     assert_done(&mut control, &schedule(2, None, 2));
     assert_done(&mut control, &schedule(3, None, 3));
-    assert_refused(&mut control, &begin(4, 2), "was cancelled");
+    assert_refused(&mut control, &begin(4, 2), "was canceled");
     let cancel = |id, scheduled: Option<u64>| {
         request(id, ClusterRequest::CancelSwitchover { scheduled: scheduled.map(CommandId) })
     };

@@ -85,7 +85,7 @@ impl Agent {
         match &self.state {
             RoleState::Primary(_) => {
                 assert!(cx.is_elected());
-                assert!(!self.is_requested(MemberRequest::Reinitialise));
+                assert!(!self.is_requested(MemberRequest::Reinitialize));
             }
             RoleState::Standby(standby) => {
                 assert!(!cx.is_elected() && !cx.control.has_no_primary());

@@ -24,13 +24,13 @@ impl Agent {
         }
         self.retry.at = cx.now;
         // If the server is stopped, it will be started anyway. Queuing the request would cause a
-        // needless restart afterwards.
+        // needless restart afterward.
         if request != MemberRequest::Restart || !self.has_nothing_to_restart(cx) {
             self.member_requests.insert(request);
         }
         // If a base backup is already running, it satisfies the request. Restart the backup only if
         // it is stuck.
-        if request == MemberRequest::Reinitialise && self.is_operation_stuck(cx) {
+        if request == MemberRequest::Reinitialize && self.is_operation_stuck(cx) {
             self.member_requests.insert(MemberRequest::Restart);
         }
         Ok(answer)
@@ -41,8 +41,8 @@ impl Agent {
     }
 
     /// Whether an operator has requested a base backup, and there is a primary to take it from.
-    pub(super) fn is_reinitialise_due(&self, cx: &Context) -> bool {
-        self.is_requested(MemberRequest::Reinitialise) && cx.should_stream()
+    pub(super) fn is_reinitialize_due(&self, cx: &Context) -> bool {
+        self.is_requested(MemberRequest::Reinitialize) && cx.should_stream()
     }
 
     fn has_nothing_to_restart(&self, cx: &Context) -> bool {
@@ -84,14 +84,14 @@ impl Agent {
             },
             MemberRequest::Restart => Ok(format!("{me} is restarting PostgreSQL")),
             MemberRequest::Reload => Ok(format!("{me} is reloading the PostgreSQL configuration")),
-            MemberRequest::Reinitialise if primary == Some(me) => {
+            MemberRequest::Reinitialize if primary == Some(me) => {
                 refuse(format!("{me} is the primary; only a standby can be reinitialized"))
             }
-            MemberRequest::Reinitialise if primary.is_none() => refuse(
+            MemberRequest::Reinitialize if primary.is_none() => refuse(
                 "the cluster has no primary to take a base backup from; try again after the \
                  election",
             ),
-            MemberRequest::Reinitialise => Ok(format!(
+            MemberRequest::Reinitialize => Ok(format!(
                 "{me} is replacing its data directory with a base backup; the old directory will \
                  be retained"
             )),

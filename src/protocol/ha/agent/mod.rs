@@ -131,7 +131,7 @@ impl Agent {
         if cx.is_elected() {
             // The other members are about to replicate from this data directory, so it must not be
             // replaced.
-            self.member_requests.remove(&MemberRequest::Reinitialise);
+            self.member_requests.remove(&MemberRequest::Reinitialize);
             self.send_heartbeat(cx);
         }
         if !cx.rules.report_after_detaching() {

@@ -156,7 +156,7 @@ impl Agent {
                 if let RoleState::Standby(standby) = &mut self.state {
                     standby.stream.note_base_backup();
                 }
-                self.member_requests.remove(&MemberRequest::Reinitialise);
+                self.member_requests.remove(&MemberRequest::Reinitialize);
             }
             Operation::Start(how) => {
                 self.directory.shutdown_interrupted = false;

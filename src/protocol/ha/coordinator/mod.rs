@@ -115,7 +115,7 @@ struct CurrentEpoch {
     /// The elected primary's replay position. Promotion completes only after all WAL has been
     /// replayed.
     replayed: Option<WalPosition>,
-    /// When the elected primary last made progress towards promotion.
+    /// When the elected primary last made progress toward promotion.
     progressed_at: Moment,
     commits: CommitFlow,
     outages: OutageMeter,

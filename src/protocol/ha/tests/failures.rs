@@ -572,15 +572,15 @@ fn without_a_raft_leader_a_running_stream_is_a_sign_of_the_primary() {
 
 /// Otherwise the member would lose its data directory as soon as it became a standby again.
 #[test]
-fn a_new_primary_forgets_a_request_to_reinitialise() {
+fn a_new_primary_forgets_a_request_to_reinitialize() {
     let first = with_primary(3, Mode::Async);
     let mut bench = Bench::new(2, first);
     bench.sees(10, standby(100));
     let request = RequestId(1);
-    bench.step(20, Event::MemberRequest { request, member_request: MemberRequest::Reinitialise });
-    assert!(bench.core.agent.member_requests.contains(&MemberRequest::Reinitialise));
+    bench.step(20, Event::MemberRequest { request, member_request: MemberRequest::Reinitialize });
+    assert!(bench.core.agent.member_requests.contains(&MemberRequest::Reinitialize));
     bench.step(30, Event::Control(Arc::new(second_elected())));
-    assert!(!bench.core.agent.member_requests.contains(&MemberRequest::Reinitialise));
+    assert!(!bench.core.agent.member_requests.contains(&MemberRequest::Reinitialize));
 }
 
 #[test]

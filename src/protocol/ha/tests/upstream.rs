@@ -87,7 +87,7 @@ fn a_stopped_standby_needs_no_detaching() {
     assert_eq!(bench.operations(), []);
 }
 
-/// I3: changing the upstream may involve a restart, and the new upstream is configured afterwards.
+/// I3: changing the upstream may involve a restart, and the new upstream is configured afterward.
 #[test]
 fn a_standby_that_restarts_while_it_gets_an_upstream_is_detached_later() {
     let mut bench = Bench::new(2, with_primary(3, Mode::QuorumSync));

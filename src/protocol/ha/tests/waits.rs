@@ -66,7 +66,7 @@ fn an_operators_requests_work_without_an_observation() {
     fail_observations(&mut bench, 200..2_000);
     request(&mut bench, 2_000, MemberRequest::Restart);
     finish(&mut bench, 2_010);
-    request(&mut bench, 2_020, MemberRequest::Reinitialise);
+    request(&mut bench, 2_020, MemberRequest::Reinitialize);
     bench.confirmed(2_030);
     assert!(matches!(bench.operations()[..], [KILL, Operation::BaseBackup(_)]));
 }
@@ -77,7 +77,7 @@ fn an_operators_request_interrupts_a_start_that_does_not_end() {
     bench.sees(10, Observation { process: Process::Down { clean: true }, ..standby(100) });
     bench.step(61_000, Event::Wake);
     assert_problem(&bench, ["no progress", "REPAIR_FAILING"]);
-    request(&mut bench, 61_010, MemberRequest::Reinitialise);
+    request(&mut bench, 61_010, MemberRequest::Reinitialize);
     assert!(matches!(bench.operations()[..], [Operation::Start(_), KILL]));
 }
 
@@ -85,9 +85,9 @@ fn an_operators_request_interrupts_a_start_that_does_not_end() {
 fn reinit_interrupts_a_base_backup_only_if_that_hangs() {
     let mut bench = Bench::new(2, with_primary(3, Mode::Async));
     bench.sees(10, damaged()).confirmed(12);
-    request(&mut bench, 30_000, MemberRequest::Reinitialise);
+    request(&mut bench, 30_000, MemberRequest::Reinitialize);
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
-    request(&mut bench, 70_000, MemberRequest::Reinitialise);
+    request(&mut bench, 70_000, MemberRequest::Reinitialize);
     finish(&mut bench, 70_010);
     bench.sees(70_020, damaged()).confirmed(70_030);
     assert!(matches!(bench.operations()[..], [KILL, Operation::BaseBackup(_)]));
@@ -123,7 +123,7 @@ fn base_backups_that_do_not_help_end_until_an_operator_asks_for_one() {
     }
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_), Operation::BaseBackup(_)]));
     assert_problem(&bench, ["a file is damaged", "REPAIR_FAILING"]);
-    request(&mut bench, 19_100, MemberRequest::Reinitialise);
+    request(&mut bench, 19_100, MemberRequest::Reinitialize);
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
 }
 
@@ -144,7 +144,7 @@ fn repeated_failures_of_pg_basebackup_back_off_until_an_operator_asks_for_a_rein
     let mut bench = failing_base_backups(&PostgresError::CopyFailed("read error".into()));
     assert!(bench.actions.iter().any(|it| it.to_string().ends_with("next attempt in 30000 ms")));
     assert_eq!(bench.operations().len(), 6);
-    request(&mut bench, 30_100, MemberRequest::Reinitialise);
+    request(&mut bench, 30_100, MemberRequest::Reinitialize);
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
 }
 

@@ -23,7 +23,7 @@ enum Fault {
     Crash,
     /// Only the connection breaks. The server still executes the messages it has received.
     BrokenConnection,
-    /// The server crashes, and one of the session's settings cannot be restored afterwards.
+    /// The server crashes, and one of the session's settings cannot be restored afterward.
     CrashAndRevoke,
 }
 

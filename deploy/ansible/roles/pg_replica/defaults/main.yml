@@ -40,7 +40,7 @@ pg_replica_backup: {}
 # Any other settings, such as `timing: {lease_ms: 3000}`.
 pg_replica_settings: {}
 
-# This host's zone, such as the name of its data centre.
+# This host's zone, such as the name of its data center.
 pg_replica_zone: ""
 # Any keys of this host's configuration file, such as `log: {level: debug}`. See docs/reference/configuration.md.
 pg_replica_config: {}

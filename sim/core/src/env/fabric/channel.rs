@@ -1,7 +1,7 @@
 //! One direction of a TCP connection. Delivery is ordered and lossless, and stalls while the link
 //! is blocked.
 //!
-//! TCP acknowledgements are not modelled, so a channel delivers even if the opposite direction is
+//! TCP acknowledgments are not modeled, so a channel delivers even if the opposite direction is
 //! blocked. As with TCP, callers need their own timeouts to detect an unresponsive peer.
 
 use std::collections::VecDeque;

@@ -1,4 +1,4 @@
-//! The TOML representation of scenario types. Serialisation and deserialisation are derived with
+//! The TOML representation of scenario types. Serialization and deserialization are derived with
 //! serde, using these rules to keep the files flat:
 //!
 //! - An enum field becomes a key whose value is the variant name, and the variant's fields become

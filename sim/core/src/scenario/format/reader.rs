@@ -1,4 +1,4 @@
-//! Deserialises a TOML table using the parent module's rules. Unknown keys are rejected, and every
+//! Deserializes a TOML table using the parent module's rules. Unknown keys are rejected, and every
 //! error includes the path of the offending value.
 //!
 //! The generic functions are compiled once for each type that is read, so they are kept small.

@@ -96,7 +96,7 @@ pub(in crate::scenario) enum RequestName {
     Restart,
     Reload,
     #[serde(rename = "reinit")]
-    Reinitialise,
+    Reinitialize,
     Purge,
     Backup,
     FullBackup,

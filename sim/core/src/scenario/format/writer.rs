@@ -1,4 +1,4 @@
-//! Serialises a value as TOML, flattening serde's nested tables according to the parent module's
+//! Serializes a value as TOML, flattening serde's nested tables according to the parent module's
 //! rules.
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "all other values stay as they are")]

@@ -50,7 +50,7 @@ pub(in crate::postgres::backup) enum Uncertainty {
     LossyFailover,
     /// The interval is probably a forward clock jump rather than a real pause between two commits.
     ClockJump,
-    /// The clock was wrong during the interval, and was corrected afterwards.
+    /// The clock was wrong during the interval, and was corrected afterward.
     WrongClock,
 }
 
@@ -351,7 +351,7 @@ fn mark_wrong_clock(intervals: &mut [Interval], era: usize, step: (Timestamp, Ti
     }
 }
 
-/// Whether a backward clock `step` could have cancelled out a forward jump. In the WAL, a forward
+/// Whether a backward clock `step` could have canceled out a forward jump. In the WAL, a forward
 /// jump looks like a `pause` between two commits. The step and the pause must overlap, and the
 /// pause must not be much shorter than the step.
 fn undoes(step: (Timestamp, Timestamp), pause: (Timestamp, Timestamp)) -> bool {

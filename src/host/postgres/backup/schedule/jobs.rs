@@ -88,7 +88,7 @@ async fn back_up(repository: &Repository, kind: &str) -> Result<JobResult> {
 /// `None` if UTC already does.
 ///
 /// A label contains the backup's local start time, and pgBackRest requires labels to increase.
-/// Suppose a backup was labelled 14:00 because the clock was two hours fast. Once the clock is
+/// Suppose a backup was labeled 14:00 because the clock was two hours fast. Once the clock is
 /// corrected, every backup would fail until 14:00. Running pgBackRest in a time zone just over two
 /// hours east of UTC avoids that.
 fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {

@@ -185,7 +185,7 @@ async fn connect_within_limit(
     .await
 }
 
-/// Runs a login even if its caller gives up, so that a stuck backend keeps counting towards the
+/// Runs a login even if its caller gives up, so that a stuck backend keeps counting toward the
 /// limits.
 async fn run_to_completion(
     login: impl Future<Output = Result<Session, SessionError>> + Send + 'static,

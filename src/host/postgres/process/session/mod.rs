@@ -212,7 +212,7 @@ impl Drop for Session {
             return;
         }
         match &self.backend {
-            // The connection stays open until the backend has exited, so that it counts towards
+            // The connection stays open until the backend has exited, so that it counts toward
             // the limit. An error means that the backend has already exited.
             Some(backend) => drop(pidfd_send_signal(backend, Signal::TERM)),
             None => self.connection.abort(),

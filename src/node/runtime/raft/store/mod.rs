@@ -3,7 +3,7 @@
 //!
 //! The log and the vote are cached in memory. New entries become readable before they are durable,
 //! so that openraft can replicate them while the local write is in progress. The local copies count
-//! towards the quorum only once the store reports them as flushed. All other changes are made
+//! toward the quorum only once the store reports them as flushed. All other changes are made
 //! durable before the cache is updated. The commit index is not stored, because the durable applied
 //! state serves the same purpose.
 //!

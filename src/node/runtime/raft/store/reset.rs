@@ -19,7 +19,7 @@ use super::{
 /// the forced quorum's sequence number and the row's original key.
 const RETAINED: TableDefinition<(u64, &str), &[u8]> = TableDefinition::new("retained");
 
-/// Copies the store's contents to [`RETAINED`], then reinitialises the store from `first`.
+/// Copies the store's contents to [`RETAINED`], then reinitializes the store from `first`.
 pub(super) fn reset(
     transaction: &WriteTransaction,
     first: &ControlState,

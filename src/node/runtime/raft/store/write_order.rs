@@ -1,4 +1,4 @@
-//! Serialises the store's writes. Each write reserves its place in the queue when it is requested.
+//! Serializes the store's writes. Each write reserves its place in the queue when it is requested.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

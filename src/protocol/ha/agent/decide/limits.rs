@@ -18,7 +18,7 @@ pub(super) const SLOW_FSYNC: Duration = Duration::from_secs(5);
 /// Once `pg_basebackup` has failed this many times, each retry is delayed by [`COPY_BACKOFF`].
 pub(crate) const QUICK_COPIES_MAX: u32 = 6;
 /// The delay between retries of a base backup that keeps failing. The normal backoff would be too
-/// short, because each attempt forces a checkpoint on the primary. The delay is cancelled after an
+/// short, because each attempt forces a checkpoint on the primary. The delay is canceled after an
 /// election or an operator request.
 pub(crate) const COPY_BACKOFF: Duration = Duration::from_secs(30);
 

@@ -43,7 +43,7 @@ impl Agent {
             // I9 (liveness): a problem with PostgreSQL has not cleared within its timeout.
             self.apply(due, cx);
         } else if let Some(step) = self.reconcile(cx) {
-            // Take one step towards this member's assigned role.
+            // Take one step toward this member's assigned role.
             self.take(step, cx);
         } else if cx.now < self.retry.at {
             // Set the timer again. It stores only its earliest deadline, so it may have fired

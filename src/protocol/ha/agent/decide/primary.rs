@@ -35,7 +35,7 @@ enum LastRun {
 const HEAD_START_MAX: Duration = Duration::from_secs(2);
 
 impl Situation<'_> {
-    /// I1, I5: every step towards a writable server requires a lease. Without a lease, the member
+    /// I1, I5: every step toward a writable server requires a lease. Without a lease, the member
     /// may only disconnect PostgreSQL from its upstream.
     pub(super) fn as_elected_primary(&self, state: &PrimaryState) -> NextStep {
         let Self { agent, cx, seen } = *self;
@@ -304,7 +304,7 @@ impl Agent {
         }
     }
 
-    /// Discards the checkpoint time if the planned shutdown was cancelled, so that a later shutdown
+    /// Discards the checkpoint time if the planned shutdown was canceled, so that a later shutdown
     /// runs its own checkpoint.
     pub(super) fn forget_unneeded_checkpoint(&mut self, cx: &Context) {
         let is_shutdown_planned = cx.control.planned_switchover().is_some()

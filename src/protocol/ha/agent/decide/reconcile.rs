@@ -1,4 +1,4 @@
-//! Computes the next step towards the desired state of PostgreSQL, as a pure function of the
+//! Computes the next step toward the desired state of PostgreSQL, as a pure function of the
 //! control state, the agent's state and the last observation. The role-specific steps are in
 //! [`super::primary`] and [`super::standby`].
 //!
@@ -113,7 +113,7 @@ impl Agent {
         if self.is_requested(MemberRequest::Purge) {
             return Some(NextStep::Run(Operation::Purge));
         }
-        if !self.is_reinitialise_due(cx) {
+        if !self.is_reinitialize_due(cx) {
             return None;
         }
         let primary = primary_as_upstream(cx)?;

@@ -155,7 +155,7 @@ fn restart_unobservable_standby(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.may_intervene(cx) || agent.postgres.is_stopped {
         return None;
     }
-    if agent.is_reinitialise_due(cx) {
+    if agent.is_reinitialize_due(cx) {
         // The base backup cannot start until the control state is confirmed (I7).
         if !agent.leader.is_current(cx) {
             return None;
@@ -410,7 +410,7 @@ impl Agent {
         let starts_standby = matches!(operation, Operation::Start(StartMode::Standby { .. }));
         let yields_to_reinit = starts_standby || matches!(operation, Operation::Rewind(_));
         let yields_to_restart = starts_standby || matches!(operation, Operation::BaseBackup(_));
-        (yields_to_reinit && self.is_reinitialise_due(cx))
+        (yields_to_reinit && self.is_reinitialize_due(cx))
             || (yields_to_restart && self.is_requested(MemberRequest::Restart))
     }
 

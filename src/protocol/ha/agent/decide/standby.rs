@@ -37,7 +37,7 @@ impl Situation<'_> {
         let needs_base_backup = agent.has_other_system_id(cx)
             || seen.damage().is_some()
             || agent.directory.needs_base_backup(cx.now)
-            || agent.is_requested(MemberRequest::Reinitialise)
+            || agent.is_requested(MemberRequest::Reinitialize)
             || agent.is_unmanaged();
         // If the server hung during its last shutdown and was killed, we rewind without knowing
         // where the WAL ends. We could find out by starting the server, but we would then have to
@@ -141,7 +141,7 @@ impl Situation<'_> {
     ) -> NextStep {
         let is_futile = repair == Repair::BaseBackup
             && state.stream.has_exhausted_base_backups()
-            && !self.agent.is_requested(MemberRequest::Reinitialise);
+            && !self.agent.is_requested(MemberRequest::Reinitialize);
         if is_futile {
             let refusal = state.refusal.permanent.as_ref().map(Diagnostic::public);
             let why = self.seen.damage().cloned().or(refusal);

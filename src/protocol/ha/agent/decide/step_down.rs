@@ -22,7 +22,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(2);
 const OPEN_ATTEMPTS: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A graceful step-down cannot be cancelled, because a delayed report could still end the epoch.
+/// A graceful step-down cannot be canceled, because a delayed report could still end the epoch.
 #[derive(Debug)]
 pub(crate) struct GracefulStepDown {
     why: EndReason,

@@ -103,7 +103,7 @@ impl Situation<'_> {
         let wants_copy = old.keep == Some(cx.me)
             || agent.directory.cannot_relink == Some(new)
             || agent.directory.needs_base_backup(cx.now)
-            || agent.is_requested(MemberRequest::Reinitialise);
+            || agent.is_requested(MemberRequest::Reinitialize);
         let is_sound = seen.system_id == Some(old.system_id) && seen.is_usable() && seen.complete;
         if wants_copy || !is_sound {
             return None;

@@ -1,14 +1,14 @@
 //! Counts commits that were acknowledged without a standby's confirmation because the client
-//! cancelled the wait. PostgreSQL reports these only in the server log.
+//! canceled the wait. PostgreSQL reports these only in the server log.
 
 use parking_lot::Mutex;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::{server_log, server_messages};
 
-/// The number of cancelled waits since the node started.
+/// The number of canceled waits since the node started.
 #[derive(Debug, Default)]
-pub(super) struct CancelledWaits(Mutex<Count>);
+pub(super) struct CanceledWaits(Mutex<Count>);
 
 #[derive(Debug, Default)]
 struct Count {
@@ -17,7 +17,7 @@ struct Count {
     total: u64,
 }
 
-impl CancelledWaits {
+impl CanceledWaits {
     pub(super) fn total(&self) -> u64 {
         self.0.lock().total
     }
@@ -32,14 +32,14 @@ impl CancelledWaits {
             if read == from {
                 break;
             }
-            count.total += cancelled_waits_in(&lines);
+            count.total += canceled_waits_in(&lines);
             from = read;
         }
         count.read = Some(from);
         let new = count.total - before;
         if new > 0 {
             tracing::warn!(
-                "clients cancelled {new} commits that were waiting for a standby, so a failover \
+                "clients canceled {new} commits that were waiting for a standby, so a failover \
                  could lose those transactions; increase the statement timeout in the client \
                  driver"
             );
@@ -47,9 +47,9 @@ impl CancelledWaits {
     }
 }
 
-/// Counts the warnings about cancelled waits. A client cannot forge such a warning with `RAISE`,
+/// Counts the warnings about canceled waits. A client cannot forge such a warning with `RAISE`,
 /// because the extension copies only PostgreSQL's own warnings to the message file.
-fn cancelled_waits_in(messages: &str) -> u64 {
+fn canceled_waits_in(messages: &str) -> u64 {
     const WARNING: &str = "canceling wait for synchronous replication due to user request";
     let warnings =
         messages.lines().filter_map(|line| server_log::message_of("client backend WARNING", line));
