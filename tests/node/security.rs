@@ -432,7 +432,13 @@ fn a_removed_member_gets_no_memory_for_a_long_message() {
     let Some(cluster) = SecureCluster::start() else { return };
     let long = Request::Survey { lost: (0..20_000).map(NodeId).collect() };
     assert!(matches!(cluster.call(3, 1, long.clone()), Ok(Response::Refused(_))));
-    within(LIMIT / 4, "it is not read", || cluster.call(4, 1, long.clone()).is_err());
+    assert!(cluster.call(4, 1, long.clone()).is_err(), "the message was read");
+    // The same applies to a connection that was opened before the removal.
+    cluster.as_member(3, 1, async |network, peer| {
+        network.call(&peer, Request::Hello, LIMIT).await.expect("an answer");
+        cluster.must("admin", "members remove n3 --yes");
+        assert!(network.call(&peer, long, LIMIT).await.is_err(), "the message was read");
+    });
 }
 
 #[test]

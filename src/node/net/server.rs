@@ -1,6 +1,7 @@
 //! The server side of the member-to-member transport, which accepts connections and queues their
 //! requests for the node.
 
+use std::future::poll_fn;
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -168,16 +169,18 @@ fn check_handshake<S: Sockets>(
 async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
     mut stream: FramedTls<impl Socket>,
     mut client: AcceptedClient,
-    is_known: impl Fn() -> bool,
+    is_known: impl Fn() -> bool + Sync,
     inbox: Inbox,
 ) -> io::Result<()> {
     let (answers, mut ready) = mpsc::channel::<Bytes>(PENDING_REQUESTS_MAX);
     let room = Arc::new(Semaphore::new(PENDING_REQUESTS_MAX));
     loop {
-        stream.codec_mut().set_max_frame_length(if is_known() {
-            FRAME_MAX
-        } else {
-            UNTRUSTED_FRAME_MAX
+        // The limit is chosen when a frame arrives, because the client may be removed while the
+        // connection is idle.
+        let next_frame = poll_fn(|context| {
+            let limit = if is_known() { FRAME_MAX } else { UNTRUSTED_FRAME_MAX };
+            stream.codec_mut().set_max_frame_length(limit);
+            stream.poll_next_unpin(context)
         });
         tokio::select! {
             biased;
@@ -185,7 +188,7 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
                 stream.codec_mut().set_max_frame_length(FRAME_MAX);
                 with_timeout::<Rt, _>(HANDSHAKE_TIMEOUT, stream.send(answer)).await??;
             }
-            frame = with_timeout::<Rt, _>(SILENCE_TIMEOUT, stream.next()),
+            frame = with_timeout::<Rt, _>(SILENCE_TIMEOUT, next_frame),
                 if room.available_permits() > 0 =>
             {
                 let Some(frame) = frame? else { return Ok(()) };

@@ -21,7 +21,7 @@ pub enum PeerKind {
     /// A data member, or this node itself. These senders may forward operator requests.
     Trusted,
     /// A witness, or a node that is in the Raft membership but not in the control state. The latter
-    /// happens during bootstrap and while a member is being removed.
+    /// happens during bootstrap and while a removed member is still a voter.
     RaftOnly,
     /// The sender is unknown, and this node currently has no Raft leader. The sender may have
     /// joined and become the leader while this node was offline.
@@ -45,12 +45,16 @@ impl PeerKind {
             Self::NotIntroduced
         } else if control.keeps_data(from) || from == own {
             Self::Trusted
-        } else if control.members.contains_key(&from)
-            || raft.nodes().contains_key(&from)
-            || raft.view().leader == Some(from)
-        {
+        } else if control.members.contains_key(&from) {
             Self::RaftOnly
-        } else if control.removed_members.contains(&from) || raft.has_live_leader() {
+        } else if control.removed_members.contains(&from) {
+            // A removed member stays a learner for a few seconds, but a learner only has to reply.
+            let view = raft.view();
+            let is_needed = view.voters.contains(&from) || view.leader == Some(from);
+            if is_needed { Self::RaftOnly } else { Self::Outsider }
+        } else if raft.nodes().contains_key(&from) || raft.view().leader == Some(from) {
+            Self::RaftOnly
+        } else if raft.has_live_leader() {
             Self::Outsider
         } else {
             Self::PossibleLeader
