@@ -39,7 +39,10 @@ choose() {
 
 # is_chosen PART NAME
 is_chosen() { ((${#chosen[@]} == 0)) || [[ " ${chosen[*]} " == *" $1 "* || " ${chosen[*]} " == *" $2 "* ]]; }
+
+# A script may redefine these two. `details_of NAME` prints further fields for a step's result.
 should_run() { is_chosen "$@"; }
+details_of() { :; }
 
 step() {
     local part=$1 name=$2 began=$SECONDS code=0 verdict
@@ -52,7 +55,7 @@ step() {
         *) verdict=FAILED && tail -n 400 "$logs/$name.log" ;;
     esac
     echo "== $name: $verdict, $((SECONDS - began)) s"
-    echo "$part $name $verdict $((SECONDS - began)) $commit" >>"$logs/results"
+    echo "$part $name $verdict $((SECONDS - began)) $commit $(details_of "$name")" >>"$logs/results"
 }
 
 # Runs a function with steps that only compute, while the caller continues with steps that mostly wait.
@@ -76,7 +79,8 @@ sweep() {
     local world=()
     [[ $1 != sockets && $1 != turmoil ]] || world=(--world "$1")
     [[ $1 != lasting ]] || world=(--world sockets)
-    sim sweep "chaos/profiles/$1.toml" --seeds "$(seeds "$2")" --jobs "$jobs" "${world[@]}" "${@:3}"
+    sim sweep "chaos/profiles/$1.toml" --seeds "$(seeds "$2")" --jobs "$jobs" --known-issues chaos/known-issues/simulated \
+        "${world[@]}" "${@:3}"
 }
 
 chaos() { "$target/debug/chaos" --node "$CI_PROGRAM" "$@"; }

@@ -1,3 +1,4 @@
+# To publish, download the results, merge them with `ci/release-check --export FILE…`, and commit ci/release-results.
 name: Release check
 on:
   workflow_dispatch:
@@ -15,7 +16,7 @@ jobs:
         with:
           persist-credentials: false
       - id: list
-        run: echo "names=$(ci/release-check --parts | jq -Rnc '[inputs]')" >> "$GITHUB_OUTPUT"
+        run: echo "names=$(ci/release-check --steps | jq -Rnc '[inputs | split(" ")[0]] | unique')" >> "$GITHUB_OUTPUT"
 
   part:
     needs: parts
@@ -31,6 +32,11 @@ jobs:
           persist-credentials: false
       - uses: Swatinem/rust-cache@9d47c6ad4b02e050fd481d890b2ea34778fd09d6 # v2.7.8
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ci/release-check ${{ matrix.part }}
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        if: always()
+        with:
+          name: results-${{ matrix.part }}
+          path: target/release-check/results
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         if: failure()
         with:

@@ -19,6 +19,7 @@ use std::io;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use sim::tools::KnownIssues;
 
 use crate::cluster_under_test::{ClusterKind, LogDetail};
 use crate::requirements;
@@ -38,6 +39,7 @@ pub const ACTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/actions");
 pub struct PlannedRun<'a> {
     pub plan: Exploration,
     pub catalog: &'a Catalog,
+    pub known_issues: &'a KnownIssues,
 }
 
 impl Experiment for PlannedRun<'_> {
@@ -62,14 +64,18 @@ impl Experiment for PlannedRun<'_> {
         let options = WorldOptions { in_memory: true, has_disks, ..Default::default() };
         world::run(self.plan.cluster(), kind, options, async |world| {
             let (record, logs) = Explorer::new(world, self, node).observe().await;
-            Ok(Report { logs, ..report(&self.plan, &record) })
+            Ok(Report { logs, ..report(&self.plan, &record, self.known_issues) })
         })
     }
 }
 
-fn report(plan: &Exploration, record: &Record) -> Report {
+fn report(plan: &Exploration, record: &Record, known_issues: &KnownIssues) -> Report {
     let Record { rounds, rewinds, base_backups, commands, impossible, .. } = record;
     let mut broken = rules::judge(record);
+    let known_issue = known_issues.explain(&broken);
+    if known_issue.is_some() {
+        broken.clear();
+    }
     let ending = match record.trouble.clone().or_else(|| rules::spoiled_by_busy_machine(record)) {
         // No trouble of the lab excuses two primaries or a lost row.
         Some(why) if broken.iter().all(|it| !["R3", "R11"].contains(&it.rule)) => {
@@ -88,6 +94,7 @@ fn report(plan: &Exploration, record: &Record) -> Report {
         if promised.contains(&false) { " (status had warned)" } else { "" },
     );
     let details = (broken.iter().map(ToString::to_string))
+        .chain(known_issue.map(|file| format!("known issue {file}")))
         .chain(impossible.iter().map(|name| format!("{name} was not possible")))
         .chain(commands.iter().map(|command| format!("ran `{command}`")));
     let mut counts: Vec<_> = broken.iter().map(|it| (format!("broke {}", it.rule), 1)).collect();

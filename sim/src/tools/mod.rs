@@ -12,6 +12,7 @@ mod determinism;
 mod envelope;
 mod failure;
 mod freeze;
+mod known_issues;
 mod mutants;
 mod progress;
 mod runs;
@@ -33,6 +34,7 @@ use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
 
 pub use crate::runs::{Seeds, parse_seeds, run_in_thread, world_of};
 pub use freeze::effects_of;
+pub use known_issues::KnownIssues;
 pub use mutants::{Detection, SeedSearch, search_seeds};
 pub use threads::run_parallel;
 

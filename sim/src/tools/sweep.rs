@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -18,6 +19,7 @@ use crate::scenario::{BadInput, Document, mutant_named, read_file};
 
 use super::coverage::{self, ReachedStates};
 use super::failure::Failures;
+use super::known_issues::KnownIssues;
 use super::progress::Progress;
 use super::threads::{InOrder, run_parallel};
 use super::{
@@ -41,6 +43,9 @@ pub(super) struct SweepArgs {
     /// Continue after a failure.
     #[arg(long)]
     keep_going: bool,
+    /// Report, but do not fail on, the issues that are saved in this directory.
+    #[arg(long, value_name = "DIR")]
+    known_issues: Option<PathBuf>,
     /// Fail if some of the rare states were never reached, and list them.
     #[arg(long)]
     require_all_states: bool,
@@ -84,6 +89,7 @@ pub(super) fn sweep(runner: Runner, args: &SweepArgs) -> Result<Outcome, BadInpu
         let what = "is a scenario, not a profile: --bias needs random plans";
         return Err(BadInput::about(&args.profile, what));
     }
+    let known_issues = KnownIssues::read(args.known_issues.as_deref())?;
     prepare_certificates(args.world)?;
     let options = RunOptions { mutant: args.mutant, world: args.world, ..RunOptions::default() };
     let mut summary = SweepSummary::new();
@@ -110,13 +116,18 @@ pub(super) fn sweep(runner: Runner, args: &SweepArgs) -> Result<Outcome, BadInpu
             outcomes.add(number, outcome);
             summary.ended += 1;
             while let Some((plan, outcome)) = outcomes.next() {
-                let report = match outcome {
+                let mut report = match outcome {
                     Ok(report) => report,
                     Err(why) => {
                         *summary.skipped.entry(why).or_default() += 1;
                         continue;
                     }
                 };
+                if let Some(file) = known_issues.explain(&report.violations) {
+                    progress.end_line();
+                    eprintln!("seed {}: known issue {file}", report.seed);
+                    report.violations.clear();
+                }
                 summary.add(&report);
                 if !report.is_clean() {
                     progress.end_line();

@@ -43,6 +43,26 @@ fn a_sweep_reports_the_seeds_that_its_world_cannot_run() {
     assert_eq!((sockets["seeds"].as_u64(), &sockets["skipped"]), (Some(1), &json!({ why: 1 })));
 }
 
+#[test]
+fn a_sweep_does_not_fail_on_a_known_issue() {
+    let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("known-issues");
+    std::fs::create_dir_all(&directory).unwrap();
+    let sweep_with = |expected: &str| {
+        let saved = format!("# Expected failure: {expected}\n");
+        std::fs::write(directory.join("saved.toml"), saved).unwrap();
+        let arguments = [
+            &["sweep", "scenarios/mutants/skip-lease-wait.toml", "--mutant", "skip-lease-wait"][..],
+            &["--seeds", "1..10", "--no-shrink", "--known-issues", directory.to_str().unwrap()],
+        ];
+        said_by_sim(&arguments.concat())
+    };
+    assert_eq!(sweep_with("something else").status.code(), Some(1));
+    // Every violation says when it happened.
+    let output = sweep_with("at");
+    assert_eq!(output.status.code(), Some(0));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("known issue"));
+}
+
 /// Some of these seeds fail because of the mutant. The result must not depend on the number of
 /// jobs.
 #[test]

@@ -128,8 +128,13 @@ fn start_survey(cluster: &Cluster) {
 /// Archives all commits so far, and waits until `status` promises that they can be restored.
 #[track_caller]
 fn await_window(cluster: &Cluster) -> RecoveryWindow {
+    await_window_within(cluster, 2 * LIMIT)
+}
+
+#[track_caller]
+fn await_window_within(cluster: &Cluster, limit: Duration) -> RecoveryWindow {
     let since = now();
-    eventually(2 * LIMIT, "the recovery window reaches the present", || {
+    eventually(limit, "the recovery window reaches the present", || {
         let _ = cluster.try_psql(cluster.primary(), "select txid_current()");
         let _ = cluster.try_psql(cluster.primary(), "select pg_switch_wal()");
         // More segments would only give a busy machine more to verify.

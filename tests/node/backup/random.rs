@@ -29,8 +29,9 @@ use tokio_postgres::{Client, NoTls};
 
 use super::plain::PlainPgBackRest;
 use super::{
-    Storage, await_window, backup_state, builder, cut_off_standbys, enable_backups, force_failover,
-    now, query_restored, replace_member, restore_on_same_hosts, stanza_in, start_survey,
+    Storage, await_window, await_window_within, backup_state, builder, cut_off_standbys,
+    enable_backups, force_failover, now, query_restored, replace_member, restore_on_same_hosts,
+    stanza_in, start_survey,
 };
 
 /// Each row points to the newest row that its primary had. A missing row breaks that chain, so a
@@ -178,6 +179,7 @@ struct Run {
     moments: Vec<UnixTime>,
     /// The lines in which a member has logged a problem with the backups.
     complaints: BTreeSet<String>,
+    has_truncated_bundle: bool,
 }
 
 impl Run {
@@ -208,7 +210,16 @@ impl Run {
         cluster.sql(CREATE);
         enable_backups(&cluster, &storage);
         let (moments, complaints) = Default::default();
-        Some(Self { storage, cluster, random, mode, has_witness, moments, complaints })
+        Some(Self {
+            storage,
+            cluster,
+            random,
+            mode,
+            has_witness,
+            moments,
+            complaints,
+            has_truncated_bundle: false,
+        })
     }
 
     fn draw_faults(&mut self) -> Vec<Fault> {
@@ -356,7 +367,12 @@ impl Run {
         files.retain(|path| path.starts_with(directory) && !path.ends_with(".tmp"));
         let file = files.choose(&mut self.random).unwrap();
         eprintln!("    {file}");
-        if self.random.random() { self.storage.delete(file) } else { self.storage.damage(file) }
+        if self.random.random() {
+            self.storage.delete(file);
+        } else {
+            self.storage.damage(file);
+            self.has_truncated_bundle |= file.contains("/bundle/");
+        }
     }
 
     /// A time inside the window, usually near a fault.
@@ -469,7 +485,12 @@ impl Run {
         self.write();
 
         let members = self.tag_a_member();
-        let window = await_window(&self.cluster);
+        let window = if self.has_truncated_bundle && self.storage.is_s3() {
+            eprintln!("  known issue: confirming that a bundle is truncated takes minutes");
+            await_window_within(&self.cluster, 10 * LIMIT)
+        } else {
+            await_window(&self.cluster)
+        };
         eprintln!("  {window} {:?}", backup_state(&self.cluster).warnings);
         self.collect_complaints();
         self.complaints.iter().for_each(|line| eprintln!("  {line}"));

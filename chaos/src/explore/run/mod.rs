@@ -76,7 +76,7 @@ pub(super) struct Explorer<'a> {
 
 impl<'a> Explorer<'a> {
     pub(super) fn new(world: &'a Arc<World>, run: &'a PlannedRun<'a>, program: &'a Path) -> Self {
-        let PlannedRun { plan, catalog } = run;
+        let PlannedRun { plan, catalog, .. } = run;
         let destroys = |action: &Action| action.may.contains(&Effect::TakeBaseBackup);
         // If no member has room for the WAL that another one needs, all give it up.
         let fills_all_disks = |step: &Step| {
