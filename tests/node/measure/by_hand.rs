@@ -1,36 +1,29 @@
 //! Three PostgreSQL servers without `pg_replica`: the baseline for its overhead.
 //!
-//! Like a managed cluster, they use TLS and checksums, and can optionally use `ANY 1` synchronous
-//! replication. Switching primaries consists only of PostgreSQL's own steps, triggered back to back
-//! by signals. It involves no failure detection, agreement or fencing, so its duration is a lower
-//! bound for any failover manager.
+//! Like a managed cluster, they use TLS, checksums and `ANY 1` synchronous replication.
 
 use std::fs;
-use std::thread::sleep;
-use std::time::Duration;
 
 use harness::{Cluster, LIMIT, give_to_nodes, within};
-use pg_replica_protocol::control::Mode;
-use rustix::process::{Signal, kill_process};
+
+const PRIMARY: usize = 1;
 
 pub(super) struct ByHand {
     pub(super) cluster: Cluster,
-    primary: usize,
     settings: String,
 }
 
 impl ByHand {
     /// Starts the servers, with the certificate of a managed cluster.
-    pub(super) fn like(managed: &Cluster, mode: Mode) -> Option<Self> {
+    pub(super) fn like(managed: &Cluster) -> Option<Self> {
         let cluster = Cluster::builder().on_disk().build()?;
         let certificate = cluster.directory.path("server.pem");
         fs::copy(managed.path(1, "state/home/tls/server.pem"), &certificate).expect("n1 has it");
         give_to_nodes(certificate.as_ref());
-        let standbys = if mode == Mode::QuorumSync { "ANY 1 (*)" } else { "" };
         let settings = format!(
             "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nssl = on\n\
              ssl_cert_file = '{certificate}'\nssl_key_file = '{certificate}'\n\
-             synchronous_standby_names = '{standbys}'\nwal_keep_size = 1GB\n\
+             synchronous_standby_names = 'ANY 1 (*)'\nwal_keep_size = 1GB\n\
              wal_retrieve_retry_interval = 20ms\n"
         );
         let data = cluster.data_dir(1);
@@ -38,7 +31,7 @@ impl ByHand {
         let rules = "host all,replication postgres all trust\nhost app app all scram-sha-256\n";
         fs::write(format!("{data}/pg_hba.conf"), rules).expect("initdb has created it");
 
-        let mut servers = Self { cluster, primary: 1, settings };
+        let mut servers = Self { cluster, settings };
         servers.start_server(1);
         servers.cluster.await_psql(1, "select 1", "1");
         servers.copy_primary_to(2);
@@ -54,45 +47,8 @@ impl ByHand {
         self.await_streaming();
     }
 
-    /// Returns the old primary, which stays down until [`Self::rebuild`].
-    pub(super) fn switch_over(&mut self) -> usize {
-        let old = self.primary;
-        self.cluster.psql(old, "checkpoint");
-        self.signal(old, Signal::INT);
-        while fs::exists(self.file(old, "postmaster.pid")).unwrap_or_default() {
-            sleep(Duration::from_micros(500));
-        }
-        self.promote_next();
-        old
-    }
-
-    /// The same after a crash. The script does not compare the standbys' WAL, so the caller has to
-    /// choose a moment between two commits, when both have all of it.
-    pub(super) fn crash_and_fail_over(&mut self) -> usize {
-        let old = self.primary;
-        self.cluster.kill(old);
-        self.promote_next();
-        old
-    }
-
-    pub(super) fn rebuild(&mut self, host: usize) {
-        self.cluster.destroy(host);
-        self.copy_primary_to(host);
-        self.await_streaming();
-    }
-
-    /// The other standby connects during the promotion, as in a managed cluster.
-    fn promote_next(&mut self) {
-        self.primary = self.primary % 3 + 1;
-        fs::write(self.file(self.primary, "promote"), "").expect("the directory is writable");
-        self.signal(self.primary, Signal::USR1);
-        let standby = self.primary % 3 + 1;
-        self.configure(standby);
-        self.signal(standby, Signal::HUP);
-    }
-
     fn copy_primary_to(&mut self, host: usize) {
-        let source = self.cluster.superuser_url(self.primary, "postgres");
+        let source = self.cluster.superuser_url(PRIMARY, "postgres");
         let data = self.cluster.data_dir(host);
         self.cluster.run_tool("pg_basebackup", &["-d", &source, "-D", &data, "-RN", "-c", "fast"]);
         self.start_server(host);
@@ -106,7 +62,7 @@ impl ByHand {
 
     fn configure(&self, host: usize) {
         let port = self.cluster.hosts[host].postgres.port();
-        let upstream = self.cluster.superuser_url(self.primary, "postgres");
+        let upstream = self.cluster.superuser_url(PRIMARY, "postgres");
         let text = format!(
             "{}port = {port}\nprimary_conninfo = '{upstream}?sslmode=require'\n",
             self.settings
@@ -118,12 +74,8 @@ impl ByHand {
         const STREAMING: &str =
             "select count(*) from pg_stat_replication where state = 'streaming'";
         within(LIMIT, "both standbys stream", || {
-            self.cluster.try_psql(self.primary, STREAMING).as_deref() == Ok("2")
+            self.cluster.try_psql(PRIMARY, STREAMING).as_deref() == Ok("2")
         });
-    }
-
-    fn signal(&self, host: usize, signal: Signal) {
-        kill_process(self.cluster.pid(host), signal).expect("the postmaster is running");
     }
 
     fn file(&self, host: usize, name: &str) -> String {

@@ -79,7 +79,7 @@ fn await_health(cluster: &Cluster) -> usize {
 }
 
 /// Starts Patroni and a member of etcd on each of three hosts.
-pub(super) fn start_cluster() -> Option<(Cluster, Vec<Background>)> {
+fn start_cluster() -> Option<(Cluster, Vec<Background>)> {
     exits_with(0, &mut Command::new(source_path("ci/install-patroni")));
     let mut cluster = Cluster::builder().on_disk().build()?;
     let peer_urls = cluster.hosts.map(|host| format!("http://{}", host.peers));
