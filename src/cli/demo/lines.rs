@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use pg_replica_node::api::Status;
+use pg_replica_protocol::health::Verdict;
 use serde_json::json;
 
 use crate::screen::{Palette, print, status_text};
@@ -12,9 +13,9 @@ use super::writer::WriteResults;
 /// The maximum number of recent outages to list.
 const OUTAGES_SHOWN: usize = 6;
 
-/// The elected primary, the epoch, the number of outages, and the number of members running as
-/// primary. The status is printed again only when one of these changes.
-type PrintedState = (Option<String>, u64, Option<usize>, usize);
+/// The elected primary, the epoch, the number of outages, and the verdict. The status is printed
+/// again only when one of these changes.
+type PrintedState = (Option<String>, u64, Option<usize>, Verdict);
 
 #[derive(Default)]
 pub(super) struct Lines {
@@ -31,8 +32,7 @@ impl Lines {
     ) {
         let Some(status) = status else { return };
         let outages = results.map(|results| results.outages.len());
-        let primaries = status.members.iter().filter(|member| member.is_primary).count();
-        let state = Some((status.primary.clone(), status.epoch, outages, primaries));
+        let state = Some((status.primary.clone(), status.epoch, outages, status.health.verdict));
         if state == self.last_printed {
             return;
         }
