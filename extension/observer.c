@@ -155,7 +155,7 @@ answer_request(StringInfo reply)
 		return false;
 	reload_if_requested();
 	/* The node asks several times a second, so this needs no timer of its own. */
-	terminate_stalled_logins();
+	terminate_stalled_walsenders();
 	resetStringInfo(reply);
 	run_request(request, reply);
 	appendStringInfoChar(reply, '\n');

@@ -21,7 +21,7 @@
 
 #define STANDBY_PREFIX "pg_replica_n"
 
-/* The number of walsenders that may be waiting for a password. Members use certificates instead. */
+/* The number of logins that may be waiting for a password. Members use certificates instead. */
 #define STALLED_LOGINS_MAX 10
 
 /* PostgreSQL gives the first PGPROCs to ordinary backends, and those just below MaxBackends to walsenders. */
@@ -32,6 +32,8 @@ typedef struct Session
 	/* The last process that authenticated in this PGPROC. If another one owns it now, that one is still logging in. */
 	int			pid;
 	bool		is_internal;
+	/* A process whose login must be refused when its authentication ends. */
+	int			refused_pid;
 	NameData	application_name;
 } Session;
 
@@ -72,6 +74,15 @@ on_authentication(struct Port *port, int status)
 	NameStr(my_session()->application_name)[0] = '\0';
 	pg_write_barrier();
 	my_session()->pid = MyProcPid;
+	/* Either we see the refusal, or terminate_client_backends() sees that we have authenticated. */
+	pg_memory_barrier();
+	if (my_session()->refused_pid == MyProcPid && !is_internal_session)
+	{
+		my_session()->refused_pid = 0;
+		ereport(FATAL, (errcode(ERRCODE_CANNOT_CONNECT_NOW),
+						errmsg("the database system is not yet accepting connections"),
+						errdetail("The server is being promoted.")));
+	}
 }
 
 /*
@@ -131,38 +142,6 @@ terminate(int pid)
 	return pid > 0 && kill(pid, SIGTERM) == 0;
 }
 
-/* Terminates the clients' ordinary sessions, including those that are logging in. Returns how many there were. */
-int
-terminate_client_backends(void)
-{
-	int			count = 0;
-
-	for (int i = 0; i < MaxConnections; i++)
-	{
-		int			pid = owner_of(i);
-
-		if (pid != authenticated_owner_of(i, true))
-			count += terminate(pid);
-	}
-	return count;
-}
-
-/*
- * Terminates every session that could be holding a lock or a snapshot, which includes the clients' walsenders, and an
- * administrator who has logged in with the node's role. Returns the number of clients.
- */
-int
-terminate_all_sessions(void)
-{
-	int			count = terminate_client_backends();
-
-	for (int i = 0; i < MaxConnections; i++)
-		terminate(authenticated_owner_of(i, true));
-	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
-		count += terminate(authenticated_owner_of(i, false));
-	return count;
-}
-
 /* Returns the process if it is waiting for its client's password, and otherwise zero. */
 static int
 stalled_owner_of(int index)
@@ -174,23 +153,68 @@ stalled_owner_of(int index)
 	return wait_event == WAIT_EVENT_CLIENT_READ && pid != sessions[index].pid ? pid : 0;
 }
 
-/*
- * PostgreSQL assigns a walsender slot before it authenticates the client. Anyone who can reach the port could therefore
- * occupy all the slots, and keep the standbys from connecting to a new primary.
- */
-void
-terminate_stalled_logins(void)
+/* PostgreSQL assigns a slot before it authenticates the client, so anyone who can reach the port can take them all. */
+static void
+terminate_stalled_logins(int first, int end)
 {
 	int			count = 0;
 
-	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
+	for (int i = first; i < end; i++)
 		count += stalled_owner_of(i) != 0;
 	if (count <= STALLED_LOGINS_MAX)
 		return;
-	ereport(LOG, (errmsg("terminating %d stalled replication logins that could lock out the standbys", count),
-				  errhint("Restrict the port to trusted hosts.")));
-	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
+	ereport(LOG, (errmsg("terminating %d stalled logins that could lock out clients or standbys", count),
+				  errhint("If this happens often, restrict the port to trusted hosts.")));
+	for (int i = first; i < end; i++)
 		terminate(stalled_owner_of(i));
+}
+
+/* Keeps slots free for the standbys, which have to connect to a new primary at once. */
+void
+terminate_stalled_walsenders(void)
+{
+	terminate_stalled_logins(FIRST_WALSENDER, MaxBackends);
+}
+
+/*
+ * Terminates the clients' ordinary sessions, and returns how many there were.
+ *
+ * During authentication, a signal would close the connection without a message, and libpq would not try the next host.
+ * Such a login is refused instead, with the error of a server that is starting up.
+ */
+int
+terminate_client_backends(void)
+{
+	int			count = 0;
+
+	for (int i = 0; i < MaxConnections; i++)
+	{
+		sessions[i].refused_pid = owner_of(i);
+		pg_memory_barrier();
+		count += terminate(authenticated_owner_of(i, false));
+	}
+	terminate_stalled_logins(0, MaxConnections);
+	return count;
+}
+
+/*
+ * Terminates every session that could be holding a lock or a snapshot. That includes unfinished logins, the clients'
+ * walsenders, and an administrator who has logged in with the node's role. Returns the number of clients.
+ */
+int
+terminate_all_sessions(void)
+{
+	int			count = 0;
+
+	for (int i = 0; i < MaxConnections; i++)
+	{
+		bool		is_internal = authenticated_owner_of(i, true) != 0;
+
+		count += terminate(owner_of(i)) && !is_internal;
+	}
+	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
+		count += terminate(authenticated_owner_of(i, false));
+	return count;
 }
 
 #if PG_VERSION_NUM < 160000

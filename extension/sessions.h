@@ -12,6 +12,6 @@ extern void install_session_hooks(void);
 extern void copy_walsender_name(int pid, char name[NAMEDATALEN]);
 extern int	terminate_client_backends(void);
 extern int	terminate_all_sessions(void);
-extern void terminate_stalled_logins(void);
+extern void terminate_stalled_walsenders(void);
 
 #endif

@@ -277,6 +277,35 @@ fn logins_that_never_finish_stop_no_failover() {
     });
 }
 
+/// The error has to be the one after which libpq tries the next host.
+#[test]
+fn a_login_that_is_in_progress_during_a_promotion_is_refused_with_an_error() {
+    run(2, false, async |mut cluster| {
+        cluster.bootstrap_pair().await;
+        run_as_superuser(&cluster, 1, "postgres", &["create role app login password 'app'"]).await;
+        cluster.commit(1, 2).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
+        cluster.server(2).stop(StopMode::Fast).await.unwrap();
+        cluster.restart_node_with_hba(2, "host all app all password");
+        cluster.start_detached(2).await;
+        let server = cluster.server(2);
+        server.accept_clients().await.unwrap();
+        let mut stream = TcpStream::connect(cluster.address(2)).await.unwrap();
+        let startup = b"\0\0\0\x24\0\x03\0\0user\0app\0database\0postgres\0\0";
+        stream.write_all(startup).await.unwrap();
+        let mut password_request = [0; 9];
+        stream.read_exact(&mut password_request).await.unwrap();
+
+        server.set_sync_standbys(&sync(2, 1, &[1])).await.unwrap();
+        server.promote(Epoch(2)).await.unwrap();
+        stream.write_all(b"p\0\0\0\x08app\0").await.unwrap();
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        let response = String::from_utf8_lossy(&response);
+        assert!(response.starts_with('E') && response.contains("57P03"), "{response:?}");
+    });
+}
+
 #[test]
 fn a_reader_of_the_event_log_cannot_stop_it() {
     run(1, false, async |cluster| {
