@@ -72,7 +72,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         raft_port: PEERS_PORT,
         lease_ms,
         mode: environment.text_or("CLUSTER_MODE", Mode::default().name())?,
-        allow_single_copy: environment.is_true("CLUSTER_ALLOW_SINGLE_COPY"),
+        allow_single_copy: environment.is_true("CLUSTER_ALLOW_SINGLE_COPY")?,
         bootstrap: is_first_primary,
         in_container: Some(in_container),
     };
@@ -102,7 +102,7 @@ fn backup_choice(environment: &Environment) -> Result<Option<BackupChoice>, CliE
         from: Some(repository(environment)?),
         target_time: Some(time).filter(|time| time != "latest"),
         stanza: environment.text("CLUSTER_RESTORE_STANZA")?,
-        no_backups: environment.is_true("CLUSTER_RESTORE_NO_BACKUPS"),
+        no_backups: environment.is_true("CLUSTER_RESTORE_NO_BACKUPS")?,
         config_members: true,
         ..BackupChoice::default()
     }))

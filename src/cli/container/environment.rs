@@ -61,8 +61,13 @@ impl Environment {
         self.text(name)?.ok_or_else(|| CliError::usage(format!("{name} is missing; {hint}")))
     }
 
-    pub(super) fn is_true(&self, name: &str) -> bool {
-        self.0.get(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    /// Reads a Boolean variable, which is false if it is unset.
+    pub(super) fn is_true(&self, name: &str) -> Result<bool, CliError> {
+        match self.text_or(name, "false")?.to_lowercase().as_str() {
+            "true" => Ok(true),
+            "false" => Ok(false),
+            other => Err(CliError::usage(format!("{name}={other} is invalid; use true or false"))),
+        }
     }
 
     #[cfg(test)]
@@ -75,6 +80,15 @@ impl Environment {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_boolean_is_true_or_false_and_nothing_else() {
+        let is_true = |value| Environment::with(&[("X", value)]).is_true("X").ok();
+        assert_eq!(
+            ["TRUE", "false", "", "1"].map(is_true),
+            [Some(true), Some(false), Some(false), None]
+        );
+    }
 
     #[test]
     fn a_variable_or_a_file_has_the_value_but_not_both() {

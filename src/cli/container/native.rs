@@ -30,7 +30,7 @@ struct NativeOptions {
 impl NativeOptions {
     fn read(environment: &Environment) -> Result<Self, CliError> {
         for (variable, what) in [("USE_PATRONI", "Patroni"), ("USE_CITUS", "Citus")] {
-            if environment.is_true(variable) {
+            if environment.is_true(variable)? {
                 return Err(CliError::usage(format!(
                     "HA_MODE=native cannot be combined with {variable}=true, and this image does \
                      not include {what}; unset {variable}"
