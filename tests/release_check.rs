@@ -16,7 +16,7 @@ impl Repository {
         repository.must(&format!(
             "git init --quiet && cp -R '{}/ci' . && mkdir -p src sim docs chaos/profiles target \
              && echo /target >.gitignore && echo 'version = \"1.0.0\"' >Cargo.toml \
-             && echo '#' >ci/release-results && touch src/a sim/a docs/a.md chaos/profiles/a.toml",
+             && echo '#' >ci/release-results && touch src/a sim/a docs/README.md chaos/profiles/a.toml",
             env!("CARGO_MANIFEST_DIR")
         ));
         repository.commit("true");
@@ -64,12 +64,12 @@ impl Repository {
 #[test]
 fn a_pass_counts_only_while_the_product_and_its_tests_have_the_same_content() {
     let repository = Repository::checked("release-check-content");
-    repository.commit("echo 'More prose.' >>docs/a.md");
+    repository.commit("echo 'More prose.' >>docs/README.md");
     assert!(repository.open_parts().is_empty());
 
     repository.commit("echo true >>ci/kubernetes.sh");
     assert!(repository.is_open("kubernetes") && !repository.is_open("recipes"));
-    repository.commit("echo 'Run `ls`.' >>docs/a.md");
+    repository.commit("echo 'Run `ls`.' >>docs/README.md");
     assert!(repository.is_open("recipes") && !repository.is_open("simulation"));
     repository.commit("echo changed >src/a");
     assert!(repository.is_open("simulation"));

@@ -47,18 +47,15 @@ fn a_sweep_reports_the_seeds_that_its_world_cannot_run() {
 fn a_sweep_does_not_fail_on_a_known_issue() {
     let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("known-issues");
     std::fs::create_dir_all(&directory).unwrap();
+    let file = directory.join("saved.toml").display().to_string();
     let sweep_with = |expected: &str| {
-        let saved = format!("# Expected failure: {expected}\n");
-        std::fs::write(directory.join("saved.toml"), saved).unwrap();
-        let arguments = [
-            &["sweep", "scenarios/mutants/skip-lease-wait.toml", "--mutant", "skip-lease-wait"][..],
-            &["--seeds", "1..10", "--no-shrink", "--known-issues", directory.to_str().unwrap()],
-        ];
-        said_by_sim(&arguments.concat())
+        let scenario = "claim = \"c\"\nduration = \"10s\"\n[expect]\nfailovers = 1\n";
+        std::fs::write(&file, format!("# Expected failure: {expected}\n{scenario}")).unwrap();
+        let known = directory.to_str().unwrap();
+        said_by_sim(&["sweep", &file, "--seeds", "1..2", "--no-shrink", "--known-issues", known])
     };
     assert_eq!(sweep_with("something else").status.code(), Some(1));
-    // Every violation says when it happened.
-    let output = sweep_with("at");
+    let output = sweep_with("0 failovers; expected 1");
     assert_eq!(output.status.code(), Some(0));
     assert!(String::from_utf8_lossy(&output.stderr).contains("known issue"));
 }
