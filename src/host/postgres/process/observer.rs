@@ -27,7 +27,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each request is a single byte.
 #[derive(Clone, Copy)]
 #[repr(u8)]
-enum Request {
+enum ObserverRequest {
     State = b'?',
     TerminateClientBackends = b'c',
     TerminateAllSessions = b'a',
@@ -48,27 +48,27 @@ impl ObserverClient {
 
     /// Returns the server's state, sampled after this call was made.
     pub(crate) async fn state(&self) -> Result<ServerState, SessionError> {
-        self.call(Request::State).await
+        self.call(ObserverRequest::State).await
     }
 
     /// Terminates the clients' ordinary sessions, and returns how many there were. Replication
     /// connections and backups continue.
     pub(crate) async fn terminate_client_backends(&self) -> Result<usize, SessionError> {
-        self.call(Request::TerminateClientBackends).await
+        self.call(ObserverRequest::TerminateClientBackends).await
     }
 
     /// Terminates every session that could hold a lock or a snapshot, and returns the number of
     /// clients among them.
     pub(crate) async fn terminate_all_sessions(&self) -> Result<usize, SessionError> {
-        self.call(Request::TerminateAllSessions).await
+        self.call(ObserverRequest::TerminateAllSessions).await
     }
 
     /// Resumes WAL replay, and returns whether it had been paused.
     pub(crate) async fn resume_replay(&self) -> Result<bool, SessionError> {
-        self.call(Request::ResumeReplay).await
+        self.call(ObserverRequest::ResumeReplay).await
     }
 
-    async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, SessionError> {
+    async fn call<T: DeserializeOwned>(&self, request: ObserverRequest) -> Result<T, SessionError> {
         let reply = timeout(LOCAL_TIMEOUT, self.request(request))
             .await
             .map_err(|_| SessionError::TimedOut(LOCAL_TIMEOUT))?
@@ -107,7 +107,7 @@ impl ObserverClient {
         }
     }
 
-    async fn request(&self, request: Request) -> io::Result<Vec<u8>> {
+    async fn request(&self, request: ObserverRequest) -> io::Result<Vec<u8>> {
         let mut kept = self.connection.lock().await;
         // The cached connection fails if the server has been restarted.
         if let Some(mut connection) = kept.take()
@@ -125,7 +125,7 @@ impl ObserverClient {
 
 async fn request_on(
     connection: &mut BufReader<UnixStream>,
-    request: Request,
+    request: ObserverRequest,
 ) -> io::Result<Vec<u8>> {
     connection.write_u8(request as u8).await?;
     let mut reply = Vec::new();

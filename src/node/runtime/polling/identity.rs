@@ -37,9 +37,9 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 /// How long `status` keeps reporting that the Raft store was rolled back.
 const NOTICE_FOR: Duration = Duration::from_hours(1);
 
-const MISSING_EPOCH: &str = "another member has newer information about the primary, so this member \
-     is waiting for a Raft leader to send the missing entries. Start the members that are down. If \
-     they are permanently lost, restart pg_replica on this member";
+const MISSING_EPOCH: &str = "another member has newer information about the primary, so this \
+     member is waiting for a Raft leader to send the missing entries. Start the members that are \
+     down. If they are permanently lost, restart pg_replica on this member";
 
 /// The voters that have not responded since this host booted.
 #[derive(Clone, Debug)]

@@ -51,7 +51,7 @@ const PATH_PARAMETERS: [&str; 2] = ["ssl_crl_file", "ssl_dh_params_file"];
 
 /// PostgreSQL's reason for rejecting a file.
 #[derive(Debug)]
-pub(super) struct ConfigError {
+pub(super) struct TrialError {
     pub(super) why: String,
     /// The line number, if the message contains one.
     pub(super) line: Option<usize>,
@@ -62,7 +62,7 @@ pub(super) async fn find_error(
     instance: &PostgresInstance,
     file: UserFile,
     text: &str,
-) -> io::Result<Option<ConfigError>> {
+) -> io::Result<Option<TrialError>> {
     let own = instance.clone();
     let text = text.to_owned();
     let directory = blocking(move || prepare(&own, file, &text)).await?;
@@ -126,7 +126,7 @@ fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Resul
     Ok(directory)
 }
 
-fn error_in_log(file: UserFile, log: &[String]) -> Option<ConfigError> {
+fn error_in_log(file: UserFile, log: &[String]) -> Option<TrialError> {
     let recovery = log.iter().position(|line| line.contains("FATAL:  required WAL directory"));
     // If `pg_ident.conf` contains errors, the server still starts but ignores the whole file.
     if recovery.is_some() && file != UserFile::Ident {
@@ -145,5 +145,5 @@ fn error_in_log(file: UserFile, log: &[String]) -> Option<ConfigError> {
     let context = context.filter(|line| line.contains("CONTEXT:"));
     let message = first.split_once(":  ").map_or(first.as_str(), |(_, message)| message);
     let why = message.split(" in file ").next().unwrap_or_default().to_owned();
-    Some(ConfigError { why, line: number(first).or_else(|| number(context?)) })
+    Some(TrialError { why, line: number(first).or_else(|| number(context?)) })
 }
