@@ -5,7 +5,7 @@ use std::time::Duration;
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, NodeId};
-use pg_replica_protocol::postgres::{Check, Process, StopMode};
+use pg_replica_protocol::postgres::{Check, CheckFailure, Process, StopMode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -128,6 +128,25 @@ fn maintenance_that_keeps_failing_is_reported_until_it_succeeds() {
         run_as_superuser(&cluster, 1, "postgres", &["alter role replica_keeper login"]).await;
         server.maintain(&[].into(), &[].into()).await.unwrap();
         assert_eq!(error().await, None);
+    });
+}
+
+#[test]
+fn a_missing_library_that_every_login_loads_fails_the_login_check() {
+    run(1, false, async |cluster| {
+        cluster.bootstrap_with_standbys(&[]).await;
+        let server = cluster.server(1);
+        let client = cluster.client(1).await.unwrap();
+        let present = "alter role all set session_preload_libraries = plpgsql";
+        client.batch_execute(present).await.unwrap();
+        for name in ["session_preload_libraries", "local_preload_libraries"] {
+            server.check(&Check::OwnLogin).await.unwrap();
+            client.batch_execute(&format!("alter role all set {name} = missing")).await.unwrap();
+            assert!(cluster.client(1).await.is_none());
+            let failure = server.check(&Check::OwnLogin).await.unwrap_err();
+            assert!(matches!(failure, CheckFailure::Refused(_)), "a failover would not help");
+            client.batch_execute(&format!("alter role all reset {name}")).await.unwrap();
+        }
     });
 }
 

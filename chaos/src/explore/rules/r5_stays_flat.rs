@@ -13,7 +13,7 @@ use pg_replica_protocol::ids::NodeId;
 use crate::explore::record::{Record, Span, Usage};
 
 const JUDGED_FROM: Duration = Duration::from_secs(60);
-/// Half of `max_wal_senders`, whose slots the nodes use. This limit holds at every moment.
+/// Half of `max_wal_senders`, whose slots most of them use. This limit holds at every moment.
 const SESSIONS_MAX: u64 = 25;
 /// A log that is flat may repeat a few warnings, each every ten seconds.
 const LINES_PER_MINUTE_MAX: u64 = 30;

@@ -15,7 +15,7 @@ use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::{Check, CheckFailure, ClientLimit, DiskSpace, PostgresError};
 use rustix::process::Pid;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 
 use crate::postgres::configuration::instance::PostgresInstance;
@@ -24,6 +24,7 @@ use crate::postgres::process::postmaster::is_running;
 use crate::postgres::process::progress;
 use crate::postgres::process::session::{
     LOCAL_TIMEOUT, Session, SessionError, check_streaming, connect_for_check, greet, greet_member,
+    literal,
 };
 use crate::postgres::replication::slots;
 
@@ -41,6 +42,9 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// alive. Slow queries must not cause the whole check to time out, or the server would be reported
 /// as unresponsive.
 const QUERIES_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// During a flood of connections, a login gets through now and then. That must not clear the
+/// warning.
+const NO_SLOT_SHOWN_FOR: Duration = Duration::from_secs(20);
 
 /// The disk check in progress. Only one runs at a time, because each would tie up a thread for as
 /// long as the disk hangs.
@@ -53,15 +57,27 @@ pub(super) struct HealthChecker {
     disk_check: DiskCheck,
     /// The limits that clients were hitting at the last login check.
     client_limits: Mutex<Vec<ClientLimit>>,
+    /// When the server last had no slot even for the node's login.
+    no_slot_at: Mutex<Option<Instant>>,
 }
 
 impl HealthChecker {
     pub(super) fn new(server: Arc<ManagedServer>) -> Self {
-        Self { server, disk_check: DiskCheck::default(), client_limits: Mutex::default() }
+        Self {
+            server,
+            disk_check: DiskCheck::default(),
+            client_limits: Mutex::default(),
+            no_slot_at: Mutex::default(),
+        }
     }
 
     pub(super) fn client_limits(&self) -> Vec<ClientLimit> {
-        self.client_limits.lock().clone()
+        let mut limits = self.client_limits.lock().clone();
+        let had_no_slot = self.no_slot_at.lock().is_some_and(|at| at.elapsed() < NO_SLOT_SHOWN_FOR);
+        if had_no_slot && !limits.contains(&ClientLimit::Connections) {
+            limits.push(ClientLimit::Connections);
+        }
+        limits
     }
 
     pub(super) async fn run(&self, check: &Check) -> Result<(), CheckFailure> {
@@ -97,7 +113,7 @@ impl HealthChecker {
             }
             // The next primary would have the same clients, and a failover needs no session.
             Err(SessionError::Refused(SqlState::TOO_MANY_CONNECTIONS, _)) => {
-                *self.client_limits.lock() = vec![ClientLimit::Connections];
+                *self.no_slot_at.lock() = Some(Instant::now());
                 check_writable_after_promotion(self.server.instance())
             }
             Err(error) => Err(failure_of_login(error)),
@@ -120,7 +136,8 @@ impl HealthChecker {
                 check_checkpointer(session).await?;
             }
         }
-        check_locales(session).await
+        check_locales(session).await?;
+        check_libraries(session).await
     }
 
     /// Any role can request an exclusive lock on `pg_authid`, because `CREATE RULE` checks
@@ -200,6 +217,38 @@ async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
         }
         Ok(()) | Err(_) => Ok(()),
     }
+}
+
+/// `ALTER ROLE ALL` can make every login load a missing library. The node overrides these settings
+/// in its own sessions, so it has to load the libraries explicitly to notice.
+async fn check_libraries(session: &Session) -> Result<(), CheckFailure> {
+    const SETTINGS: &str = "select unnest(setconfig) from pg_db_role_setting \
+         where setdatabase = 0 and setrole = 0";
+    for row in session.rows(SETTINGS, LOCAL_TIMEOUT).await.unwrap_or_default() {
+        let Some((name, list)) = row.text(0).and_then(|it| it.split_once('=')) else { continue };
+        let directory = match name {
+            "session_preload_libraries" => "",
+            "local_preload_libraries" => "$libdir/plugins/",
+            _ => continue,
+        };
+        let libraries = list.split(',').map(|library| library.trim().trim_matches('"'));
+        for library in libraries.filter(|library| !library.is_empty()) {
+            let directory = if library.contains('/') { "" } else { directory };
+            let load = format!("load {}", literal(&format!("{directory}{library}")));
+            if let Err(SessionError::Refused(SqlState::UNDEFINED_FILE, why)) =
+                session.execute(&load, LOCAL_TIMEOUT).await
+            {
+                return Err(CheckFailure::Refused(diagnostic!(
+                    "clients are being refused: {}; install the library, or run ALTER ROLE ALL \
+                     RESET {} in a session with PGOPTIONS='-c {}='",
+                    why,
+                    Diagnostic::public(name),
+                    Diagnostic::public(name)
+                )));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// When the startup process replays `DROP DATABASE`, it waits at a barrier for all other processes.
