@@ -37,6 +37,12 @@ struct SecureCluster(Cluster);
 
 impl SecureCluster {
     fn start() -> Option<Self> {
+        let cluster = Self::start_with_n4()?;
+        cluster.must("admin", "members remove n4 --yes");
+        Some(cluster)
+    }
+
+    fn start_with_n4() -> Option<Self> {
         let certificates = |cluster: &Cluster, number| {
             let tls = cluster.directory.path("tls");
             vec![
@@ -58,7 +64,6 @@ impl SecureCluster {
         cluster.await_health();
         let address = cluster.hosts[4].peers;
         cluster.must("admin", &format!("members add n4 --witness --address {address}"));
-        cluster.must("admin", "members remove n4 --yes");
         Some(cluster)
     }
 
@@ -429,16 +434,15 @@ fn a_node_without_state_shows_only_itself() {
 #[test]
 #[ignore = "release check"]
 fn a_removed_member_gets_no_memory_for_a_long_message() {
-    let Some(cluster) = SecureCluster::start() else { return };
+    let Some(cluster) = SecureCluster::start_with_n4() else { return };
     let long = Request::Survey { lost: (0..20_000).map(NodeId).collect() };
-    assert!(matches!(cluster.call(3, 1, long.clone()), Ok(Response::Refused(_))));
-    assert!(cluster.call(4, 1, long.clone()).is_err(), "the message was read");
-    // The same applies to a connection that was opened before the removal.
-    cluster.as_member(3, 1, async |network, peer| {
-        network.call(&peer, Request::Hello, LIMIT).await.expect("an answer");
-        cluster.must("admin", "members remove n3 --yes");
-        assert!(network.call(&peer, long, LIMIT).await.is_err(), "the message was read");
+    cluster.as_member(4, 1, async |network, peer| {
+        let before = network.call(&peer, long.clone(), LIMIT).await;
+        assert!(matches!(before, Ok(Response::Refused(_))), "{before:?}");
+        cluster.must("admin", "members remove n4 --yes");
+        assert!(network.call(&peer, long.clone(), LIMIT).await.is_err(), "on the old connection");
     });
+    assert!(cluster.call(4, 1, long).is_err(), "on a new connection");
 }
 
 #[test]
