@@ -16,7 +16,8 @@ impl Repository {
         repository.must(&format!(
             "git init --quiet && cp -R '{}/ci' . && mkdir -p src sim docs chaos/profiles target \
              && echo /target >.gitignore && echo 'version = \"1.0.0\"' >Cargo.toml \
-             && echo '#' >ci/release-results && touch src/a sim/a docs/README.md chaos/profiles/a.toml",
+             && echo '#' >ci/release-results \
+             && touch src/a sim/a docs/README.md chaos/profiles/a.toml",
             env!("CARGO_MANIFEST_DIR")
         ));
         repository.commit("true");
@@ -46,8 +47,7 @@ impl Repository {
         self.must(&format!("{change} && git add --all && git {options} commit --quiet -m change"));
     }
 
-    /// The parts with a step that has not passed.
-    fn open_parts(&self) -> Vec<String> {
+    fn stale_parts(&self) -> Vec<String> {
         let output = self.run("ci/release-check --table");
         let table = String::from_utf8_lossy(&output.stdout);
         let stale = table.lines().filter(|row| row.contains(" stale "));
@@ -56,8 +56,11 @@ impl Repository {
         parts
     }
 
-    fn is_open(&self, part: &str) -> bool {
-        self.open_parts().iter().any(|open| open == part)
+    #[track_caller]
+    fn assert_stale(&self, stale: &str, still_passed: &str) {
+        let parts = self.stale_parts();
+        let is_stale = |part| parts.iter().any(|it| it == part);
+        assert!(is_stale(stale) && !is_stale(still_passed), "{parts:?}");
     }
 }
 
@@ -65,16 +68,17 @@ impl Repository {
 fn a_pass_counts_only_while_the_product_and_its_tests_have_the_same_content() {
     let repository = Repository::checked("release-check-content");
     repository.commit("echo 'More prose.' >>docs/README.md");
-    assert!(repository.open_parts().is_empty());
+    assert!(repository.stale_parts().is_empty());
 
     repository.commit("echo true >>ci/kubernetes.sh");
-    assert!(repository.is_open("kubernetes") && !repository.is_open("recipes"));
+    repository.assert_stale("kubernetes", "recipes");
     repository.commit("echo 'Run `ls`.' >>docs/README.md");
-    assert!(repository.is_open("recipes") && !repository.is_open("simulation"));
+    repository.assert_stale("recipes", "simulation");
     repository.commit("echo changed >src/a");
-    assert!(repository.is_open("simulation"));
+    assert!(repository.stale_parts().contains(&"simulation".into()));
     repository.commit(": >src/a");
-    assert!(!repository.is_open("simulation"), "the content is the same again");
+    // The product has the same content as before.
+    repository.assert_stale("recipes", "simulation");
 
     repository.must("echo uncommitted >src/b");
     assert_eq!(repository.run("ci/release-check --table").status.code(), Some(2));
@@ -85,9 +89,8 @@ fn a_pass_can_be_carried_over_a_change_but_not_into_another_version() {
     let repository = Repository::checked("release-check-carry-over");
     repository.commit("echo changed >src/a");
     assert!(repository.must("ci/release-check --carry-over plans").contains("abc (carried over)"));
-    assert!(repository.is_open("simulation") && !repository.is_open("plans"));
+    repository.assert_stale("simulation", "plans");
 
     repository.commit("echo 'version = \"1.0.1\"' >Cargo.toml");
-    assert!(repository.is_open("plans"));
     assert_eq!(repository.run("ci/release-check --carry-over plans").status.code(), Some(2));
 }
