@@ -5,7 +5,7 @@ use std::time::Duration;
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, NodeId};
-use pg_replica_protocol::postgres::{Check, CheckFailure, Process, StopMode};
+use pg_replica_protocol::postgres::{Check, CheckFailure, ClientLimit, Process, StopMode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -147,6 +147,51 @@ fn a_missing_library_that_every_login_loads_fails_the_login_check() {
             assert!(matches!(failure, CheckFailure::Refused(_)), "a failover would not help");
             client.batch_execute(&format!("alter role all reset {name}")).await.unwrap();
         }
+    });
+}
+
+#[test]
+fn the_login_check_runs_although_no_connection_slot_is_free() {
+    run(1, false, async |cluster| {
+        cluster.bootstrap_with_standbys(&[]).await;
+        let server = cluster.server(1);
+        server.maintain(&[].into(), &[].into()).await.unwrap();
+        let mut clients = Vec::new();
+        // The slots of sessions that have just ended become free a little later.
+        for _ in 0..2 {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            while let Some(client) = cluster.client(1).await {
+                clients.push(client);
+            }
+        }
+        server.check(&Check::OwnLogin).await.unwrap();
+        let missing = "alter role all set session_preload_libraries = missing";
+        clients[0].batch_execute(missing).await.unwrap();
+        server.check(&Check::OwnLogin).await.unwrap_err();
+
+        // One login that gets through does not clear the warning.
+        clients[0].batch_execute("alter role all reset all").await.unwrap();
+        drop(clients);
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        server.check(&Check::OwnLogin).await.unwrap();
+        let limits = server.observe().await.unwrap().details.client_limits;
+        assert_eq!(limits, [ClientLimit::Connections]);
+    });
+}
+
+#[test]
+fn maintenance_leaves_a_database_whose_catalogs_are_locked() {
+    run(1, false, async |cluster| {
+        cluster.bootstrap_with_standbys(&[]).await;
+        let server = cluster.server(1);
+        server.maintain(&[].into(), &[].into()).await.unwrap();
+        let locker = cluster.client(1).await.unwrap();
+        // The new table invalidates the caches of the node's session.
+        locker.batch_execute("create table t ()").await.unwrap();
+        locker.batch_execute("begin; lock pg_class, pg_proc, pg_operator").await.unwrap();
+
+        server.maintain(&[].into(), &[].into()).await.unwrap_err();
+        server.maintain(&[].into(), &[].into()).await.unwrap();
     });
 }
 

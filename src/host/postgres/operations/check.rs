@@ -100,30 +100,36 @@ impl HealthChecker {
     async fn check_own_login(&self) -> Result<(), CheckFailure> {
         match connect_for_check(self.server.instance()).await {
             Ok(session) => {
-                let fitness = timeout(QUERIES_TIMEOUT, self.check_fitness(&session)).await;
-                fitness
-                    .unwrap_or(Ok(()))
-                    .and(check_writable_after_promotion(self.server.instance()))
+                let check = async {
+                    if let Some(limits) = client_limits::reached(&session).await {
+                        *self.client_limits.lock() = limits;
+                    }
+                    self.check_fitness(&session).await
+                };
+                timeout(QUERIES_TIMEOUT, check).await.unwrap_or(Ok(()))?;
             }
             Err(SessionError::TimedOut(_)) => {
                 let failure = failure_of_slow_login(greet(self.server.instance()).await);
                 // If this fails, the next check tries again.
                 let _ = timeout(QUERIES_TIMEOUT, self.end_waits_for_catalogs()).await;
-                Err(failure)
+                return Err(failure);
             }
             // The next primary would have the same clients, and a failover needs no session.
             Err(SessionError::Refused(SqlState::TOO_MANY_CONNECTIONS, _)) => {
                 *self.no_slot_at.lock() = Some(Instant::now());
-                check_writable_after_promotion(self.server.instance())
+                // If there is no cached session either, maintenance fails, which is reported.
+                if let Ok(session) = self.server.session().await {
+                    timeout(QUERIES_TIMEOUT, self.check_fitness(&session))
+                        .await
+                        .unwrap_or(Ok(()))?;
+                }
             }
-            Err(error) => Err(failure_of_login(error)),
+            Err(error) => return Err(failure_of_login(error)),
         }
+        check_writable_after_promotion(self.server.instance())
     }
 
     async fn check_fitness(&self, session: &Session) -> Result<(), CheckFailure> {
-        if let Some(limits) = client_limits::reached(session).await {
-            *self.client_limits.lock() = limits;
-        }
         // Queries are expensive in a new session, so run the next two checks only if there are
         // signs of trouble.
         if let Ok(state) = self.server.observer().state().await

@@ -99,6 +99,10 @@ impl ManagedServer {
         self.session.get(self.instance()).await
     }
 
+    pub(super) async fn replace_session_if_blocked(&self) {
+        self.session.replace_if_blocked(self.instance()).await;
+    }
+
     pub(super) fn close_session(&self) {
         self.session.close();
     }

@@ -389,6 +389,7 @@ impl Postgres for OsPostgres {
     ) -> Result<(), PostgresError> {
         let result = self.do_maintenance(members, cascaded).await;
         self.0.maintenance_failures.note(&result);
+        self.server().replace_session_if_blocked().await;
         result
     }
 

@@ -3,11 +3,14 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
+use pg_replica_node::event_log;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 
+use super::login::connect_to_private_database;
 use super::{Session, SessionError, connect};
 
 #[derive(Clone, Default)]
@@ -32,6 +35,19 @@ impl SessionCache {
             None => connect(instance).await?,
         };
         Ok(CachedSession { session: Some(session), cache: self.clone() })
+    }
+
+    /// Moves to the event log database if the cached session has been blocked by a lock. Ordinary
+    /// roles cannot connect to that database, so they cannot lock its catalogs. If the login fails,
+    /// for example because a shared catalog is locked, the old session is kept.
+    pub(crate) async fn replace_if_blocked(&self, instance: &PostgresInstance) {
+        let should_move = |session: &Session| {
+            session.was_blocked.load(Ordering::Relaxed) && session.database != event_log::DATABASE
+        };
+        let is_blocked = self.0.lock().as_ref().is_some_and(should_move);
+        if is_blocked && let Ok(session) = connect_to_private_database(instance).await {
+            *self.0.lock() = Some(session);
+        }
     }
 
     pub(crate) fn close(&self) {

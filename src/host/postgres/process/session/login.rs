@@ -80,10 +80,24 @@ const BEGIN: &str = "select pg_backend_pid(), \
 
 /// Logs in to the local server. Most operations use [`super::SessionCache`] instead.
 pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, SessionError> {
-    // The node may have to restore its roles before the server has a lease.
-    let options = &format!("{READ_WRITE} -c pg_replica.commit_fence=off");
-    let login = |database| connect_locally(instance, database, options);
+    let login = |database| connect_for_maintenance(instance, database);
     in_any_database(&DATABASES, LOCAL_TIMEOUT, FALLBACK_DELAY, login).await
+}
+
+/// Like [`connect`], but only tries the database that is closed to ordinary roles.
+pub(super) async fn connect_to_private_database(
+    instance: &PostgresInstance,
+) -> Result<Session, SessionError> {
+    within(LOCAL_TIMEOUT, connect_for_maintenance(instance, event_log::DATABASE)).await
+}
+
+async fn connect_for_maintenance(
+    instance: &PostgresInstance,
+    database: &str,
+) -> Result<Session, SessionError> {
+    // The node may have to restore its roles before the server has a lease.
+    connect_locally(instance, database, &format!("{READ_WRITE} -c pg_replica.commit_fence=off"))
+        .await
 }
 
 /// Logs in to the local server for a health check. The session inherits

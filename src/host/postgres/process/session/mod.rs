@@ -17,7 +17,7 @@ mod walsender_stream;
 use std::fmt::Display;
 use std::os::fd::OwnedFd;
 use std::str::FromStr;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use pg_replica_protocol::diagnostic;
@@ -137,6 +137,8 @@ pub(crate) struct Session {
     backend: Option<OwnedFd>,
     /// The number of queries still awaiting a response.
     unanswered: AtomicU32,
+    /// Whether a query has ever given up waiting for a lock.
+    was_blocked: AtomicBool,
 }
 
 /// A result row, whose columns can be read by name or by index.
@@ -147,7 +149,8 @@ impl Session {
     fn new(client: Client, connection: JoinHandle<()>, database: &'static str) -> Self {
         let began = Instant::now();
         let unanswered = AtomicU32::new(0);
-        Self { client, connection, database, began, backend: None, unanswered }
+        let was_blocked = AtomicBool::new(false);
+        Self { client, connection, database, began, backend: None, unanswered, was_blocked }
     }
 
     /// Runs statements as one transaction, and returns their rows.
@@ -156,6 +159,9 @@ impl Session {
         let answer = timeout(limit, self.client.simple_query(sql)).await;
         let answer = answer.map_err(|_| SessionError::TimedOut(limit))?;
         self.unanswered.fetch_sub(1, Ordering::Relaxed);
+        if answer.as_ref().is_err_and(|error| error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)) {
+            self.was_blocked.store(true, Ordering::Relaxed);
+        }
         let result = answer?;
         let row = |message| {
             if let SimpleQueryMessage::Row(row) = message { Some(Row(row)) } else { None }
