@@ -30,6 +30,7 @@ use crate::postgres::configuration::conninfo::host_and_port;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE};
 
+use super::limits::RemoteLogin;
 use super::walsender_stream::{Replication, WalsenderTls};
 use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError, limits};
 
@@ -178,7 +179,7 @@ async fn connect_to_member(
     let login = |database| async move {
         // Wait for any pending replication login first. If that login is hanging, ours would also
         // hang and tie up another connection slot.
-        drop(limits::remote_login(instance, server, NO_DATABASE).await);
+        drop(RemoteLogin::acquire(&instance.home, server, NO_DATABASE).await);
         connect_within_limit(instance, (host, port), database).await
     };
     in_any_database(databases, REMOTE_TIMEOUT, REMOTE_TIMEOUT / 2, login).await
@@ -189,14 +190,9 @@ async fn connect_within_limit(
     (host, port): (&str, u16),
     database: &'static str,
 ) -> Result<Session, SessionError> {
-    let permit = limits::remote_login(instance, &address_of(host, port), database).await;
+    let permit = RemoteLogin::acquire(&instance.home, &address_of(host, port), database).await;
     let login = dial_member(instance, (host, port), database).await?;
-    run_to_completion(async move {
-        let session = login.await;
-        drop(permit);
-        session
-    })
-    .await
+    run_to_completion(permit.run(login)).await
 }
 
 /// Runs a login even if its caller gives up, so that a stuck backend keeps counting toward the
