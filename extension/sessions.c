@@ -17,12 +17,14 @@
 #include "replication/walsender_private.h"
 #include "setting_hooks.h"
 #include "storage/proc.h"
+#include "utils/timestamp.h"
 #include "utils/wait_event.h"
 
 #define STANDBY_PREFIX "pg_replica_n"
 
 /* The number of logins that may be waiting for a password. Members use certificates instead. */
 #define STALLED_LOGINS_MAX 10
+#define STALLED_LOGINS_LOG_INTERVAL_MS 10000
 
 /* PostgreSQL gives the first PGPROCs to ordinary backends, and those just below MaxBackends to walsenders. */
 #define FIRST_WALSENDER (MaxBackends - max_wal_senders)
@@ -126,14 +128,23 @@ copy_walsender_name(int pid, char name[NAMEDATALEN])
 	}
 }
 
-/* Returns the process if it has authenticated as is_internal says, and otherwise zero. */
+/* Returns the process if it has authenticated, and otherwise zero. */
 static int
-authenticated_owner_of(int index, bool is_internal)
+authenticated_owner_of(int index)
 {
 	int			pid = sessions[index].pid;
 
 	pg_read_barrier();
-	return sessions[index].is_internal == is_internal && owner_of(index) == pid ? pid : 0;
+	return owner_of(index) == pid ? pid : 0;
+}
+
+/* Returns the process if it has authenticated with a role that is not ours, and otherwise zero. */
+static int
+client_of(int index)
+{
+	int			pid = authenticated_owner_of(index);
+
+	return sessions[index].is_internal ? 0 : pid;
 }
 
 static bool
@@ -157,14 +168,19 @@ stalled_owner_of(int index)
 static void
 terminate_stalled_logins(int first, int end)
 {
+	static TimestampTz logged_at;
 	int			count = 0;
 
 	for (int i = first; i < end; i++)
 		count += stalled_owner_of(i) != 0;
 	if (count <= STALLED_LOGINS_MAX)
 		return;
-	ereport(LOG, (errmsg("terminating %d stalled logins that could lock out clients or standbys", count),
-				  errhint("If this happens often, restrict the port to trusted hosts.")));
+	if (TimestampDifferenceExceeds(logged_at, GetCurrentTimestamp(), STALLED_LOGINS_LOG_INTERVAL_MS))
+	{
+		logged_at = GetCurrentTimestamp();
+		ereport(LOG, (errmsg("terminating %d stalled logins that could lock out clients or standbys", count),
+					  errhint("If this happens often, restrict the port to trusted hosts.")));
+	}
 	for (int i = first; i < end; i++)
 		terminate(stalled_owner_of(i));
 }
@@ -191,7 +207,7 @@ terminate_client_backends(void)
 	{
 		sessions[i].refused_pid = owner_of(i);
 		pg_memory_barrier();
-		count += terminate(authenticated_owner_of(i, false));
+		count += terminate(client_of(i));
 	}
 	terminate_stalled_logins(0, MaxConnections);
 	return count;
@@ -208,12 +224,12 @@ terminate_all_sessions(void)
 
 	for (int i = 0; i < MaxConnections; i++)
 	{
-		bool		is_internal = authenticated_owner_of(i, true) != 0;
+		bool		is_internal = authenticated_owner_of(i) != 0 && sessions[i].is_internal;
 
 		count += terminate(owner_of(i)) && !is_internal;
 	}
 	for (int i = FIRST_WALSENDER; i < MaxBackends; i++)
-		count += terminate(authenticated_owner_of(i, false));
+		count += terminate(client_of(i));
 	return count;
 }
 
