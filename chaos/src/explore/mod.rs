@@ -72,15 +72,14 @@ impl Experiment for PlannedRun<'_> {
 fn report(plan: &Exploration, record: &Record, known_issues: &KnownIssues) -> Report {
     let Record { rounds, rewinds, base_backups, commands, impossible, .. } = record;
     let mut broken = rules::judge(record);
-    let known_issue = known_issues.explain(&broken);
+    // Neither a known issue nor trouble with the lab excuses two primaries or a lost row.
+    let is_excusable = broken.iter().all(|it| !["R3", "R11"].contains(&it.rule));
+    let known_issue = known_issues.explain(&broken).filter(|_| is_excusable);
     if known_issue.is_some() {
         broken.clear();
     }
     let ending = match record.trouble.clone().or_else(|| rules::spoiled_by_busy_machine(record)) {
-        // No trouble of the lab excuses two primaries or a lost row.
-        Some(why) if broken.iter().all(|it| !["R3", "R11"].contains(&it.rule)) => {
-            Ending::Broken(why)
-        }
+        Some(why) if is_excusable => Ending::Broken(why),
         Some(_) | None if broken.is_empty() => Ending::Clean,
         Some(_) | None => Ending::Failed,
     };

@@ -35,6 +35,14 @@ pub struct Violation {
     pub what: String,
 }
 
+impl Violation {
+    /// Whether this violates an invariant other than the two that promise progress.
+    #[must_use]
+    pub fn concerns_safety(&self) -> bool {
+        self.invariant.starts_with('I') && !["I9", "I13"].contains(&&*self.invariant)
+    }
+}
+
 /// The result of a run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct RunReport {

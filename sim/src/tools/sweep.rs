@@ -14,7 +14,7 @@ use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::record::sometimes::RareState;
-use crate::report::{RunOptions, RunReport, Runner, WorldKind};
+use crate::report::{RunOptions, RunReport, Runner, Violation, WorldKind};
 use crate::scenario::{BadInput, Document, mutant_named, read_file};
 
 use super::coverage::{self, ReachedStates};
@@ -123,7 +123,8 @@ pub(super) fn sweep(runner: Runner, args: &SweepArgs) -> Result<Outcome, BadInpu
                         continue;
                     }
                 };
-                if let Some(file) = known_issues.explain(&report.violations) {
+                let is_safe = !report.violations.iter().any(Violation::concerns_safety);
+                if is_safe && let Some(file) = known_issues.explain(&report.violations) {
                     progress.end_line();
                     eprintln!("seed {}: known issue {file}", report.seed);
                     report.violations.clear();

@@ -60,6 +60,18 @@ fn a_sweep_does_not_fail_on_a_known_issue() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("known issue"));
 }
 
+#[test]
+fn a_known_issue_does_not_excuse_a_safety_violation() {
+    let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("vague-known-issues");
+    std::fs::create_dir_all(&directory).unwrap();
+    std::fs::write(directory.join("saved.toml"), "# Expected failure: at\n").unwrap();
+    let arguments = [
+        &["sweep", "scenarios/mutants/guard-never-fires.toml", "--mutant", "guard-never-fires"][..],
+        &["--seeds", "1..2", "--no-shrink", "--known-issues", directory.to_str().unwrap()],
+    ];
+    assert_eq!(said_by_sim(&arguments.concat()).status.code(), Some(1));
+}
+
 /// Some of these seeds fail because of the mutant. The result must not depend on the number of
 /// jobs.
 #[test]
