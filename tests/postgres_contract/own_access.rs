@@ -184,6 +184,7 @@ fn maintenance_leaves_a_database_whose_catalogs_are_locked() {
     run(1, false, async |cluster| {
         cluster.bootstrap_with_standbys(&[]).await;
         let server = cluster.server(1);
+        server.record_history(&history(1..=1)).await.unwrap();
         server.maintain(&[].into(), &[].into()).await.unwrap();
         let locker = cluster.client(1).await.unwrap();
         // The new table invalidates the caches of the node's session.

@@ -66,8 +66,9 @@ fn a_known_issue_does_not_excuse_a_safety_violation() {
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::write(directory.join("saved.toml"), "# Expected failure: at\n").unwrap();
     let arguments = [
-        &["sweep", "scenarios/mutants/guard-never-fires.toml", "--mutant", "guard-never-fires"][..],
-        &["--seeds", "1..2", "--no-shrink", "--known-issues", directory.to_str().unwrap()],
+        &["sweep", "scenarios/guard-only/async-guard-only-node-frozen.toml", "--seeds", "1..2"][..],
+        &["--mutant", "guard-never-fires", "--no-shrink"],
+        &["--known-issues", directory.to_str().unwrap()],
     ];
     assert_eq!(said_by_sim(&arguments.concat()).status.code(), Some(1));
 }
