@@ -251,6 +251,24 @@ async fn a_damaged_file_causes_no_panic_and_is_not_changed() {
 }
 
 #[tokio::test]
+async fn a_used_store_that_has_lost_its_tables_is_not_mistaken_for_a_new_one() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, used_store().await).unwrap();
+    let database = redb::Database::open(&file).unwrap();
+    let transaction = database.begin_write().unwrap();
+    for table in Vec::from_iter(transaction.list_tables().unwrap()) {
+        transaction.delete_table(table).unwrap();
+    }
+    transaction.commit().unwrap();
+    let bytes = std::fs::read(&file).unwrap();
+
+    let disk = MemoryDisk::holding(bytes.clone());
+    let refusal = try_open(&disk, owner(1)).await.unwrap_err();
+    assert!(refusal.to_string().contains("its tables are missing"), "{refusal}");
+    assert!(disk.0.bytes() == bytes, "a damaged file was written to");
+}
+
+#[tokio::test]
 async fn a_power_loss_while_the_store_is_created_leaves_a_usable_disk() {
     let disk = MemoryDisk::default();
     drop(open(&disk).await);

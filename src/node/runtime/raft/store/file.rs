@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redb::backends::InMemoryBackend;
-use redb::{BackendError, Database, DatabaseError, StorageBackend};
+use redb::{BackendError, Database, DatabaseError, ReadableDatabase, StorageBackend};
 
 /// The size of redb's cache. This is enough to hold the entire store of a mostly idle cluster.
 const CACHE_BYTES: usize = 512 * 1024;
@@ -31,6 +31,9 @@ const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 /// A marker in every store's identity record. A file that contains this marker must once have been
 /// a valid store.
 pub(super) const MARKER: &str = "pg_replica store";
+
+/// A part of every saved vote. A file that contains it has been used, so it cannot be new.
+const VOTE_MARKER: &[u8] = br#""leads":"#;
 
 /// The result of [`inspect`].
 pub(super) enum FileState {
@@ -85,6 +88,10 @@ pub(super) fn inspect(file: &impl StorageBackend) -> io::Result<FileState> {
             .create_with_backend(copy)
     });
     Ok(match opened {
+        // If both of its commit records are damaged, redb may recover an empty database.
+        Ok(Ok(database)) if has_no_tables(&database) && contains(&bytes, VOTE_MARKER) => {
+            FileState::Damaged("it has held a vote, but its tables are missing".into())
+        }
         Ok(Ok(database)) => FileState::Sound(database),
         Ok(Err(cause)) => FileState::Damaged(cause.to_string()),
         Err(cause) => FileState::Damaged(cause.to_string()),
@@ -141,6 +148,11 @@ fn creation_was_interrupted(bytes: &[u8]) -> bool {
     let complete = head.len() == MAGIC.len() && head == MAGIC;
     let torn = head.iter().zip(MAGIC).all(|(found, meant)| *found == 0 || *found == meant);
     torn && !complete && !contains(bytes, MARKER.as_bytes())
+}
+
+fn has_no_tables(database: &Database) -> bool {
+    let Ok(transaction) = database.begin_read() else { return false };
+    transaction.list_tables().is_ok_and(|mut tables| tables.next().is_none())
 }
 
 fn contains(bytes: &[u8], wanted: &[u8]) -> bool {
