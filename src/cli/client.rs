@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pg_replica_host::postgres::ServerTls;
 use pg_replica_host::{OsClock, OsEntropy};
-use pg_replica_node::api::requests::{ApiRequest, request_end};
+use pg_replica_node::api::requests::{ApiRequest, is_final_refusal, request_end};
 use pg_replica_node::api::{RequestEnd, Status};
 use pg_replica_node::env::{Clock, Entropy};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse, read_token};
@@ -293,13 +293,16 @@ impl ApiClient {
         let token = self.token()?;
         let tls = self.tls()?;
         let id = CommandId::fresh(OsClock.wall_ms(), OsEntropy.next_u64());
-        let send = || self.send_once(&request, id, tls.as_ref(), token.as_deref());
+        let mut unknown = None;
         loop {
-            match send().await {
+            match self.send_once(&request, id, unknown, tls.as_ref(), token.as_deref()).await {
                 // Keep waiting, because the checkpoint at the start of a switchover can take
                 // minutes.
-                Err(ClientError::Unknown(_))
-                    if request.may_repeat && self.has_switchover().await => {}
+                Err(error @ ClientError::Unknown(_))
+                    if request.may_repeat && self.has_switchover().await =>
+                {
+                    unknown = Some(error);
+                }
                 result => return result,
             }
         }
@@ -310,16 +313,17 @@ impl ApiClient {
         self.status().await.is_ok_and(|status| status.switchover.is_some())
     }
 
-    /// Makes one pass over the members, stopping at the first definite outcome.
+    /// Makes one pass over the members, stopping at the first definite outcome. `unknown` is the
+    /// error from an earlier attempt that may have been executed.
     async fn send_once(
         &self,
         request: &ApiRequest,
         id: CommandId,
+        mut unknown: Option<ClientError>,
         tls: Option<&TlsConnector>,
         token: Option<&str>,
     ) -> Result<Value, ClientError> {
         let mut errors = Vec::new();
-        let mut unknown = None;
         let mut not_accepted = None;
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
@@ -336,6 +340,8 @@ impl ApiClient {
                     RequestEnd::Done(_) | RequestEnd::InProgress => {
                         return Ok(serde_json::from_slice(&body).unwrap_or_default());
                     }
+                    // The member may be refusing precisely because an earlier attempt succeeded.
+                    RequestEnd::Refused(_) if unknown.is_some() && !is_final_refusal(&body) => {}
                     RequestEnd::Refused(_) => return Err(refusal(address, status, &body)),
                     RequestEnd::Unknown(why) => unknown = Some(ClientError::Unknown(why)),
                     RequestEnd::NotAccepted(why) => {

@@ -353,6 +353,14 @@ pub fn request_end(status: u16, body: &[u8]) -> RequestEnd {
     }
 }
 
+/// Whether a refusal comes from the cluster, which remembers it as the outcome of the request's ID.
+/// Otherwise, it comes from the receiving member's own checks, and says nothing about other
+/// attempts with that ID.
+#[must_use]
+pub fn is_final_refusal(body: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(body).is_ok_and(|body| body["id"].is_u64())
+}
+
 /// The path of a [`DirectRequest`].
 pub(super) fn path_of(request: MemberRequest) -> &'static str {
     match request {

@@ -9,7 +9,8 @@
 //! **Assumptions.** A response of "unknown" is allowed. However, if the operator kept retrying for
 //! [`RECORDED_WITHIN`] after all faults cleared, the request must be in the control state. A forced
 //! quorum discards any progress that only the lost members had recorded, so an affected request may
-//! run again.
+//! run again. A member that declines an attempt without submitting it does not decide the
+//! outcome.
 //!
 //! **Tested by** the unit tests below and the mutants for I10 in `docs/internals/proof.md`.
 
@@ -63,6 +64,10 @@ impl Answers {
         findings: &mut Findings,
     ) {
         self.stopped_asking.insert(id, at);
+        if matches!(answer, RequestAnswer::Declined(_)) {
+            self.answers.entry(id).or_insert_with(|| answer.clone());
+            return;
+        }
         // With small limits, one batch of Raft entries can both record a request and drop it.
         let was_recorded = self.recorded.contains_key(&id)
             || matches!(self.answers.get(&id), Some(RequestAnswer::Known(_)));
@@ -207,7 +212,7 @@ impl Answers {
 fn may_change_to(before: &RequestOutcome, answer: &RequestAnswer) -> bool {
     match answer {
         RequestAnswer::Known(now) => *before == RequestOutcome::Pending || before == now,
-        RequestAnswer::Unknown => false,
+        RequestAnswer::Declined(_) | RequestAnswer::Unknown => false,
     }
 }
 

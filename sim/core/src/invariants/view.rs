@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica_protocol::control::RequestOutcome;
+use pg_replica_protocol::control::{Refusal, RequestOutcome};
 use pg_replica_protocol::ids::{Epoch, NodeId, WalPosition};
 use pg_replica_protocol::postgres::ServerRole;
 
@@ -115,6 +115,8 @@ pub struct Healed {
 pub enum RequestAnswer {
     /// Its outcome, or that it is pending.
     Known(RequestOutcome),
+    /// A member refused this attempt without submitting it. Other attempts may have other answers.
+    Declined(Refusal),
     /// No member could tell.
     Unknown,
 }
@@ -123,6 +125,7 @@ impl fmt::Display for RequestAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Known(outcome) => outcome.fmt(f),
+            Self::Declined(why) => RequestOutcome::Refused(why.clone()).fmt(f),
             Self::Unknown => f.write_str("no answer"),
         }
     }

@@ -144,7 +144,10 @@ fn record(
     let is_expected = match answer {
         Answer::Any => true,
         Answer::Done => is_done(end),
-        Answer::Refused => matches!(end, RequestAnswer::Known(RequestOutcome::Refused(_))),
+        Answer::Refused => matches!(
+            end,
+            RequestAnswer::Known(RequestOutcome::Refused(_)) | RequestAnswer::Declined(_)
+        ),
     };
     let mut requests = lock(world.requests());
     requests.lines.push(line);

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use pg_replica_node::api::RequestEnd;
 use pg_replica_node::api::Status;
-use pg_replica_node::api::requests::{ApiRequest, request_end};
+use pg_replica_node::api::requests::{ApiRequest, is_final_refusal, request_end};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse};
+use pg_replica_protocol::control::Refusal;
 use pg_replica_protocol::ids::{CommandId, NodeId};
 
 use crate::env::clock::{sleep, true_now};
@@ -94,19 +95,28 @@ impl World {
         serde_json::from_slice(&response.body).ok()
     }
 
-    /// Sends a request once, to the HTTP interface of a member.
+    /// Sends a request once, to the HTTP interface of a member. An error means that the member
+    /// declined the attempt without submitting it.
     pub(super) async fn send_over_http(
         &self,
         to: NodeId,
         id: CommandId,
         request: &ApiRequest,
-    ) -> RequestEnd {
+    ) -> Result<RequestEnd, Refusal> {
         let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
         let request = HttpRequest { method, body, ..HttpRequest::get(path) };
         match self.http_request(to, request, true, REQUEST_DEADLINE).await {
-            Ok(response) => request_end(response.status, &response.body),
-            Err(HttpError::NotSent(why)) => RequestEnd::NotAccepted(why),
-            Err(HttpError::NoAnswer(why)) => RequestEnd::Unknown(why),
+            Ok(response) => {
+                let end = request_end(response.status, &response.body);
+                if let RequestEnd::Refused(why) = &end
+                    && !is_final_refusal(&response.body)
+                {
+                    return Err(why.clone());
+                }
+                Ok(end)
+            }
+            Err(HttpError::NotSent(why)) => Ok(RequestEnd::NotAccepted(why)),
+            Err(HttpError::NoAnswer(why)) => Ok(RequestEnd::Unknown(why)),
         }
     }
 

@@ -139,7 +139,11 @@ impl World {
         while true_now() < limit {
             let mut one_round = self.hosts_in_order().into_iter().filter_map(|_| self.next_host());
             let Some(to) = one_round.find(remains).or_else(|| self.next_host()) else { break };
-            match self.send_over_http(to, id, call).await {
+            let end = match self.send_over_http(to, id, call).await {
+                Ok(end) => end,
+                Err(why) => return RequestAnswer::Declined(why),
+            };
+            match end {
                 RequestEnd::Done(what) => return RequestAnswer::Known(RequestOutcome::Done(what)),
                 RequestEnd::Refused(why) => {
                     return RequestAnswer::Known(RequestOutcome::Refused(why));

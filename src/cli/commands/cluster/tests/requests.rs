@@ -175,6 +175,22 @@ async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
 }
 
 #[tokio::test]
+async fn only_the_cluster_can_refuse_a_request_that_may_have_been_executed() {
+    let (one, first) = node(Access::ForDatabase).await;
+    *first.end.lock().unwrap() = Some(RequestEnd::Unknown("no answer".into()));
+    let for_network =
+        Access::ForNetwork { token_hash: None, allows_cleartext: false, hosts: Vec::new() };
+    let (protected, _) = node(for_network).await;
+    let end = client(&[&one, &protected], None).send_request(Switchover::default()).await;
+    assert_eq!(end.unwrap_err(), ClientError::Unknown("no answer".into()));
+
+    let (two, second) = node(Access::ForDatabase).await;
+    *second.end.lock().unwrap() = Some(RequestEnd::Refused("no standby".into()));
+    let end = client(&[&one, &two], None).send_request(Switchover::default()).await;
+    assert_eq!(end.unwrap_err(), ClientError::Refused("no standby".into()));
+}
+
+#[tokio::test]
 async fn a_restart_that_may_have_happened_is_not_requested_again() {
     let (one, first) = node(Access::ForDatabase).await;
     let (two, second) = node(Access::ForDatabase).await;
