@@ -296,6 +296,8 @@ rules! {
     allow_for_distant_members: ExpectQuickResponses,
     /// I13: a leader whose distant followers never respond together restarts their heartbeats.
     realign_heartbeats: LeaveHeartbeatsOutOfStep,
+    /// I13: the Raft leader does not transfer leadership before a voter change has been committed.
+    finish_voter_change_first: TransferDuringVoterChange,
     /// I13: a WAL receiver that has stopped running is not streaming, and is replaced.
     replace_stopped_receiver: TrustStoppedReceiver,
     /// I13: the router gives up a connection whose packets are not being acknowledged.

@@ -40,7 +40,7 @@ pub struct RaftView {
     pub learners: BTreeSet<NodeId>,
     /// Each peer's lag in Raft log entries. Available only on the leader.
     pub behind: BTreeMap<NodeId, u64>,
-    /// Whether a voter change is in progress.
+    /// Whether a membership change has begun, and has not been committed and applied yet.
     pub changing: bool,
     /// The members that are refusing connections, usually because their process has exited.
     /// Available only on the leader.

@@ -400,7 +400,8 @@ fn view<Rt: AsyncRuntime + Send + Sync>(
         voters: membership.get_joint_config().iter().flatten().copied().map(NodeId).collect(),
         learners: membership.non_write_voter_ids().map(NodeId).collect(),
         behind: others.map(|(id, held)| (NodeId(*id), lag(held))).collect(),
-        changing: membership.get_joint_config().len() > 1,
+        changing: membership.get_joint_config().len() > 1
+            || *metrics.membership_config.log_id() > metrics.last_applied,
         refusing: if leads { refusing.clone() } else { BTreeSet::new() },
     }
 }

@@ -32,7 +32,10 @@ impl Coordinator {
         let pause = self.raft_changed_at.map_or(Duration::MAX, |at| now.since(at));
         let is_removed = !control.members.contains_key(&me);
         let least = if is_removed { REMOVED_LEADER_INTERVAL } else { CHANGE_INTERVAL };
-        if pause < least || raft.changing || control.cluster.is_empty() {
+        // I13: followers hold back a voter change until their lease promises have expired. Until
+        // then, a new leader could commit nothing, and the primary could not renew its lease.
+        let is_changing = raft.changing && self.rules.finish_voter_change_first();
+        if pause < least || is_changing || control.cluster.is_empty() {
             return None;
         }
         let next_voters = self
