@@ -89,12 +89,8 @@ pub fn submit_request<W: RequestChannel>(
     }
 }
 
-/// Adds the host `new` to the cluster and then removes `old`, which it replaces. A host that has
-/// kept its number cannot replace itself, so the plan has to deal with it.
+/// Adds the host `new` to the cluster and then removes `old`, which it replaces.
 pub fn replace_member<W: RequestChannel>(world: &Arc<W>, old: NodeId, new: NodeId, witness: bool) {
-    if new == old {
-        return;
-    }
     let own = world.clone();
     lock(world.requests()).pending += 1;
     world.spawn(async move {

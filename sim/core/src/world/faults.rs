@@ -339,7 +339,13 @@ impl FaultInjector for World {
     }
 
     fn replace(&self, old: NodeId, new: NodeId) {
-        replace_member(&self.shared_self(), old, new, !self.oracle.newest().keeps_data(old));
+        if old == new {
+            // A member cannot replace itself, so the plan has to deal with this host.
+            self.add_host(new, BTreeMap::new());
+            self.start_host(new);
+        } else {
+            replace_member(&self.shared_self(), old, new, !self.oracle.newest().keeps_data(old));
+        }
     }
 
     fn set_clock_rate(&self, node: NodeId, ppm: i64) {
