@@ -17,8 +17,9 @@ use crate::postgres::configuration::instance::PostgresInstance;
 /// Enough for maintenance, a login check, a checkpoint and a few requests at the same time.
 const LOCAL_SESSIONS_MAX: usize = 5;
 
-/// A single backend that is stuck must not keep the node from ever logging in again.
-const REMOTE_LOGINS_MAX: usize = 2;
+/// The number of unfinished logins for each destination. One backend that is stuck must not keep
+/// the node from ever logging in again.
+const LOGINS_MAX: usize = 2;
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 /// The node's home directory, the server, and the database. A lock in one database must not keep
@@ -39,6 +40,22 @@ pub(super) async fn local_session(
     acquire(&SLOTS, (instance.home.clone(), String::new(), database), LOCAL_SESSIONS_MAX).await
 }
 
+/// Waits for permission to start a login on the local server, in addition to [`local_session`]. The
+/// permit must be held until the server has accepted or refused the login.
+pub(super) async fn local_login(home: &Path, database: &'static str) -> OwnedSemaphorePermit {
+    acquire(&TURNS, (home.to_owned(), String::new(), database), LOGINS_MAX).await
+}
+
+/// Like [`RemoteLogin::acquire`], but does not wait for a turn. The permit must be held until the
+/// server has accepted or refused the login.
+pub(super) async fn urgent_remote_login(
+    home: &Path,
+    server: &str,
+    database: &'static str,
+) -> OwnedSemaphorePermit {
+    acquire(&SLOTS, (home.to_owned(), server.to_owned(), database), LOGINS_MAX).await
+}
+
 /// Permission to log in to another member. Logins take turns, so that a server that hangs loses
 /// only one slot. A login that is stuck gives up its turn, but keeps counting toward the limit.
 pub(super) struct RemoteLogin {
@@ -50,7 +67,7 @@ impl RemoteLogin {
     pub(super) async fn acquire(home: &Path, server: &str, database: &'static str) -> Self {
         let destination = || (home.to_owned(), server.to_owned(), database);
         let turn = acquire(&TURNS, destination(), 1).await;
-        let slot = acquire(&SLOTS, destination(), REMOTE_LOGINS_MAX).await;
+        let slot = acquire(&SLOTS, destination(), LOGINS_MAX).await;
         Self { turn, slot }
     }
 

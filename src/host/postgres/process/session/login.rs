@@ -195,6 +195,10 @@ async fn connect_within_limit(
     run_to_completion(permit.run(login)).await
 }
 
+async fn holding<T>(_permit: OwnedSemaphorePermit, login: impl Future<Output = T>) -> T {
+    login.await
+}
+
 /// Runs a login even if its caller gives up, so that a stuck backend keeps counting toward the
 /// limits.
 async fn run_to_completion(
@@ -206,7 +210,7 @@ async fn run_to_completion(
 
 /// Logs in to another member's server as a WAL receiver does. This is the only kind of remote login
 /// needed during a failover. The connection does not require a database or any grants, and only
-/// accepts replication commands such as `SHOW`. It does not wait for earlier logins, because that
+/// accepts replication commands such as `SHOW`. It does not wait for a turn, because that
 /// would delay the failover.
 pub(crate) async fn connect_for_streaming(
     instance: &PostgresInstance,
@@ -216,7 +220,17 @@ pub(crate) async fn connect_for_streaming(
         return within(REMOTE_TIMEOUT, connect_through_node(instance, upstream.node)).await;
     }
     let address = parse_address(&upstream.address)?;
-    within(REMOTE_TIMEOUT, async { dial_member(instance, address, NO_DATABASE).await?.await }).await
+    let connect = async {
+        let permit = limits::urgent_remote_login(
+            &instance.home,
+            &address_of(address.0, address.1),
+            NO_DATABASE,
+        )
+        .await;
+        let login = dial_member(instance, address, NO_DATABASE).await?;
+        run_to_completion(holding(permit, login)).await
+    };
+    within(REMOTE_TIMEOUT, connect).await
 }
 
 /// Logs in through this node's own forwarder, which expects the member's ID as the user name.
@@ -323,8 +337,9 @@ async fn connect_locally(
     config.application_name("pg_replica node").dbname(database);
     let database = DATABASES.into_iter().find(|own| *own == database).unwrap_or(USER_DATABASE);
     let permit = limits::local_session(instance, database).await;
+    let turn = limits::local_login(&instance.home, database).await;
     let login = open(config, database, local_stream(instance).await?, NoTls, Some(permit));
-    let mut session = run_to_completion(login).await?;
+    let mut session = run_to_completion(holding(turn, login)).await?;
     let backend = session.row(BEGIN, LOCAL_TIMEOUT).await?.number(0).and_then(Pid::from_raw);
     session.backend = backend.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     Ok(session)
