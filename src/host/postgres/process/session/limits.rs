@@ -12,68 +12,77 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::postgres::configuration::instance::PostgresInstance;
-
-/// Enough for maintenance, a login check, a checkpoint and a few requests at the same time.
-const LOCAL_SESSIONS_MAX: usize = 5;
-
-/// The number of unfinished logins for each destination. One backend that is stuck must not keep
-/// the node from ever logging in again.
-const LOGINS_MAX: usize = 2;
+/// A remote login that takes this long gives up its turn.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
-/// The node's home directory, the server, and the database. A lock in one database must not keep
-/// the node out of the others.
-type Destination = (PathBuf, String, &'static str);
+static SEMAPHORES: Mutex<BTreeMap<(Destination, Limit), Arc<Semaphore>>> =
+    Mutex::new(BTreeMap::new());
 
-type Permits = Mutex<BTreeMap<Destination, Arc<Semaphore>>>;
+/// What is limited for each [`Destination`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Limit {
+    /// Sessions on the local server, until the server has closed the connection.
+    Sessions,
+    /// Logins that the server has neither accepted nor refused yet.
+    Logins,
+    /// Remote logins that are neither urgent nor stuck. They take turns, so that a server that
+    /// hangs loses only one slot.
+    Turns,
+}
 
-static SLOTS: Permits = Mutex::new(BTreeMap::new());
-static TURNS: Permits = Mutex::new(BTreeMap::new());
+impl Limit {
+    fn permits(self) -> usize {
+        match self {
+            // Enough for maintenance, a login check, a checkpoint and a few requests.
+            Self::Sessions => 5,
+            // One backend that is stuck must not keep the node from ever logging in again.
+            Self::Logins => 2,
+            Self::Turns => 1,
+        }
+    }
+}
 
-/// Waits for permission to open a session on the local server. The permit must be held until the
-/// server has closed the connection.
-pub(super) async fn local_session(
-    instance: &PostgresInstance,
+/// Where a node logs in. Each database has its own limits, because a lock in one database must not
+/// keep the node out of the others.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Destination {
+    /// Tests run several nodes in one process.
+    home: PathBuf,
+    /// `None` for the local server.
+    server: Option<String>,
     database: &'static str,
-) -> OwnedSemaphorePermit {
-    acquire(&SLOTS, (instance.home.clone(), String::new(), database), LOCAL_SESSIONS_MAX).await
 }
 
-/// Waits for permission to start a login on the local server, in addition to [`local_session`]. The
-/// permit must be held until the server has accepted or refused the login.
-pub(super) async fn local_login(home: &Path, database: &'static str) -> OwnedSemaphorePermit {
-    acquire(&TURNS, (home.to_owned(), String::new(), database), LOGINS_MAX).await
-}
-
-/// Like [`RemoteLogin::acquire`], but does not wait for a turn. The permit must be held until the
-/// server has accepted or refused the login.
-pub(super) async fn urgent_remote_login(
-    home: &Path,
-    server: &str,
-    database: &'static str,
-) -> OwnedSemaphorePermit {
-    acquire(&SLOTS, (home.to_owned(), server.to_owned(), database), LOGINS_MAX).await
-}
-
-/// Permission to log in to another member. Logins take turns, so that a server that hangs loses
-/// only one slot. A login that is stuck gives up its turn, but keeps counting toward the limit.
-pub(super) struct RemoteLogin {
-    turn: OwnedSemaphorePermit,
-    slot: OwnedSemaphorePermit,
-}
-
-impl RemoteLogin {
-    pub(super) async fn acquire(home: &Path, server: &str, database: &'static str) -> Self {
-        let destination = || (home.to_owned(), server.to_owned(), database);
-        let turn = acquire(&TURNS, destination(), 1).await;
-        let slot = acquire(&SLOTS, destination(), LOGINS_MAX).await;
-        Self { turn, slot }
+impl Destination {
+    pub(super) fn local(home: &Path, database: &'static str) -> Self {
+        Self { home: home.to_owned(), server: None, database }
     }
 
-    /// Holds the permission until the server has accepted or refused the login.
+    pub(super) fn remote(home: &Path, server: String, database: &'static str) -> Self {
+        Self { home: home.to_owned(), server: Some(server), database }
+    }
+
+    pub(super) async fn acquire(&self, limit: Limit) -> OwnedSemaphorePermit {
+        let new = || Arc::new(Semaphore::new(limit.permits()));
+        let semaphore = SEMAPHORES.lock().entry((self.clone(), limit)).or_insert_with(new).clone();
+        semaphore.acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    pub(super) async fn wait_for_turn(&self) -> Turn {
+        Turn { turn: self.acquire(Limit::Turns).await, login: self.acquire(Limit::Logins).await }
+    }
+}
+
+/// Permission for a remote login that is not urgent.
+pub(super) struct Turn {
+    turn: OwnedSemaphorePermit,
+    login: OwnedSemaphorePermit,
+}
+
+impl Turn {
+    /// A login that is stuck gives up its turn, but keeps counting toward [`Limit::Logins`].
     pub(super) async fn run<T>(self, login: impl Future<Output = T>) -> T {
-        let Self { turn, slot: _slot } = self;
+        let Self { turn, login: _permit } = self;
         let mut login = Box::pin(login);
         if let Ok(result) = timeout(STUCK_AFTER, &mut login).await {
             return result;
@@ -81,16 +90,6 @@ impl RemoteLogin {
         drop(turn);
         login.await
     }
-}
-
-async fn acquire(
-    permits: &Permits,
-    destination: Destination,
-    limit: usize,
-) -> OwnedSemaphorePermit {
-    let new = || Arc::new(Semaphore::new(limit));
-    let semaphore = permits.lock().entry(destination).or_insert_with(new).clone();
-    semaphore.acquire_owned().await.expect("the semaphore is never closed")
 }
 
 #[cfg(test)]
@@ -103,7 +102,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stuck_login_delays_the_next_one_and_two_block_all_others() {
-        let acquire = || RemoteLogin::acquire(Path::new("home"), "stuck:5432", "postgres");
+        let destination = Destination::remote(Path::new("home"), "stuck:5432".into(), "postgres");
+        let acquire = || destination.wait_for_turn();
         let began = Instant::now();
         tokio::spawn(acquire().await.run(pending::<()>()));
         let second = timeout(STUCK_AFTER * 2, acquire()).await.expect("it gets its turn");

@@ -30,9 +30,9 @@ use crate::postgres::configuration::conninfo::host_and_port;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE};
 
-use super::limits::RemoteLogin;
+use super::limits::{Destination, Limit};
 use super::walsender_stream::{Replication, WalsenderTls};
-use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError, limits};
+use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError};
 
 /// How long transmitted data may remain unacknowledged before the kernel closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -175,11 +175,10 @@ async fn connect_to_member(
     (host, port): (&str, u16),
     databases: &[&'static str],
 ) -> Result<Session, SessionError> {
-    let server = &address_of(host, port);
     let login = |database| async move {
         // Wait for any pending replication login first. If that login is hanging, ours would also
         // hang and tie up another connection slot.
-        drop(RemoteLogin::acquire(&instance.home, server, NO_DATABASE).await);
+        drop(destination(instance, (host, port), NO_DATABASE).wait_for_turn().await);
         connect_within_limit(instance, (host, port), database).await
     };
     in_any_database(databases, REMOTE_TIMEOUT, REMOTE_TIMEOUT / 2, login).await
@@ -190,9 +189,17 @@ async fn connect_within_limit(
     (host, port): (&str, u16),
     database: &'static str,
 ) -> Result<Session, SessionError> {
-    let permit = RemoteLogin::acquire(&instance.home, &address_of(host, port), database).await;
+    let turn = destination(instance, (host, port), database).wait_for_turn().await;
     let login = dial_member(instance, (host, port), database).await?;
-    run_to_completion(permit.run(login)).await
+    run_to_completion(turn.run(login)).await
+}
+
+fn destination(
+    instance: &PostgresInstance,
+    (host, port): (&str, u16),
+    database: &'static str,
+) -> Destination {
+    Destination::remote(&instance.home, address_of(host, port), database)
 }
 
 async fn holding<T>(_permit: OwnedSemaphorePermit, login: impl Future<Output = T>) -> T {
@@ -221,12 +228,7 @@ pub(crate) async fn connect_for_streaming(
     }
     let address = parse_address(&upstream.address)?;
     let connect = async {
-        let permit = limits::urgent_remote_login(
-            &instance.home,
-            &address_of(address.0, address.1),
-            NO_DATABASE,
-        )
-        .await;
+        let permit = destination(instance, address, NO_DATABASE).acquire(Limit::Logins).await;
         let login = dial_member(instance, address, NO_DATABASE).await?;
         run_to_completion(holding(permit, login)).await
     };
@@ -336,10 +338,11 @@ async fn connect_locally(
     let mut config = superuser_config(instance, NODE_ROLE, options);
     config.application_name("pg_replica node").dbname(database);
     let database = DATABASES.into_iter().find(|own| *own == database).unwrap_or(USER_DATABASE);
-    let permit = limits::local_session(instance, database).await;
-    let turn = limits::local_login(&instance.home, database).await;
-    let login = open(config, database, local_stream(instance).await?, NoTls, Some(permit));
-    let mut session = run_to_completion(holding(turn, login)).await?;
+    let destination = Destination::local(&instance.home, database);
+    let session_permit = destination.acquire(Limit::Sessions).await;
+    let login_permit = destination.acquire(Limit::Logins).await;
+    let login = open(config, database, local_stream(instance).await?, NoTls, Some(session_permit));
+    let mut session = run_to_completion(holding(login_permit, login)).await?;
     let backend = session.row(BEGIN, LOCAL_TIMEOUT).await?.number(0).and_then(Pid::from_raw);
     session.backend = backend.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     Ok(session)
