@@ -364,11 +364,7 @@ impl Postgres for OsPostgres {
     }
 
     async fn release_replay(&self) -> Result<(), PostgresError> {
-        let release = async {
-            let hold = self.observation().await?.replay_hold;
-            release_replay::remove_replay_hold(self.server(), hold).await
-        };
-        self.run(release).await
+        self.run(release_replay::remove_replay_hold(self)).await
     }
 
     async fn set_sync_standbys(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {

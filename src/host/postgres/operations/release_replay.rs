@@ -4,22 +4,26 @@
 
 use std::time::Duration;
 
+use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{PostgresError, ReplayHold};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, literal};
 use crate::postgres::wal::control_file::ControlFile;
 
-use super::ManagedServer;
+use super::{ManagedServer, OsPostgres};
 
 /// The startup process needs a moment to notice that it can continue.
 const RESUME_DELAY: Duration = Duration::from_millis(30);
+/// How long terminated sessions may take to exit. Hundreds of them have to fit, because the
+/// alternative costs a crash recovery.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) async fn remove_replay_hold(
-    server: &ManagedServer,
-    hold: Option<ReplayHold>,
-) -> Result<(), PostgresError> {
-    let Some(hold) = hold else { return Ok(()) };
+pub(super) async fn remove_replay_hold(postgres: &OsPostgres) -> Result<(), PostgresError> {
+    let server = postgres.server();
+    let seen = postgres.observation().await?;
+    let Some(hold) = seen.replay_hold else { return Ok(()) };
     let done = match hold {
         ReplayHold::Paused => {
             let was_paused = server.observer().resume_replay().await?;
@@ -43,7 +47,33 @@ pub(super) async fn remove_replay_hold(
         );
     }
     sleep(RESUME_DELAY).await;
+    if hold == ReplayHold::Query {
+        kill_if_sessions_remain(postgres, seen.replay_lsn).await?;
+    }
     Ok(())
+}
+
+/// A session cannot exit while it is suspended, or in a function that does not check for
+/// interrupts. PostgreSQL cannot survive the loss of one process, so the whole server is killed.
+async fn kill_if_sessions_remain(
+    postgres: &OsPostgres,
+    blocked_at: Option<Lsn>,
+) -> Result<(), PostgresError> {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    loop {
+        let is_overdue = Instant::now() >= deadline;
+        let seen = postgres.observation().await?;
+        if seen.replay_hold != Some(ReplayHold::Query) || seen.replay_lsn != blocked_at {
+            return Ok(());
+        }
+        if is_overdue {
+            kill_server(&postgres.instance().data, KillReason::SessionBlocksReplay).await;
+            return Ok(());
+        }
+        // A client may have reconnected and blocked replay again.
+        postgres.server().observer().terminate_all_sessions().await?;
+        sleep(RESUME_DELAY).await;
+    }
 }
 
 /// A standby pauses replay indefinitely if the primary has restarted with a higher value for a

@@ -87,6 +87,11 @@ pub enum KillReason {
     #[display("it is not accepting connections, and must restart to change synchronous standbys")]
     SyncChangeDuringStartup,
 
+    /// A session blocks replay on a standby that a failover needs, and has ignored the request to
+    /// terminate (`operations/release_replay.rs`).
+    #[display("a session that blocks WAL replay could not be terminated")]
+    SessionBlocksReplay,
+
     /// A temporary server is still running in a work directory. It was left behind when `initdb`, a
     /// restore or a container's first startup was interrupted.
     #[display("it was left over from an interrupted initialization or restore")]
