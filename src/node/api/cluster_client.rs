@@ -431,6 +431,9 @@ where
             let Some(peer) = self.member(node) else {
                 return RequestOutcome::Refused(Refusal::NotAMember(node));
             };
+            // If the member's host was reset, the open connection is dead and fails its next
+            // request. This request cannot be repeated, so a harmless one goes first.
+            let _ = self.network.call(&peer, Request::Addresses, REQUEST_DEADLINE).await;
             self.ask_member(&peer, Request::MemberRequest(request), REQUEST_DEADLINE).await
         })
     }

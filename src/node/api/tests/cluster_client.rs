@@ -4,7 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Applied, ClusterRequest, RequestOutcome, RequestRecord};
+use pg_replica_protocol::control::{
+    Applied, ClusterRequest, MemberRequest, RequestOutcome, RequestRecord,
+};
 use pg_replica_protocol::ha::{Event, RaftView};
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId};
 
@@ -141,6 +143,19 @@ async fn if_the_local_control_state_lags_the_request_is_sent_again_under_the_sam
     let end = setup.client.send_request(ID, SWITCH, None, Ended).await;
     assert_eq!(end, RequestEnd::Refused("no standby was ready in time".into()));
     assert_eq!(setup.network.asked.lock().unwrap().len(), 4);
+}
+
+#[tokio::test]
+async fn a_direct_request_is_not_lost_on_a_dead_connection() {
+    let setup = setup(|turn, peer, request| {
+        assert_eq!(matches!(request, Request::MemberRequest(_)), turn == 2);
+        match turn {
+            1 => Err(NetworkError::TimedOut(peer.node)),
+            _ => Ok(Response::Accepted("restarting".into())),
+        }
+    });
+    let outcome = setup.client.member_request(NodeId(2), MemberRequest::Restart).await;
+    assert_eq!(outcome, RequestOutcome::Done("restarting".into()));
 }
 
 #[tokio::test]
