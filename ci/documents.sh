@@ -30,9 +30,10 @@ become_user() {
     (($#)) || set -- commands_below install/packages.md '## Unpack'
     export HOME=$work/home
     mkdir -p "$HOME"
-    # If a command of `run` fails, the trap runs while the standard error is still redirected.
+    # If a command of `run` fails, the trap runs while the standard error is still redirected. The command's own exit
+    # code must not get through, because 3 means that a step cannot run on this machine.
     exec {errors}>&2
-    trap '(($? == 0)) || tail -n 30 "$work/output" >&$errors' EXIT
+    trap '(($? == 0)) || { tail -n 30 "$work/output" >&$errors; exit 1; }' EXIT
     run "unpack" < <("$@")
     # shellcheck disable=SC2034
     downloads=$PWD
