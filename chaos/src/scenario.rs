@@ -2,12 +2,14 @@
 //! writing, and are cleared afterward. Once the cluster has recovered, the rows are counted and
 //! the simulator's oracle checks the run.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use sim::invariants::{CoreProgress, Progress};
 use sim::nemesis::{self, FaultInjector};
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
 use sim::scenario::{Answer, ClusterRequest, Fault, Plan, PlanEvent, Process};
@@ -65,7 +67,10 @@ async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
     } else {
         world.start_clients(Purpose::Check);
         nemesis::run_until(&world.plan, began, &**world, end_of_faults(world, began)).await;
-        measured.healed = world.plan.duration.min(world.now() - began);
+        measured.healed = world.now() - began;
+        if world.plan.core.is_none() {
+            measured.healed = measured.healed.min(world.plan.duration);
+        }
         world.evidence.lock().faults_over = began + measured.healed;
         recover(world).await;
     }
@@ -87,9 +92,13 @@ async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
 /// Waits after the plan's last step: until its duration is over, or until the cluster has healed.
 ///
 /// A plan runs for its full duration if it has no fault or a fault without an end, because it then
-/// makes a claim about what does *not* happen in that time.
+/// makes a claim about what does *not* happen in that time. A plan with a core runs longer still.
 async fn end_of_faults(world: &World, began: Duration) {
     let end = began + world.plan.duration;
+    if world.plan.core.is_some() {
+        FaultInjector::sleep_until(world, end).await;
+        return outlast_faults(world).await;
+    }
     let events = &world.plan.events;
     if events.is_empty() || !events.iter().all(has_an_end) {
         return FaultInjector::sleep_until(world, end).await;
@@ -101,6 +110,22 @@ async fn end_of_faults(world: &World, began: Duration) {
         sleep(POLL_INTERVAL).await;
         if lock(&world.requests).pending > 0 || world.recovery_blocker(&mut target).is_some() {
             last_unhealthy = world.now();
+        }
+    }
+}
+
+/// I13: waits, with the faults outside the core in place, until every client has kept committing.
+async fn outlast_faults(world: &World) {
+    // Only the check of failovers needs the core's members, and only the simulator runs it.
+    let mut check = CoreProgress::new(BTreeSet::new());
+    let since = world.now();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let commits = world.workload.last_commits(&world.plan.workload);
+        match check.check_clients(world.now(), since, &commits) {
+            Progress::Undecided => {}
+            Progress::Steady => return,
+            Progress::Overdue(what) => return world.report_violation("I13", what),
         }
     }
 }

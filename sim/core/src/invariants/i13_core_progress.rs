@@ -40,7 +40,7 @@ const LOST_EPOCHS_MAX: u32 = 2;
 
 /// How the core's clients are doing.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub enum Progress {
     /// It is too early to tell.
     Undecided,
     /// Every client has kept committing.
@@ -49,8 +49,9 @@ pub(crate) enum Progress {
     Overdue(String),
 }
 
+/// The state of the check.
 #[derive(Debug)]
-pub(crate) struct CoreProgress {
+pub struct CoreProgress {
     core: BTreeSet<NodeId>,
     /// The epoch and its primary, as of the last check.
     elected: Option<(Epoch, NodeId)>,
@@ -63,7 +64,8 @@ pub(crate) struct CoreProgress {
 }
 
 impl CoreProgress {
-    pub(crate) fn new(core: BTreeSet<NodeId>) -> Self {
+    #[must_use]
+    pub fn new(core: BTreeSet<NodeId>) -> Self {
         Self {
             core,
             elected: None,
@@ -132,7 +134,7 @@ impl CoreProgress {
 
     /// `since` is the time of the last fault. `commits` names each client, and says when it last
     /// committed.
-    pub(crate) fn check_clients(
+    pub fn check_clients(
         &mut self,
         at: Duration,
         since: Duration,

@@ -34,9 +34,8 @@ use std::fmt;
 use std::time::Duration;
 
 pub(crate) use i12_routed_commits::{Told, untrue_answer};
-pub(crate) use i13_core_progress::{
-    CoreData, CoreProgress, Progress, forecast_limit, why_core_must_wait,
-};
+pub(crate) use i13_core_progress::{CoreData, forecast_limit, why_core_must_wait};
+pub use i13_core_progress::{CoreProgress, Progress};
 pub use oracle::{GUARD_WAKES_WITHIN, Oracle, Summary};
 pub use view::{Exemption, Healed, Promise, RequestAnswer, ServerView, WorldView};
 

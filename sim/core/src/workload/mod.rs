@@ -199,8 +199,17 @@ impl Workload {
         })
     }
 
+    /// The name of each writer, and when it last committed. The `stale` writers are left out,
+    /// because they cling to a former primary on purpose.
+    pub fn last_commits(&self, plan: &scenario::Workload) -> Vec<(String, Duration)> {
+        let last = |client| self.last_acknowledgment(client).unwrap_or_default();
+        (plan.stale..plan.writers)
+            .map(|client| (format!("client {client}"), last(client)))
+            .collect()
+    }
+
     /// When this client last received an acknowledgment.
-    pub fn last_acknowledgment(&self, client: u32) -> Option<Duration> {
+    fn last_acknowledgment(&self, client: u32) -> Option<Duration> {
         self.history(|history| {
             let mut operations = history.operations().iter().rev();
             let last =

@@ -81,15 +81,9 @@ impl World {
         }
     }
 
-    /// When each writer and each router last committed. The `stale` writers are left out, because
-    /// they cling to a former primary on purpose.
+    /// When each writer and each router last committed.
     fn last_commits(&self) -> Vec<(String, Duration)> {
-        let workload = &self.plan.workload;
-        let mut commits = Vec::new();
-        for client in workload.stale..workload.writers {
-            let last = self.clients.last_acknowledgment(client).unwrap_or_default();
-            commits.push((format!("client {client}"), last));
-        }
+        let mut commits = self.clients.last_commits(&self.plan.workload);
         for (router, last) in lock(&self.routers).committed_at.iter().enumerate() {
             commits.push((format!("the client of router {router}"), *last));
         }
