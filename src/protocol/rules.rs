@@ -176,6 +176,8 @@ rules! {
     record_single_copy_first: StopWaitingBeforeRecord,
     /// L5: until a standby has caught up, no election takes place without the only copy.
     await_single_copy: ElectBeforeCatchUp,
+    /// A leader that was frozen or cut off waits for fresh reports before it records a single copy.
+    distrust_queued_reports: TrustQueuedReports,
     /// L2: a lease is renewed only for the primary elected in the current epoch.
     renew_only_current_primary: RenewAfterEpochEnd,
     /// The applied control state is synced to disk before it is used.

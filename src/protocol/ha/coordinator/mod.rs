@@ -72,6 +72,9 @@ pub(super) struct Coordinator {
     /// quorum.
     unconfirmed: BTreeMap<RequestId, (NodeId, Ask)>,
     last_reports: BTreeMap<NodeId, LastReport>,
+    /// The last time that a report arrived after a majority had stopped reporting. This leader may
+    /// have been frozen or cut off, so the reports that follow may have waited in a queue.
+    heard_again_at: Option<Moment>,
     current: CurrentEpoch,
     /// When this leader first saw that the epoch had ended, and the control state version at that
     /// time. `None` while an epoch is active, and before the first election.
@@ -166,6 +169,7 @@ impl Coordinator {
             leases: GrantedLeases::new(since),
             unconfirmed: BTreeMap::new(),
             last_reports: BTreeMap::new(),
+            heard_again_at: None,
             current: CurrentEpoch::new(control.elected.epoch, since),
             control,
             electing_since: None,

@@ -105,6 +105,9 @@ impl Coordinator {
             return;
         }
         let recovery = last.map(|last| last.recovery).unwrap_or_default().after(&report, now);
+        if self.majority_heard_at().is_some() && !self.hears_majority(now) {
+            self.heard_again_at = Some(now);
+        }
         self.note_wal_of_primary(&report);
         if self.control.elected.primary == Some(node) {
             self.note_progress(&report, now);

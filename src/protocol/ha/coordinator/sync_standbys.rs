@@ -82,8 +82,14 @@ impl Coordinator {
         // A primary that has failed together with its standby must not be declared the only copy,
         // so the standbys are judged as of the primary's latest report.
         let now = if control.allows_single_copy() { last.at } else { now };
+        let limit = report_limit(&control.settings.timing);
+        // A report that was queued does not show that the primary has outlived its standbys.
+        let may_be_queued = self.heard_again_at.is_some_and(|at| now.since(at) <= limit);
+        if may_be_queued && control.allows_single_copy() && self.rules.distrust_queued_reports() {
+            return None;
+        }
         // A new leader must give every member time to report before treating it as unresponsive.
-        let has_listened = now.since(self.leads_since) > report_limit(&control.settings.timing);
+        let has_listened = now.since(self.leads_since) > limit;
         // If the whole cluster is shutting down, the standby should remain electable.
         let may_go_alone = control.allows_single_copy() && !report.leaving;
         let absence = |node| match self.recent_report(node, now) {
