@@ -107,6 +107,8 @@ pub trait Backend: Send + Sync + 'static {
     fn now(&self) -> Moment;
     /// Returns Unix time in milliseconds, for display and for scheduled switchovers.
     fn wall_ms(&self) -> u64;
+    /// Waits until `span` has passed on the monotonic clock.
+    fn pause(&self, span: Duration) -> BoxFuture<'_, ()>;
     /// Generates an ID for a new request.
     fn new_request_id(&self) -> CommandId;
     /// Sends a request to the Raft leader on behalf of the author `by`.
@@ -223,10 +225,6 @@ where
         let snapshot = self.board.snapshot();
         let leader = snapshot.raft.leader.and_then(|leader| self.member(leader));
         leader.with_context(|| format!("no Raft leader is known to {}", snapshot.node))
-    }
-
-    async fn pause(&self, span: Duration) {
-        self.clock.sleep_until(self.clock.now() + span).await;
     }
 
     /// Retries until the request reaches the specified stage or times out.
@@ -366,6 +364,10 @@ where
 
     fn wall_ms(&self) -> u64 {
         self.clock.wall_ms()
+    }
+
+    fn pause(&self, span: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(self.clock.sleep_until(self.clock.now() + span))
     }
 
     fn new_request_id(&self) -> CommandId {

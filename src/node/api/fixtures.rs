@@ -352,6 +352,8 @@ pub struct FakeBackend {
     pub end: Mutex<Option<RequestEnd>>,
     /// The reports returned by the Raft leader. An empty list simulates an unresponsive leader.
     pub reports: Mutex<Vec<MemberReport>>,
+    /// The Raft leader does not respond before this time.
+    pub leader_responds_from: Mutex<Moment>,
     pub report_requests: Mutex<u32>,
     pub member_requests: Mutex<u32>,
     /// The contents of the event log; `None` for three placeholder events.
@@ -386,6 +388,12 @@ impl Backend for FakeBackend {
 
     fn wall_ms(&self) -> u64 {
         self.wall_ms.lock().unwrap().unwrap_or(1_700_000_000_000)
+    }
+
+    fn pause(&self, span: Duration) -> BoxFuture<'_, ()> {
+        let end = self.now() + span;
+        *self.now.lock().unwrap() = end;
+        async {}.boxed()
     }
 
     fn new_request_id(&self) -> CommandId {
@@ -427,11 +435,12 @@ impl Backend for FakeBackend {
     fn reports(&self) -> BoxFuture<'_, anyhow::Result<LeaderReports>> {
         *self.report_requests.lock().unwrap() += 1;
         let heard = self.reports.lock().unwrap().clone();
-        let response = if heard.is_empty() {
-            Err(anyhow!("n3 did not answer in time"))
-        } else {
-            Ok(LeaderReports { heard, write_blocker: None })
-        };
+        let response =
+            if heard.is_empty() || self.now() < *self.leader_responds_from.lock().unwrap() {
+                Err(anyhow!("n3 did not answer in time"))
+            } else {
+                Ok(LeaderReports { heard, write_blocker: None })
+            };
         async move { response }.boxed()
     }
 

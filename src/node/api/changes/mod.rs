@@ -8,6 +8,8 @@ mod received;
 mod schedule;
 pub(super) mod settings;
 
+use std::time::Duration;
+
 use axum::extract::Path;
 use axum::http::StatusCode;
 use pg_replica_protocol::address::Address;
@@ -25,6 +27,7 @@ use serde_json::{Value, json};
 use crate::runtime::ForceQuorumRequest;
 
 use super::cluster_client::WaitUntil;
+use super::pages::reports::ClusterReports;
 use super::requests::{AddMember, Failover, ForceQuorum, MajorUpgrade, Switchover};
 use super::response::{ApiError, ApiResult, ErrorCode, json_response};
 use super::{ApiState, authorization};
@@ -33,10 +36,30 @@ pub(super) use received::Received;
 use received::take;
 pub use schedule::begin_scheduled_switchovers;
 
+/// How long a request waits for this member's view to be up to date. This allows for a Raft leader
+/// election.
+const CURRENT_VIEW_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the view is checked during that time.
+const CURRENT_VIEW_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The body of a request that takes no parameters other than its path.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NoFields {}
+
+/// Returns the reports once this member's view is up to date, or after [`CURRENT_VIEW_TIMEOUT`].
+/// Every change of the Raft leader makes the view stale for a moment, even in a healthy cluster.
+async fn await_current_reports(api: &ApiState) -> ClusterReports {
+    let deadline = api.backend.now() + CURRENT_VIEW_TIMEOUT;
+    loop {
+        let reports = api.reports().await;
+        let now = api.backend.now();
+        if now >= deadline || reports.why_outdated(&api.board.snapshot(), now).is_none() {
+            return reports;
+        }
+        api.backend.pause(CURRENT_VIEW_INTERVAL).await;
+    }
+}
 
 /// `GET /requests`: recent requests and their outcomes, oldest first.
 pub(super) fn page(control: &ControlState, audience: Audience) -> Value {
@@ -258,7 +281,7 @@ pub(super) async fn member_request(request: MemberRequest, mut received: Receive
 /// check this itself, because its control state may still list a primary whose host failed long
 /// ago.
 async fn check_reinitialize(api: &ApiState, node: NodeId) -> Result<(), ApiError> {
-    let reports = api.reports().await;
+    let reports = await_current_reports(api).await;
     let snapshot = api.board.snapshot();
     let view = reports.view(&snapshot, api.backend.now());
     if view.has_sound_primary() {
@@ -431,7 +454,7 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     }
     let wanted = settings::read_settings(&received.fields).map_err(ApiError::bad_request)?;
     let api = received.api.clone();
-    let reports = api.reports().await;
+    let reports = await_current_reports(&api).await;
     if let Some(why) = reports.why_outdated(&api.board.snapshot(), api.backend.now()) {
         // Refuse the request, because the local settings may be stale and the comparison could be
         // wrong.

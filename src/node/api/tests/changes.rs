@@ -12,8 +12,9 @@ use pg_replica_protocol::postgres::Observation;
 use serde_json::json;
 
 use crate::api::RequestEnd;
+use crate::runtime::wire::MemberReport;
 
-use crate::api::fixtures::{TestApi, TestNode, apply, cluster, primary, report, standby};
+use crate::api::fixtures::{TestApi, TestNode, apply, at, cluster, primary, report, standby};
 
 const TWO: Option<NodeId> = Some(NodeId(2));
 
@@ -279,5 +280,20 @@ async fn a_file_is_compared_with_the_mode_that_waits_for_the_first_standby() {
         let file = json!({ "mode": mode, "dry_run": true }).to_string();
         let (status, body) = api.request(Method::PUT, "/config", &file).await;
         assert_eq!((status, body.to_string().contains("mode:")), (StatusCode::OK, differs));
+    }
+}
+
+#[tokio::test]
+async fn a_file_is_applied_during_a_raft_election_but_not_by_a_member_that_is_cut_off() {
+    for (leader_responds_from, expected) in [(1_300, StatusCode::OK), (9_000, StatusCode::CONFLICT)]
+    {
+        let api = TestApi::new(&TestNode::primary(), 1_001);
+        api.backend.report_primary();
+        let standbys =
+            [2, 3].map(|node| MemberReport { report: report(node, &standby(900)), age_ms: 0 });
+        api.backend.reports.lock().unwrap().extend(standbys);
+        *api.backend.leader_responds_from.lock().unwrap() = at(leader_responds_from);
+        let (status, body) = api.request(Method::PUT, "/config", r#"{"mode": "async"}"#).await;
+        assert_eq!(status, expected, "{body}");
     }
 }
