@@ -22,6 +22,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 const CREATE: &str = "set client_min_messages = warning; drop table if exists ledger; \
                       create table ledger (client int, number int)";
 
+/// The router's error for a statement that committed, but whose result was lost in a crash.
+const HAS_COMMITTED: &str = "08R01";
+
 /// A client's number, and the number of one of its rows.
 type Row = (i32, i32);
 
@@ -51,6 +54,8 @@ struct Shared {
 pub struct Written {
     /// The rows whose commit was acknowledged, and when.
     acknowledged: BTreeMap<Row, Instant>,
+    /// The rows that committed according to the error [`HAS_COMMITTED`].
+    without_result: BTreeSet<Row>,
     /// The SQLSTATE of each error, or `closed` for a lost connection.
     errors: Vec<String>,
 }
@@ -125,6 +130,12 @@ impl Ledger {
         std::mem::take(&mut self.shared.written.lock().errors)
     }
 
+    /// Forgets the errors that a crash of the primary may cause for a client that autocommits. The
+    /// rows concerned must still be stored.
+    pub fn accept_lost_results(&self) {
+        self.shared.written.lock().errors.retain(|code| code != HAS_COMMITTED);
+    }
+
     /// Waits until every client has committed another row, and then stops them.
     #[must_use]
     #[track_caller]
@@ -183,7 +194,8 @@ impl Written {
                 return Err(format!("the row {row:?} was committed twice"));
             }
         }
-        let lost: Vec<_> = self.acknowledged.keys().filter(|row| !stored.contains(row)).collect();
+        let committed = self.acknowledged.keys().chain(&self.without_result);
+        let lost: Vec<_> = committed.filter(|row| !stored.contains(row)).collect();
         if !lost.is_empty() {
             return Err(format!(
                 "{} of {} acknowledged rows are lost: {lost:?}",
@@ -223,13 +235,16 @@ impl Writer {
                 continue;
             };
             number += 1;
+            let row = (self.client, number);
             match self.commit(open, number).await {
                 Ok(()) => {
-                    let row = (self.client, number);
                     self.shared.written.lock().acknowledged.insert(row, Instant::now());
                 }
                 Err(error) => {
                     self.note_error(&error);
+                    if error.code().is_some_and(|state| state.code() == HAS_COMMITTED) {
+                        self.shared.written.lock().without_result.insert(row);
+                    }
                     if open.client.batch_execute("rollback").await.is_err() {
                         session = None;
                     }
@@ -278,7 +293,7 @@ mod tests {
     fn acknowledged(rows: &[(Row, u64)]) -> Written {
         let start = Instant::now();
         let at = |(row, ms): &(Row, u64)| (*row, start + Duration::from_millis(*ms));
-        Written { acknowledged: rows.iter().map(at).collect(), errors: Vec::new() }
+        Written { acknowledged: rows.iter().map(at).collect(), ..Written::default() }
     }
 
     #[test]
@@ -287,6 +302,13 @@ mod tests {
         assert_eq!(written.compare("1|1\n2|1\n2|2"), Ok(()));
         assert!(written.compare("1|1\n2|2").unwrap_err().contains("1 of 2 acknowledged rows"));
         assert!(written.compare("1|1\n2|1\n2|1").unwrap_err().contains("twice"));
+    }
+
+    #[test]
+    fn a_row_whose_result_was_lost_must_be_stored() {
+        let written = Written { without_result: [(1, 1)].into(), ..Written::default() };
+        assert_eq!(written.compare("1|1"), Ok(()));
+        assert!(written.compare("").unwrap_err().contains("lost"));
     }
 
     #[test]
