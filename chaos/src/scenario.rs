@@ -57,6 +57,7 @@ impl Experiment for Plan {
 }
 
 async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
+    let mut plan = slack::added_to(&world.plan);
     world.start_hosts()?;
     let ready = world.wait_until_ready().await;
     let (began, repairs) = (world.begin(), world.repairs_since((0, 0)));
@@ -66,7 +67,7 @@ async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
         world.report_violation("I9", format!("{CLUSTER_NOT_READY}: {why}"));
     } else {
         world.start_clients(Purpose::Check);
-        nemesis::run_until(&world.plan, began, &**world, end_of_faults(world, began)).await;
+        nemesis::run_until(&plan, began, &**world, end_of_faults(world, began)).await;
         measured.healed = world.now() - began;
         if world.plan.core.is_none() {
             measured.healed = measured.healed.min(world.plan.duration);
@@ -82,7 +83,6 @@ async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
     world.workload.history(|history| measured.hear(history, &cut_off, began));
     // If the lab failed, the measured values say nothing.
     if violations.iter().all(|violation| violation.invariant != LABORATORY) {
-        let mut plan = slack::added_to(&world.plan);
         plan.duration = world.evidence.lock().faults_over - began;
         violations = measured.judge(&plan, violations);
     }

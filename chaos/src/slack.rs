@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use harness::lab::LinkKind;
-use sim::scenario::{Fault, LinkFlaw, Overlap, Plan, PlanEvent};
+use sim::scenario::{EndPrimary, Fault, LinkFlaw, Overlap, Plan, PlanEvent, Process};
 use sim::workload::ClientPlan;
 
 use crate::topology::link_kind;
@@ -39,6 +39,10 @@ pub fn answer_delay(plan: &Plan) -> Duration {
 /// Added to the allowed length of an overlap, if the scenario limits it.
 const OVERLAP: Duration = Duration::from_millis(200);
 
+/// How long a real node needs to start and reconnect. If the primary is expected to stay, a crashed
+/// node is started this much earlier, so that it is back when a simulated one would be.
+const NODE_STARTS: Duration = Duration::from_millis(200);
+
 /// How many times longer clients wait if packets are delayed. Opening a connection takes seven
 /// round trips here, and one in the simulator.
 pub const WAITS: u32 = 7;
@@ -57,5 +61,12 @@ pub fn added_to(plan: &Plan) -> Plan {
     expect.sometimes.clear();
     // A real server also reloads for a new upstream or new synchronous standbys.
     expect.reloads = None;
+    if expect.primary == Some(EndPrimary::Same) {
+        for event in &mut plan.events {
+            if let Fault::Crash { process: Process::Node, .. } = event.fault {
+                event.lasts = event.lasts.map(|down| down.saturating_sub(NODE_STARTS));
+            }
+        }
+    }
     plan
 }
