@@ -2,6 +2,7 @@
 //! explores such faults in depth.
 
 use harness::{Cluster, Condition, Ledger};
+use pg_replica_protocol::health::HealthCode;
 
 #[test]
 fn a_disconnected_primary_is_replaced_and_rejoins_without_losing_a_row() {
@@ -34,6 +35,7 @@ fn a_standby_with_a_full_disk_stops_no_client_and_catches_up_afterward() {
         let log = std::fs::read_to_string(cluster.path(standby, "state/home/postgres.log"));
         log.is_ok_and(|log| log.contains("No space left on device"))
     });
+    cluster.wait_for(Condition::Failing(HealthCode::DiskFull));
     ledger.await_progress();
     cluster.disks(standby).data.set_full(false).unwrap();
     cluster.wait_for(Condition::Healthy);
