@@ -265,6 +265,9 @@ rules! {
     replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
     /// An async primary that only the other members cannot reach is not replaced.
     keep_primary_that_clients_reach: IgnoreClientCommits,
+    /// An unreachable primary is replaced even if the only member that could log in to its
+    /// successor is waiting for a rewind.
+    replace_primary_that_strands_a_member: WaitForStrandedMember,
     /// I14: an async primary that has to be replaced first hands over the rest of its WAL.
     hand_over_remaining_wal: AbandonRemainingWal,
     /// A standby that cannot reach its upstream's PostgreSQL port streams through the node.

@@ -21,6 +21,7 @@
 //! | `async` | everyone | It hands over after 15 s. Autovacuum is not a client. |
 //! | `quorum-sync` | the standbys, or everyone | It is replaced after 15 s. |
 //! | `quorum-sync` | the same, and a standby restarts | The same, once that one has caught up. |
+//! | `quorum-sync` | the same, and a standby needs a rewind | It is replaced after 15 s. |
 //!
 //! With `allow_single_copy`, the rows for `async` apply, because the primary needs no standby. In a
 //! cluster with two servers, one broken link is enough to cause symptom 2.
@@ -32,6 +33,7 @@ use std::time::Duration;
 use crate::control::{Command, EndReason, FencingProof, Mode, missing_evidence};
 use crate::diagnostic::Diagnostic;
 use crate::ids::{Lsn, Moment, NodeId, WalPosition};
+use crate::postgres::Process;
 use crate::rules::Rules;
 
 use super::alive::{Alive, Impairment, too_much_to_replay};
@@ -128,7 +130,12 @@ impl Coordinator {
         // If the members cannot reach each other's ports either, only the clients can tell whether
         // a standby is reachable. It is worth finding out once, because no client is committing.
         let (_, earlier_failovers) = self.timeout_with_backoff(now.before(lasts));
-        let is_worth_trying = may_serve_clients && earlier_failovers == 0;
+        // A member that cannot rejoin runs no login checks, so nobody may be left to vouch for the
+        // other standby. If commits are blocked, the two can only do better without this primary.
+        let strands_a_member = self.current.commits.blocked.is_some()
+            && alive.standbys().any(cannot_rejoin)
+            && self.rules.replace_primary_that_strands_a_member();
+        let is_worth_trying = (may_serve_clients && earlier_failovers == 0) || strands_a_member;
         let is_healthy = |standby: &Report| {
             alive.passes_checks(standby) || (is_worth_trying && standby.own_failures().count() == 0)
         };
@@ -195,4 +202,12 @@ impl Coordinator {
         let limit_ms = self.control.settings.timing.unresponsive_ms << before.min(DOUBLINGS_MAX);
         (Duration::from_millis(limit_ms), before)
     }
+}
+
+/// Whether this member's server is down, and its attempts to rejoin are failing. A copy that is
+/// under way does not count, because a failover would interrupt it.
+fn cannot_rejoin(report: &Report) -> bool {
+    let progress = report.activity.as_ref().and_then(|activity| activity.progress);
+    let is_copying = progress.is_some_and(|progress| progress.done_bytes > 0);
+    report.process != Process::Up && report.blocker().is_some() && !is_copying
 }
