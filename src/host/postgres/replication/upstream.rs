@@ -149,7 +149,7 @@ impl UpstreamQueries {
         let answer = self.checkpoint.wait(source, until, begin).await;
         answer.unwrap_or_else(|| {
             Err(PostgresError::Transient(diagnostic!(
-                "waiting for {} to finish its first checkpoint after promotion",
+                "waiting for {} to accept a login and finish its first checkpoint after promotion",
                 source.node
             )))
         })
