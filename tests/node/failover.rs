@@ -39,6 +39,11 @@ fn a_standby_with_a_full_disk_stops_no_client_and_catches_up_afterward() {
     ledger.await_progress();
     cluster.disks(standby).data.set_full(false).unwrap();
     cluster.wait_for(Condition::Healthy);
+    // The member that receives the request caches the others' reports for a moment.
+    harness::within(harness::LIMIT, "no member reports the full disk", || {
+        let mut views = (1..=3).filter_map(|host| cluster.status(host));
+        views.all(|status| status.health.failing(HealthCode::DiskFull).is_none())
+    });
     cluster.admin(&format!("switchover --to n{standby} --yes"));
 
     let written = ledger.finish();
