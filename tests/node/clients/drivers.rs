@@ -3,7 +3,7 @@
 //!
 //! `ROUTER_FAULTS=10` is the number of faults in each test.
 
-use harness::{CLIENTS, Cluster, Condition, option, tools};
+use harness::{CLIENTS, Cluster, Condition, LIMIT, option, tools, within};
 use rustix::process::Signal;
 
 use super::applications::{self, Applications, DRIVERS, FRAMEWORKS, HEADING};
@@ -21,6 +21,9 @@ const BALANCES: &str = "select count(distinct sum) from (
     select sum(abalance) from pgbench_accounts union all select sum(tbalance) from pgbench_tellers
     union all select sum(bbalance) from pgbench_branches
     union all select sum(delta) from pgbench_history) as sums";
+
+const PREPARED_CLIENTS: &str = "select count(*) from pg_stat_activity
+    where application_name = 'prepared' and state = 'idle' and query = 'END;'";
 
 fn are_told_the_truth(names: [&'static str; 4], fault: Fault) {
     let Some(()) = tools::debian(&["pgbouncer"]) else { return };
@@ -45,8 +48,10 @@ fn are_told_the_truth(names: [&'static str; 4], fault: Fault) {
             let options =
                 "--no-vacuum --client=2 --rate=50 --time=1000000 --max-tries=10".split(' ');
             let mut pgbench = cluster.tool("pgbench", &["--protocol", protocol]);
-            cluster.background(protocol, pgbench.args(options).arg(url))
+            cluster.background(protocol, pgbench.env("PGAPPNAME", protocol).args(options).arg(url))
         });
+    // pgbench prepares its statements in its first transaction, and does not retry if that fails.
+    within(LIMIT, "pgbench has prepared its statements", || cluster.sql(PREPARED_CLIENTS) == "2");
     for _ in 0..option("ROUTER_FAULTS", 10) {
         cluster.wait_for(Condition::Healthy);
         let primary = cluster.primary();
