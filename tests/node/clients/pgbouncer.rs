@@ -62,7 +62,14 @@ async fn write(
     let mut rows = (writer..).step_by(WRITERS as usize);
     let mut told = Vec::new();
     while stopped.has_changed().is_ok() {
-        let (client, connection) = tokio_postgres::connect(url, NoTls).await.expect("a login");
+        let (client, connection) = match tokio_postgres::connect(url, NoTls).await {
+            Ok(login) => login,
+            Err(error) => {
+                told.push((rows.next().expect("the rows never end"), Err(error)));
+                sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
         tokio::spawn(connection);
         for row in rows.by_ref().take(TRANSACTIONS_PER_LOGIN) {
             let transaction = async {
@@ -81,9 +88,10 @@ async fn write(
     told
 }
 
-/// Checks the rows against what the clients were told, and returns the SQLSTATEs that they saw.
-fn errors_during(fault: fn(&mut Cluster, usize)) -> Option<BTreeSet<String>> {
-    let (mut cluster, _pgbouncer, url) = start()?;
+/// Checks the rows against what the clients were told. Returns the SQLSTATEs that they saw, and
+/// PgBouncer's log.
+fn errors_during(fault: fn(&mut Cluster, usize)) -> Option<(BTreeSet<String>, String)> {
+    let (mut cluster, pgbouncer, url) = start()?;
     let (keep_writing, stopped) = watch::channel(());
     let writers = std::thread::spawn(move || {
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -96,21 +104,21 @@ fn errors_during(fault: fn(&mut Cluster, usize)) -> Option<BTreeSet<String>> {
     }
     cluster.wait_for(Condition::Healthy);
     drop(keep_writing);
-    let told = writers.join().expect("the clients can always log in and roll back");
+    let told = writers.join().expect("the clients can always roll back");
     let told = told.into_iter().flatten().sorted_by_key(|(row, _)| *row).collect_vec();
     let committed = told.iter().filter(|(_, result)| result.is_ok()).map(|(row, _)| row).join("\n");
     assert!(cluster.sql("select row from t order by row") == committed, "an outcome was wrong");
     let errors = told.iter().filter_map(|(_, result)| result.as_ref().err()).collect_vec();
-    println!("{} transactions, {} errors", told.len(), errors.len());
     let code = |error: &&Error| error.code().map_or(error.to_string(), |it| it.code().into());
-    Some(errors.iter().map(code).collect())
+    println!("{} transactions, errors: {:?}", told.len(), errors.iter().counts_by(code));
+    Some((errors.iter().map(code).collect(), pgbouncer.output()))
 }
 
 #[test]
 #[ignore = "release check"]
 fn clients_see_no_error_in_switchovers() {
     let switch_over = |cluster: &mut Cluster, _| drop(cluster.admin("switchover --yes"));
-    let Some(errors) = errors_during(switch_over) else { return };
+    let Some((errors, _)) = errors_during(switch_over) else { return };
     assert_eq!(errors, BTreeSet::new());
 }
 
@@ -122,6 +130,10 @@ fn clients_are_told_the_truth_in_crashes() {
         cluster.wait_for(Condition::PrimaryOtherThan(primary));
         cluster.start(&[primary]);
     };
-    let Some(errors) = errors_during(crash) else { return };
+    let Some((mut errors, log)) = errors_during(crash) else { return };
+    // A relayed login cannot move. If one was lost, PgBouncer may refuse clients until it retries.
+    if log.contains("the server was lost during the login") {
+        errors.remove("08P01");
+    }
     assert_eq!(errors, BTreeSet::from(["40001".into()]));
 }
