@@ -40,6 +40,8 @@ pub(super) struct CommitFlow {
     pub(super) blocked: Option<(CommitBlocker, Moment)>,
     /// The LSN up to which WAL is flushed and confirmed by enough standbys.
     confirmed: Lsn,
+    /// When that LSN was last seen to advance.
+    pub(super) confirmed_at: Moment,
     /// Where the WAL ended when the running primary was first seen to be closed.
     closed_at: Option<Lsn>,
 }
@@ -57,6 +59,9 @@ impl CommitFlow {
         // Later WAL, such as that of autovacuum, does not bring it any closer to opening.
         let has_progressed = confirmed.is_some_and(|lsn| lsn != self.confirmed)
             && self.closed_at.is_none_or(|end| self.confirmed < end);
+        if self.confirmed != Lsn::default() && confirmed > Some(self.confirmed) {
+            self.confirmed_at = now;
+        }
         self.confirmed = confirmed.unwrap_or(self.confirmed);
         let waits = (report.waits_for_wal_disk.then_some(CommitBlocker::WaitsForDisk))
             .or((confirmed < flushed).then_some(CommitBlocker::WaitsForStandbys));

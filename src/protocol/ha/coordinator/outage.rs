@@ -209,9 +209,11 @@ impl OutageMeter {
         let since = match commits.blocked {
             // It takes about a second to detect a hung server.
             None => now.before(Duration::from_millis(report.down_ms)),
-            // The primary notices a lost standby only after a timeout.
+            // The primary notices a lost standby only after a timeout. A confirmation is evidence
+            // of contact even if the standby's node cannot report it.
             Some((CommitBlocker::TooFewStandbys, since)) if self.has_seen_service => {
-                since.min(self.received_at.max(now.before(WAL_SENDER_TIMEOUT + STALL_MIN)))
+                let last_contact = self.received_at.max(commits.confirmed_at);
+                since.min(last_contact.max(now.before(WAL_SENDER_TIMEOUT + STALL_MIN)))
             }
             Some((_, since)) => since,
         };

@@ -5,7 +5,7 @@ use super::fixtures::*;
 use super::service::{cut, dead, healthy, login, outage_times, run};
 use crate::control::{ClusterEvent, ClusterRequest, Command, ControlState, Credential, Mode};
 use crate::ha::{FailedCheck, ReceiverReport, Report};
-use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
+use crate::ids::{CommandId, Epoch, Lsn, NodeId, UnixTime};
 use crate::postgres::{Check, CheckFailure};
 use crate::rules::Rules;
 
@@ -139,4 +139,22 @@ fn a_switchover_that_stops_writes_for_long_is_blamed_on_the_absent_members() {
     };
     assert_eq!(overrun_after(1_000), None);
     assert_eq!(overrun_after(20_000).unwrap(), "n1, n2 were down during a switchover");
+}
+
+#[test]
+fn an_outage_does_not_begin_while_the_standbys_still_confirm_commits() {
+    // No standby reports a stream, as when its node cannot observe the server.
+    let outage = |confirms_until: u64| {
+        outage_times(run(with_primary(3, Mode::QuorumSync), |ms, reports| {
+            let primary = &mut reports[0];
+            let lsn = Lsn(100 + ms.min(confirms_until));
+            primary.position.as_mut().unwrap().flush_lsn = lsn;
+            primary.attached_standbys.iter_mut().for_each(|standby| standby.flush_lsn = lsn);
+            if (20_000..21_000).contains(&ms) {
+                primary.attached_standbys.clear();
+            }
+        }))
+    };
+    assert_eq!(outage(19_800), [19_800, 21_000]);
+    assert_eq!(outage(10_000), [16_500, 21_000], "the primary needs this long to notice");
 }
